@@ -292,6 +292,6 @@ def test_less_than_a_day_does_not_tell_how_many_jobs_come() -> None:
         for row in (*state.tables.jobs.all_rows(), *state.tables.jobs.blocks.values()):
             row.run_at_ms = min(row.run_at_ms, NOW_MS - minutes * RUN_MS)
     (mail,) = told(state).queues
-    assert "less than a day is known" in mail.unknown[0]
+    assert "less than a day of history" in mail.unknown[0]
     (mail,) = told(state_of(jobs("mail", 400))).queues  # they came once
     assert mail.unknown == []

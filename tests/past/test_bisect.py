@@ -286,7 +286,7 @@ async def test_the_log_of_a_node_at_work_is_read(
     ("arguments", "code", "why"),
     [
         (["--until", "paused(mail)", "nowhere"], 1, "nowhere has neither a node's data nor"),
-        (["--until", "mail is late", "."], 2, "is no condition"),
+        (["--until", "mail is late", "."], 2, "is not a valid condition"),
         (["--until", "paused(mail)", "--from", "25:00", "."], 2, "or 14:02 for a time"),
     ],
 )
@@ -302,7 +302,11 @@ def test_bad_input(
     [
         (["bisect", "--until", "pausd(mail)"], 2, "'pausd' is not known"),
         (["bisect", "--until", "paused(mail)", "--to", "25:00"], 2, "or 14:02 for a time"),
-        (["incident", "export", "x.incident", "--until", "mail is late"], 2, "is no condition"),
+        (
+            ["incident", "export", "x.incident", "--until", "mail is late"],
+            2,
+            "is not a valid condition",
+        ),
         (["incident", "export", "no/x.incident", "--until", "paused(m)"], 1, "there is no folder"),
         (["incident", "export", ".", "--until", "paused(mail)"], 1, ". is a folder"),
     ],

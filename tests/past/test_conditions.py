@@ -77,13 +77,13 @@ def test_dead_letters_of_a_task() -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("mail", "is no condition; write one like oldest"),
-        ("oldest()", "is no condition"),
+        ("mail", "is not a valid condition; write one like oldest"),
+        ("oldest()", "is not a valid condition"),
         ("oldest(mail)", "needs a limit"),
         ("oldest(mail) > soon", "is not a duration such as 5m"),
-        ("oldest(mail) < 5m", "goes with > alone"),
+        ("oldest(mail) < 5m", "supports only > and >="),
         ("waiting(mail) > many", "is not a number"),
-        ("waiting(task send) > 5", "only known of a queue"),
+        ("waiting(task send) > 5", "applies only to a queue"),
         ("wating(mail) > 5", "'wating' is not known"),
         ("paused(mail) > 5", r"write paused\(mail\)"),
         ("schedule(nightly) is late", r"schedule\(nightly\) is deleted"),

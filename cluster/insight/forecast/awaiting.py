@@ -1,7 +1,7 @@
-"""Lets runs of schedules end when the jobs and workflows do that they wait for.
+"""Extends each forecast run of a schedule by the child jobs and workflows that it waits for.
 
-What is there already counts as it is, and what is still to come as it was in the last run. The run
-itself takes a slot only until it submits something, as a job that waits has none.
+Existing children count as they are, and future ones are modelled on the last run. The run itself
+holds a slot only until it submits its first child, because a suspended job holds no slot.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.policy.forecast import Part
 
-RUNS_MAX = 50  # of a schedule, whose stages are looked at
+RUNS_MAX = 50  # future runs per schedule whose stages are modelled
 
 IF_IT_WAITS = "if it waits for the jobs that it submits, which its last runs do not show"
 STRANGERS = (
@@ -42,8 +42,9 @@ UNREAD = "there was no time to look up whether its last runs waited for other jo
 
 
 class Awaiting:
-    """Changes `parts`, when all else is in them. The jobs in `waiting` count by their parts only.
-    `usual` has when the jobs of `stages` came on other days, so that none is expected twice."""
+    """Adds child jobs to `parts`, which must otherwise be complete. Jobs in `waiting` count only
+    through their parts. `usual` has the predicted arrivals of the jobs in `stages`, so that the
+    daily pattern does not count them again."""
 
     def __init__(
         self, state: State, kinds: Kinds, parts: Parts, now_ms: int, without: AbstractSet[LeftOut]
@@ -55,7 +56,7 @@ class Awaiting:
         self.usual: list[tuple[Lane, float, int]] = []
 
     def read(self, traces: Traces) -> None:
-        runs, untold = defaultdict[str, list[Named]](list), set[int]()
+        runs, omitted = defaultdict[str, list[Named]](list), set[int]()
         for each in self._parts.named:
             if each.what == "schedule":
                 runs[each.name].append(each)
@@ -74,27 +75,28 @@ class Awaiting:
                     continue
                 elif place < RUNS_MAX and (not place or len(self._parts.all) < PARTS_MAX // 2):
                     self._read_coming(run, routine)
-                else:  # how long it took before says nothing of its end
-                    untold.add(id(run))
-        self._parts.named = [each for each in self._parts.named if id(each) not in untold]
+                else:  # omit the run: without its stages, its end is unknown
+                    omitted.add(id(run))
+        self._parts.named = [each for each in self._parts.named if id(each) not in omitted]
 
     def _routine(self, run: Named, traces: Traces) -> Routine:
         ended = traces.ended.get(run.name, ())
         if not ended:
             return Routine()
-        alive = {source for trace in ended for source in self._living(run, trace.job_id)}
+        alive = {source for trace in ended for source in self._live_children(run, trace.job_id)}
         return routine_of(self._state, ended, lambda lane: self._counts(run, lane), alive)
 
     def _counts(self, run: Named, lane: Lane) -> bool:
-        """Another tenant's key may begin with the same number."""
+        """Whether a lane can hold the run's children: it is not excluded and has the same tenant.
+        Another tenant's key could start with the same id."""
         tenants = map(self._kinds.tenant_of, (run.queues[0], lane[0]))
         return len({*tenants}) == 1 and not leaves_out(self._without, lane)
 
     # -- what is there ---------------------------------------------------------------------------
 
     @cached_property
-    def _by_maker(self) -> Mapping[int, list[int]]:
-        """Live jobs and workflows, by the job that their keys name."""
+    def _by_parent(self) -> Mapping[int, list[int]]:
+        """Live jobs and workflows, by the parent job id that their keys start with."""
         tables, found = self._state.tables, defaultdict[int, list[int]](list)
         flows = tables.workflows.by_id
         for key, record in tables.uniques.items():
@@ -104,13 +106,13 @@ class Awaiting:
             found[maker_of_workflow(flows[flow_id])].append(flow_id)
         return found
 
-    def _living(self, run: Named, job_id: int) -> dict[Source, list[int]]:
-        """What a job has called or submitted, and what these have."""
+    def _live_children(self, run: Named, job_id: int) -> dict[Source, list[int]]:
+        """Returns the live descendants of a job, grouped by source."""
         tables, found = self._state.tables, defaultdict[Source, list[int]](list)
         makers, known, counts = [job_id], {job_id}, dict[Lane, bool]()
         for maker in makers:
-            for each in (*self._by_maker.get(maker, ()), *tables.callers.open_of(maker)):
-                if each <= maker or each in known:  # what is older was not made by it
+            for each in (*self._by_parent.get(maker, ()), *tables.callers.open_of(maker)):
+                if each <= maker or each in known:  # an older job cannot be its child
                     continue
                 known.add(each)
                 if (flow := self._parts.workflows.get(each)) is not None:
@@ -128,7 +130,7 @@ class Awaiting:
     def _read_live(self, run: Named, routine: Routine, traces: Traces) -> None:
         tables, parts = self._state.tables, self._parts
         job = tables.jobs[run.job_id]
-        living = self._living(run, job.id)
+        living = self._live_children(run, job.id)
         for source in routine.left_alone:
             living.pop(source, None)
         if not living and not routine.stages:
@@ -155,7 +157,7 @@ class Awaiting:
             run.guesses += () if is_sure else (IF_IT_WAITS,)
 
     def _watch(self, run: Named, source: Source, ids: list[int]) -> Iterator[int]:
-        """The parts of these jobs or workflows."""
+        """Tracks these jobs or workflows as children of the run, and yields their parts."""
         parts = self._parts
         if source[0]:
             run.needs = tuple({*run.needs, source[0]})
@@ -177,7 +179,8 @@ class Awaiting:
     def _progress(
         self, run: Named, job: Job, living: Mapping[Source, list[int]], traces: Traces
     ) -> tuple[Counter[Source], float]:
-        """How many jobs and workflows it has submitted, and for how long none has been there."""
+        """Returns how many children the run has submitted, and how long it has had no live
+        child."""
         made = Counter({source: len(ids) for source, ids in living.items()})
         trace, last_ms = traces.live.get(run.name), job.started_ms
         if trace is not None and trace.job_id == job.id:
@@ -197,7 +200,7 @@ class Awaiting:
         run.part = self._parts.add(Part(after, lasts_ms=routine.tail_ms))
 
     def _read_head(self, run: Named, routine: Routine, number: int) -> None:
-        """The run until it submits something."""
+        """Models the first phase of a run, before it submits a child."""
         spec, part = self._state.tables.schedules[run.name].spec, self._parts.all[number]
         kind = self._kinds.of(spec.queue, spec.name, spec.priority)
         part.lots, part.is_prompt = ((self._kinds.lasting(kind, _head_ms(routine)), 1),), True
@@ -207,13 +210,14 @@ class Awaiting:
         there: Mapping[Source, list[int]] = {}, made: Mapping[Source, int] = {},
         idle_ms: float = 0.0,
     ) -> tuple[int, ...]:  # fmt: skip
-        """Adds those that have not begun, and what is left of others. Returns their parts."""
+        """Adds parts for the stages that have not begun and for the rest of those that have.
+        Returns the parts that the run waits for."""
         add, ends = self._parts.add, list[tuple[int, ...]]()
         begun = [stage for stage in routine.stages if made.get(stage.source)]
         over = max((max(stage.after, default=-1) for stage in begun), default=-1)
         for place, stage in enumerate(routine.stages):
             count, own = made.get(stage.source, 0), tuple(there.get(stage.source, ()))
-            left = 1 - count / stage.made if not count or _comes_on(stage) else 0.0
+            left = 1 - count / stage.made if not count or _submits_gradually(stage) else 0.0
             jobs = round(stage.brood.jobs * left)
             if jobs <= 0 or (place <= over and stage.source[0]):
                 ends.append(own)
@@ -245,6 +249,6 @@ def _head_ms(routine: Routine) -> float:
     return min((stage.gap_ms for stage in routine.stages if not stage.after), default=0.0)
 
 
-def _comes_on(stage: Stage) -> bool:
-    """Whether more are to be expected once some are there; else today has just so many."""
+def _submits_gradually(stage: Stage) -> bool:
+    """Whether a stage submits its jobs gradually, so that more follow after the first ones."""
     return stage.is_gradual and stage.made > 1

@@ -1,7 +1,9 @@
-"""Customers and locks in their thousands count as a few: each step looks at every kind.
+"""Merges thousands of key values and locks into a few groups ("crowds") to keep the simulation
+fast.
 
-Those with the most jobs stay themselves, as they decide when a queue is empty. Of the others, all
-that are limited alike share what they have together.
+Each simulation step visits every kind of job. The values with the most jobs stay separate,
+because they decide when a queue is empty. The others are grouped by equal limits and pool their
+capacity.
 """
 
 from __future__ import annotations
@@ -17,17 +19,17 @@ from cluster.machine.state import State
 from cluster.machine.workers.placement import Wants
 from cluster.policy.forecast import ENDLESS
 
-KEYS_MAX = 50  # values of keys, and locks, that count on their own
-COSTS_APART = 5  # from this one on costs count by their mean
-LOCK = "\0lock"  # as the name of a key
+KEYS_MAX = 50  # key values and locks that are modelled individually
+COSTS_APART = 5  # costs of at least this much are replaced by their mean
+LOCK = "\0lock"  # the pseudo key name under which locks are modelled
 
-# What sets a job apart from others of its queue and task: its keys, wants and locks.
+# What distinguishes a job within its queue and task: its keys, worker requirements and locks.
 Apart = tuple[Asks, Wants | None, tuple[str, ...]]
 PLAIN: Apart = ((), None, ())
 
 
 class Room(NamedTuple):
-    """What a limit leaves."""
+    """The capacity that a limit allows: concurrency, rate and burst."""
 
     places: float = ENDLESS
     starts_per_ms: float = ENDLESS
@@ -35,8 +37,8 @@ class Room(NamedTuple):
 
 
 class Crowds:
-    """`joined`: what jobs count as, if not as themselves. `rooms` has each crowd, which stands
-    where the value of a key or a lock would."""
+    """Groups rare key values and locks. `joined` maps a job's constraints to their grouped form.
+    `rooms` has the capacity of each group, which takes the place of a key value or lock."""
 
     def __init__(self, state: State, jobs: Mapping[Apart, int]) -> None:
         self._tables = state.tables
@@ -46,31 +48,31 @@ class Crowds:
             self._join(jobs, self._gather(jobs))
 
     def _gather(self, jobs: Mapping[Apart, int]) -> dict[Subject, Subject]:
-        """The crowd of each who is in one."""
+        """Returns the group of each key value or lock that is not modelled individually."""
         asked = Counter[Subject]()
         for (asks, _, locks), count in jobs.items():
             for subject, _ in asks:
                 asked[subject] += count
             for name in locks:
                 asked[lock(name)] += count
-        alike = defaultdict[tuple[str, Room], list[Subject]](list)
+        groups = defaultdict[tuple[str, Room], list[Subject]](list)
         for subject, _ in asked.most_common()[KEYS_MAX:]:
-            alike[subject.name, self.room_of(subject)].append(subject)
+            groups[subject.name, self.room_of(subject)].append(subject)
         found: dict[Subject, Subject] = {}
-        for number, ((name, room), members) in enumerate(alike.items()):
+        for number, ((name, room), members) in enumerate(groups.items()):
             crowd = Subject("key", name, f"\0{number}")
             self.rooms[crowd] = Room(*(each * len(members) for each in room))
             found.update(dict.fromkeys(members, crowd))
         return found
 
     def _join(self, jobs: Mapping[Apart, int], crowds: Mapping[Subject, Subject]) -> None:
-        alike = defaultdict[Apart, list[Apart]](list)
+        groups = defaultdict[Apart, list[Apart]](list)
         for apart in jobs:
             asks, wants, locks = apart
             asks = tuple([(crowds.get(each, each), min(cost, COSTS_APART)) for each, cost in asks])
             locks = tuple([crowds.get(each, each).value for each in map(lock, locks)])
-            alike[asks, wants, locks].append(apart)
-        for (asks, wants, locks), members in alike.items():
+            groups[asks, wants, locks].append(apart)
+        for (asks, wants, locks), members in groups.items():
             count = sum(map(jobs.__getitem__, members))
             mean = [
                 (subject, round(sum(each[0][at][1] * jobs[each] for each in members) / count))
@@ -79,7 +81,7 @@ class Crowds:
             self.joined.update(dict.fromkeys(members, (tuple(mean), wants, locks)))
 
     def room_of(self, subject: Subject) -> Room:
-        """Of a crowd, the value of a key, or a lock."""
+        """Returns the capacity of a group, a key value or a lock."""
         if subject in self.rooms:
             return self.rooms[subject]
         if subject.name != LOCK:

@@ -1,4 +1,4 @@
-"""What nobody knows: then an answer says so instead of a time. Little known stands beside it."""
+"""Explains why a finish time cannot be predicted, or warns that it is based on few runs."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from collections.abc import Container, Iterable, Iterator
 
 from cluster.insight.forecast.sight import Sight
 
-COMING = "less than a day is known, so nobody knows how many jobs will come"
-WORKERS = "the last two days had different workers, so nobody knows how many will be there"
+COMING = "there is less than a day of history, so the number of future jobs is unknown"
+WORKERS = "the last two days had different workers, so the number of future workers is unknown"
 NO_RUN_TIME = (
     "the run time of {task} is not known yet: a job is counted about half a minute after it ends"
 )
-NAMED_MAX = 3  # tasks with few runs, in one answer
+NAMED_MAX = 3  # tasks with few runs that one warning names
 
 
 class Doubts:
-    """By queue, and from when on each of them matters."""
+    """The forecast's uncertainties by queue, each with the time from which it applies."""
 
     def __init__(self, sight: Sight) -> None:
         self._first_ms: dict[str, dict[str, float]] = {}
@@ -40,7 +40,7 @@ class Doubts:
         firsts[text] = min(from_ms, firsts.get(text, from_ms))
 
     def before(self, end_ms: float | None, queues: Iterable[str]) -> list[str]:
-        """Those of these queues that have a say in whether something ends then."""
+        """Returns the uncertainties of these queues that affect a finish at `end_ms`."""
         found = {
             text
             for queue in queues
@@ -50,7 +50,8 @@ class Doubts:
         return sorted(found)
 
     def few_before(self, end_ms: float | None, queues: Iterable[str]) -> list[str]:
-        """The same of tasks that have run too seldom to rely on, those with the fewest runs."""
+        """Returns a warning that names the tasks with too few runs that affect a finish at
+        `end_ms`."""
         found = {
             (self._runs[queue, task], task)
             for queue in queues
@@ -65,8 +66,8 @@ class Doubts:
 
 
 def _due(sight: Sight, wanted: Container[tuple[str, str]]) -> Iterator[tuple[str, str, float]]:
-    """Queue and task of such jobs, and when they are due. A waiting job that cannot start, because
-    it is paused or no worker takes it, is left out because it holds no slot."""
+    """Yields (queue, task, due time) for the jobs in the `wanted` lanes. Omits waiting jobs that
+    are paused or that no worker accepts, because they hold no slot."""
     outlook = sight.outlook
     lanes = {
         number: (kind.queue, kind.task)

@@ -1,8 +1,7 @@
-"""Makes forecasts in a forked child, which sees the state as it was at the fork.
+"""Computes forecasts in a forked child process, which sees the state as it was at the fork.
 
-So the loop pays for the fork only. There is one child at a time: who asks the same as somebody else
-gets the same answer, and who asks anything else is refused at once. When nobody waits for the
-answer any more, the child ends.
+The event loop pays only for the fork. One child runs at a time: identical requests share its
+result, and other requests are rejected at once. The child is killed when no caller is waiting.
 """
 
 from __future__ import annotations
@@ -43,9 +42,9 @@ if TYPE_CHECKING:
     from cluster.raft_state import RaftState
 
 TIME_S = 20.0  # for one forecast; a million jobs take about two seconds
-MORE_BYTES_MAX = 512 << 20  # than the node has itself
-KEPT_S = 30.0  # at most; the sums of the history are as old
-KEPT_TIMES = 10  # as long as it took: who asks again after a change hears of it
+MORE_BYTES_MAX = 512 << 20  # memory that the child may use beyond the node's
+KEPT_S = 30.0  # longest cache time; the history's totals lag as much
+KEPT_TIMES = 10  # a result is cached for this multiple of its computation time
 KEPT_MAX = 10
 LANES_MAX = 50  # whose last job is looked up for its priority
 PAGES_MAX = 3
@@ -54,11 +53,12 @@ REFUSALS = {"-": UnknownPoolError, "?": UnknownNameError}
 
 
 class ForecastError(Exception):
-    """There is none now; nothing is wrong with the question."""
+    """A valid forecast request could not be answered now."""
 
 
 class Question(NamedTuple):
-    """`without` has kinds (queue, task, schedule) and names."""
+    """The parameters of a forecast. `without` holds (kind, name) pairs to exclude, where the kind
+    is queue, task or schedule."""
 
     horizon_ms: int
     wanted: tuple[Wanted, ...] = ()
@@ -67,7 +67,7 @@ class Question(NamedTuple):
 
 
 class Past(NamedTuple):
-    """What the history knows, as it is stored; the child reads it."""
+    """The forecast's input from the history. Totals stay encoded until the child reads them."""
 
     hours: list[Stored]
     days: list[Stored]
@@ -77,7 +77,8 @@ class Past(NamedTuple):
 
 
 def forecast(state: State, past: Past, now_ms: int, question: Question) -> Told:
-    """Reads only, and takes its time. Raises UnknownPoolError and UnknownNameError."""
+    """Computes a forecast. It is slow and read-only. Raises UnknownPoolError and
+    UnknownNameError."""
     shifts = Shifts(past.crews, now_ms)
     force = Workforce(state, shifts, question.horizon_ms, question.wanted, question.viewer)
     usual = Usual(past.hours, past.days, now_ms)
@@ -88,7 +89,8 @@ def forecast(state: State, past: Past, now_ms: int, question: Question) -> Told:
 
 
 def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> Past:
-    """In a thread that may read the history. `live` are the runs of schedules that go on."""
+    """Reads the forecast's input in a history thread. `live` maps schedules to their current
+    job."""
     hours = stored(store.db, HOUR_MS, now_ms - HOURS_KEPT * HOUR_MS, "task")
     days = stored(store.db, DAY_MS, now_ms - DAYS * DAY_MS, "task")
     traces = read_traces(store, live)
@@ -96,7 +98,8 @@ def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> Past:
 
 
 def _priorities(store: Store, hours: list[Stored]) -> dict[Lane, int]:
-    """Of those that ran most. Sums have none, so the last job of each tells."""
+    """Returns the priority of the busiest lanes. Totals have no priorities, so it is taken from
+    each lane's latest job."""
     counted: Counter[Lane] = Counter()
     for step in hours:
         for (queue, task, _), total in step.sums():
@@ -115,42 +118,43 @@ def _priorities(store: Store, hours: list[Stored]) -> dict[Lane, int]:
     return found
 
 
-class _Making:
-    """A forecast on its way, and how many wait for it."""
+class _Pending:
+    """A forecast in progress and the number of callers that wait for it."""
 
     def __init__(self, task: asyncio.Task[Told]) -> None:
         self.task = task
-        self.askers = 0
+        self.waiters = 0
 
 
 class Forecasts:
-    """One a node."""
+    """A node's forecast service, which caches results and runs one computation at a time."""
 
     def __init__(self) -> None:
-        self._made: dict[Question, tuple[float, Told]] = {}  # good until then, by the loop's time
-        self._making: dict[Question, _Making] = {}  # at most one
+        self._made: dict[Question, tuple[float, Told]] = {}  # with its expiry in loop time
+        self._pending: dict[Question, _Pending] = {}  # at most one
 
     async def ask(self, question: Question, raft: RaftState, history: History) -> Told:
-        """Raises ForecastError and what `forecast` does. Who is cancelled takes the child with him,
-        unless others wait for it."""
+        """Returns a forecast. Raises ForecastError and the errors of `forecast`. Cancelling the
+        last waiting caller kills the child process."""
         until_s, told = self._made.get(question, (0.0, None))
         if told is not None and asyncio.get_running_loop().time() < until_s:
             return told
-        making = self._making.get(question)
-        if making is None:
-            if self._making:
+        pending = self._pending.get(question)
+        if pending is None:
+            if self._pending:
                 raise ForecastError("this node is making another forecast")
             task = asyncio.create_task(self._make(question, raft, history))
-            making = self._making[question] = _Making(task)
-        making.askers += 1
+            pending = self._pending[question] = _Pending(task)
+        pending.waiters += 1
         try:
-            await asyncio.wait((making.task,))  # `shield` logs what others who ask are told
-            return making.task.result()
+            # `shield` would log errors that other callers receive
+            await asyncio.wait((pending.task,))
+            return pending.task.result()
         finally:
-            making.askers -= 1
-            if not making.askers:  # it is made, has failed, or is of no use any more
-                del self._making[question]
-                making.task.cancel()
+            pending.waiters -= 1
+            if not pending.waiters:  # finished, failed or no longer wanted
+                del self._pending[question]
+                pending.task.cancel()
 
     async def _make(self, question: Question, raft: RaftState, history: History) -> Told:
         clock = asyncio.get_running_loop().time
@@ -175,17 +179,17 @@ async def _in_child(state: State, past: Past, now_ms: int, question: Question) -
             run_child(lambda: _work(state, past, now_ms, question, writer), writer)
     except OSError as error:
         os.close(reader)
-        raise ForecastError(f"no process could be started: {error}") from None
+        raise ForecastError(f"the forecast process could not be started: {error}") from None
     finally:
         os.close(writer)
-    heard = asyncio.ensure_future(asyncio.to_thread(_hear, reader, child))
+    heard = asyncio.ensure_future(asyncio.to_thread(_read_answer, reader, child))
     try:
         async with asyncio.timeout(TIME_S):
             answer = await asyncio.shield(heard)
     except TimeoutError:
-        raise ForecastError(f"it would take longer than {TIME_S:.0f} seconds") from None
+        raise ForecastError(f"the forecast would take longer than {TIME_S:.0f} seconds") from None
     finally:
-        if not heard.done():  # only then the number is still that of the child
+        if not heard.done():  # once the child is reaped, its pid may be reused
             with contextlib.suppress(ProcessLookupError):
                 os.kill(child, signal.SIGKILL)
     if answer.startswith(GOOD):
@@ -198,16 +202,17 @@ async def _in_child(state: State, past: Past, now_ms: int, question: Question) -
 
 
 def _work(state: State, past: Past, now_ms: int, question: Question, pipe: int) -> None:
-    """Ends by itself if the node has gone, or if it takes what the node needs."""
+    """Runs in the child. CPU and memory limits end it if it is orphaned or would starve the
+    node."""
     resource.setrlimit(resource.RLIMIT_CPU, (round(TIME_S), round(TIME_S)))
-    with contextlib.suppress(OSError):  # there is no such file but on Linux
+    with contextlib.suppress(OSError):  # /proc exists only on Linux
         pages = int(Path("/proc/self/statm").read_text().split()[0])
         most = pages * resource.getpagesize() + MORE_BYTES_MAX
         resource.setrlimit(resource.RLIMIT_AS, (most, most))
-    _write(_told(state, past, now_ms, question), pipe)
+    _write(_encoded_result(state, past, now_ms, question), pipe)
 
 
-def _told(state: State, past: Past, now_ms: int, question: Question) -> bytes:
+def _encoded_result(state: State, past: Past, now_ms: int, question: Question) -> bytes:
     try:
         return GOOD + msgspec.msgpack.encode(forecast(state, past, now_ms, question))
     except tuple(REFUSALS.values()) as error:
@@ -221,7 +226,7 @@ def _write(answer: bytes, pipe: int) -> None:
         left = left[os.write(pipe, left) :]
 
 
-def _hear(reader: int, child: int) -> bytes:
+def _read_answer(reader: int, child: int) -> bytes:
     with os.fdopen(reader, "rb") as answer:
         told = answer.read()
     os.waitpid(child, 0)

@@ -1,6 +1,6 @@
-"""Kinds of jobs for a forecast: what may take them, what limits them, and whose turn it is.
+"""Classifies jobs for the simulation by their eligible workers, limits and fair-share weights.
 
-What may start is asked of the gates and limits that the dispatcher asks, too.
+It uses the same gates and limits as the dispatcher to decide what may start.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from cluster.machine.state import State
 from cluster.policy.dispatch import Facts, shut
 from cluster.policy.forecast import ENDLESS, Kind, Limit, Share
 
-ASSUMED_MS = 10_000.0  # of a task that has never ended
+ASSUMED_MS = 10_000.0  # run time assumed for a task that has never finished
 
 
 class Kinds:
-    """All that were asked for, by their numbers."""
+    """A registry of job kinds. It creates them on demand and identifies them by their index in
+    `all`."""
 
     def __init__(self, state: State, force: Workforce, usual: Usual, now_ms: int) -> None:
         self._state, self._force, self._usual, self._now_ms = state, force, usual, now_ms
@@ -50,7 +51,7 @@ class Kinds:
         self._priorities.setdefault((queue, task), priority)
 
     def usual(self, queue: str, task: str) -> int:
-        """Of jobs that are not there yet."""
+        """Returns the kind for future jobs of this queue and task."""
         return self.of(queue, task, self._priorities.get((queue, task), PRIORITY_DEFAULT))
 
     # -- kinds -----------------------------------------------------------------------------------
@@ -63,7 +64,7 @@ class Kinds:
         return self._known[key]
 
     def lasting(self, kind: int, run_ms: float) -> int:
-        """The same kind, but its jobs run for just so long."""
+        """Returns a variant of `kind` with a fixed run time and no retries."""
         if (kind, run_ms) not in self._lasting:
             self._lasting[kind, run_ms] = len(self.all)
             self.all.append(replace(self.all[kind], runs_ms=(max(run_ms, 1.0),), again=0.0))
@@ -91,13 +92,13 @@ class Kinds:
         ]
         for subject, cost in asks:
             if subject in self._crowds.rooms:
-                limits.append((self._together(subject, "key_limit"), cost))
+                limits.append((self._shared_limit(subject, "key_limit"), cost))
         if wants is not None and wants.resources:
             places = sum(force.crews[pool].places(wants) for pool in pools)
             limits.append((self._add(Limit("resources", places)), 0))
         for name in dict.fromkeys(locks):
-            limits.append((self._together(lock(name), "lock"), 0))
-        tenant, share = self._whose_turn(queue)
+            limits.append((self._shared_limit(lock(name), "lock"), 0))
+        tenant, share = self._fair_shares(queue)
         return Kind(
             queue, task, priority, habit.runs_ms, tuple(pools), tuple(limits), gate, tenant, share,
             habit.again, habit.pause_ms,
@@ -124,7 +125,7 @@ class Kinds:
             )
         return self._subjects[subject]
 
-    def _whose_turn(self, queue: str) -> tuple[int, int]:
+    def _fair_shares(self, queue: str) -> tuple[int, int]:
         if not self._takes_turns:
             return -1, -1
         room, tenant = self._room, self._room.tenant_of(queue)
@@ -141,19 +142,20 @@ class Kinds:
     # -- many keys -------------------------------------------------------------------------------
 
     def relevant(self, asks: Asks) -> Asks:
-        """Those that anything is said of."""
+        """Keeps only the keys that a limit or an open circuit breaker may affect."""
         tables = self._state.tables
         if tables.breakers.open:
             return asks
         return tuple(each for each in asks if tables.limits.of_key(each[0]) is not None)
 
     def join(self, jobs: Mapping[Apart, int]) -> Mapping[Apart, Apart]:
-        """What so many jobs of each count as, if not as themselves. Before their kinds are made."""
+        """Groups rare keys and locks, given job counts, and returns each job class's grouped form.
+        Call it before creating their kinds."""
         self._crowds = Crowds(self._state, jobs)
         return self._crowds.joined
 
-    def _together(self, subject: Subject, gate: str) -> int:
-        """Of a crowd or a lock."""
+    def _shared_limit(self, subject: Subject, gate: str) -> int:
+        """Returns the index of the shared limit for a group of key values or a lock."""
         if subject not in self._subjects:
             places, starts, at_once = self._crowds.room_of(subject)
             tolerance_ms = at_once / starts if starts < ENDLESS else 0.0

@@ -1,4 +1,4 @@
-"""What a forecast is made without: queues, tasks and schedules, as if they had no jobs."""
+"""Excludes queues, tasks and schedules from a forecast, as if they had no jobs."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ LISTS = {"queue": "queues list", "task": "report --by task", "schedule": "schedu
 
 
 class UnknownNameError(Exception):
-    """Nothing would be left out: the name is probably a slip."""
+    """A name to exclude matches nothing and is probably misspelled."""
 
 
 def leaves_out(without: AbstractSet[LeftOut], lane: Lane) -> bool:
-    """A tenant may leave out its own jobs of a task."""
+    """Whether a lane is excluded. A task name with a tenant prefix matches only that tenant's
+    jobs."""
     tasks = ("task", lane[1]), ("task", own_task(lane))
     return ("queue", lane[0]) in without or not without.isdisjoint(tasks)
 
@@ -27,7 +28,7 @@ def leaves_out(without: AbstractSet[LeftOut], lane: Lane) -> bool:
 def require_known(
     state: State, usual: Usual, without: AbstractSet[LeftOut], viewer: Viewer
 ) -> None:
-    """Raises UnknownNameError for what had no jobs lately, has none, and will have none."""
+    """Raises UnknownNameError for an excluded name without recent, current or scheduled jobs."""
     if not without:
         return
     tables = state.tables
@@ -38,6 +39,6 @@ def require_known(
         if not is_known and not any(leaves_out({(kind, name)}, lane) for lane in lanes):
             shown = told(name).removeprefix(viewer.prefix)
             raise UnknownNameError(
-                f"no {kind} {shown} has had jobs lately, so there is nothing to leave out: look at "
-                f"its name with `quorate {LISTS[kind]}`"
+                f"no {kind} {shown} has had jobs lately, so there is nothing to leave "
+                f"out: check the name with `quorate {LISTS[kind]}`"
             )

@@ -1,5 +1,7 @@
-"""What new jobs will be like: the sums of the history know no keys, locks and priorities, so new
-ones are taken to have those of the jobs that are there."""
+"""Predicts the keys, locks and priorities of future jobs by sampling the jobs that exist now.
+
+The history's totals do not record these properties.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +13,12 @@ from itertools import accumulate
 from cluster.history.totals import HOUR_MS
 from cluster.insight.forecast.arrivals import Lane
 
-DRAWS_MAX = 16  # from jobs that come together
-GOLDEN = (5**0.5 - 1) / 2  # its multiples spread evenly, wherever one stops
+DRAWS_MAX = 16  # samples per group of jobs that arrive together
+GOLDEN = (5**0.5 - 1) / 2  # its multiples form a low-discrepancy sequence
 
 
 class Mix:
-    """Kinds of jobs by queue and task."""
+    """The distribution of job kinds in each queue and task."""
 
     def __init__(self) -> None:
         self._seen: defaultdict[Lane, Counter[int]] = defaultdict(Counter)
@@ -25,14 +27,14 @@ class Mix:
         self._drawn = 0
 
     def see(self, lane: Lane, kind: int, jobs: int, due_ms: float) -> None:
-        """So many of this kind are there. Those of the last hour tell more than what was left over
-        of earlier ones, of which there may be many."""
+        """Records existing jobs of a kind. `draw` prefers those that became due in the last hour,
+        because an old backlog is less representative."""
         self._seen[lane][kind] += jobs
         if -HOUR_MS < due_ms <= 0:
             self._new[lane][kind] += jobs
 
     def draw(self, lane: Lane, jobs: int) -> Iterator[tuple[int, int]]:
-        """Kinds for so many new jobs, and how many are of each; nothing if none is there."""
+        """Yields (kind, count) for `jobs` new jobs, or nothing if the lane has no existing jobs."""
         if lane not in self._seen:
             return
         if lane not in self._sums:

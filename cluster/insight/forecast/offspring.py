@@ -1,7 +1,7 @@
-"""What the history knows of the jobs that came while the last runs of schedules went on.
+"""Finds in the history the child jobs of each schedule's recent runs.
 
-No job says who submitted it. But work belongs to the job that has called it, or with whose id its
-key begins, and ids rise with time: so it lies in the chunks just behind the run.
+Jobs do not record their parent. A job counts as a child if the run called it or if its key starts
+with the run's id. Ids increase over time, so children are in the chunks just after the run.
 """
 
 from __future__ import annotations
@@ -25,23 +25,24 @@ from cluster.insight.forecast.arrivals import Lane
 from cluster.machine.jobs.makers import MARK
 from cluster.machine.state import State
 
-READ_S = 0.3  # of CPU time, for all schedules together: the node's loop waits for this thread
-RUNS = 2  # that completed, of each schedule
-LOOKED_AT_MAX = 50  # runs, among which these are
+READ_S = 0.3  # CPU time for all schedules together; this thread competes with the event loop
+RUNS = 2  # completed runs read per schedule
+LOOKED_AT_MAX = 50  # recent runs searched to find them
 LIVE_MAX = 1_000  # runs that are under way
-AFTER_MS = 10_000  # at least so long behind a run shows which jobs come anyway
-NEAR = 1 << BAND_BITS  # ids around a run, among which are the runs that began with it
+AFTER_MS = 10_000  # minimum time scanned after a run, to recognise unrelated jobs
+NEAR = 1 << BAND_BITS  # id distance within which other runs count as concurrent
 NO_END = 1 << 62
 CALLED, OF_WORKFLOW = f"{MARK}job ", "workflow:"
 
-# Keys of who knows some queues only are stored behind a mark.
+# A key from a caller that is restricted to some queues is stored with a prefix.
 _KEY = re.compile(r"(?:[^\x1f]*\x1f)?([0-9]{1,18})(?![^\W_])")
 _STEP = re.compile(rf"{OF_WORKFLOW}([0-9]{{1,18}})/(.*)")
 
 
 class Origin(NamedTuple):
-    """`is_own`: their keys or their caller say that they belong to the run. Whose a `workflow` is,
-    only the state knows. `is_deeper`: they belong to a later job, which may be its own."""
+    """Where a group of jobs came from. `is_own`: their key or caller ties them to the run.
+    `workflow`: their workflow's id, whose parent only the state knows. `is_deeper`: their parent is
+    a later job, which may itself be a child of the run."""
 
     lane: Lane
     is_own: bool = False
@@ -52,7 +53,8 @@ class Origin(NamedTuple):
 
 
 class Brood(Struct):
-    """Jobs of one origin. Together they ran for `busy_ms`, and were due or ran for `open_ms`."""
+    """Statistics for jobs of one origin. `busy_ms` is their total run time, and `open_ms` their
+    total time from due to finished."""
 
     jobs: int = 0
     first_due_ms: int = NO_END
@@ -73,7 +75,8 @@ class Brood(Struct):
 
 
 class Trace(NamedTuple):
-    """A run, and what came behind it and has ended. `others` are runs of about the same time."""
+    """A run of a schedule and the finished jobs submitted after it. `others` are the ids of
+    concurrent runs."""
 
     job_id: int
     start_ms: int
@@ -83,8 +86,8 @@ class Trace(NamedTuple):
 
 
 class Traces(NamedTuple):
-    """By schedule: its last runs that completed, the newest first, and the one that is under way.
-    There was no time for those in `unread`, nor for any from `unread_from` on."""
+    """By schedule, the traces of its last completed runs (newest first) and of its current run.
+    Time ran out for the schedules in `unread` and for all from `unread_from` on."""
 
     ended: Mapping[str, Sequence[Trace]] = {}
     live: Mapping[str, Trace] = {}
@@ -96,19 +99,20 @@ class Traces(NamedTuple):
 
 
 def maker_of(key: str) -> int:
-    """The job with whose id a stored key begins, or 0. Workers go by the same rule."""
+    """Returns the job id that a stored key starts with, or 0. Workers use the same rule."""
     found = _KEY.match(key)
     return int(found[1]) if found else 0
 
 
 def live_runs(state: State) -> dict[str, int]:
-    """The last job of schedules that have any. It is quick enough for the loop."""
+    """Returns the latest job id of each schedule with live runs. Fast enough for the event loop."""
     schedules, names = state.tables.schedules, islice(state.tables.runs, LIVE_MAX)
     return {name: schedules[name].last_job_id for name in names if name in schedules}
 
 
 def read_traces(store: Store, live: Mapping[str, int]) -> Traces:
-    """In a thread that may read the history. No schedule gets more than half the time left."""
+    """Reads the schedules' traces in a history thread. Each schedule gets at most half of the
+    remaining time."""
     end_s, ended, going = time.thread_time() + READ_S, dict[str, list[Trace]](), dict[str, Trace]()
     unread, name = set[str](), ""
     with store.moment():
@@ -126,7 +130,7 @@ def read_traces(store: Store, live: Mapping[str, int]) -> Traces:
                     unread.add(name)
             ended[name] = traces
             if traces and traces[0].broods and name in live:
-                with suppress(TimeoutError):  # then what lives tells how far it has come
+                with suppress(TimeoutError):  # without it, live jobs show the run's progress
                     going[name] = _trace(store, live[name], 0, NO_END, until_s)
     return Traces(ended, going, frozenset(unread), name or None)
 
@@ -139,7 +143,7 @@ def _completed(store: Store, name: str) -> Iterator[FinishedJob]:
 
 
 def _trace(store: Store, job_id: int, start_ms: int, end_ms: int, until_s: float) -> Trace:
-    """Raises TimeoutError."""
+    """Collects the jobs submitted after a run. Raises TimeoutError at thread CPU time `until_s`."""
     others = frozenset(schedule_runs.run_ids_between(store.db, job_id - NEAR, job_id + NEAR))
     trace = Trace(job_id, start_ms, end_ms, {}, others - {job_id})
     last_ms = end_ms + max(AFTER_MS, (end_ms - start_ms) // 2)
@@ -156,9 +160,9 @@ def _trace(store: Store, job_id: int, start_ms: int, end_ms: int, until_s: float
 
 
 def _count(trace: Trace, rows: Chunk, last_ms: int) -> None:
-    """Neighbours that are alike count at once, as there may be a million."""
-    alike = ("queue", "name", "tags", "schedule_id", "status")
-    queues, tasks, tags, schedules, statuses = map(rows.column, alike)
+    """Adds a chunk's jobs to the trace, handling consecutive similar jobs together for speed."""
+    fields = ("queue", "name", "tags", "schedule_id", "status")
+    queues, tasks, tags, schedules, statuses = map(rows.column, fields)
     first, end = (
         bisect_right(rows.ids, trace.job_id),
         bisect_right(rows.column("created_ms"), last_ms),
@@ -168,7 +172,7 @@ def _count(trace: Trace, rows: Chunk, last_ms: int) -> None:
     keys, due, started, ended = map(
         rows.column, ("unique_key", "run_at_ms", "started_ms", "finished_ms")
     )
-    edges = [first, *(each for each in rows.stretches(alike) if first < each < end), end]
+    edges = [first, *(each for each in rows.stretches(fields) if first < each < end), end]
     for start, stop in pairwise(edges):
         if schedules[start] or statuses[start] in ("cancelled", "skipped"):
             continue
@@ -185,7 +189,7 @@ def _count(trace: Trace, rows: Chunk, last_ms: int) -> None:
 
 
 def _origin(trace: Trace, lane: Lane, tags: Sequence[str], key: str) -> Origin | None:
-    """None: they belong to another run."""
+    """Classifies jobs by their key and tags. Returns None if they belong to another run."""
     maker, is_called = maker_of(key), False
     for tag in tags:
         if step := _STEP.match(tag):

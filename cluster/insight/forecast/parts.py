@@ -1,4 +1,7 @@
-"""What has an end that somebody waits for: runs of schedules, workflows, and jobs behind others."""
+"""Builds the dependency graph of *parts*: groups of jobs whose finish time the forecast tracks.
+
+Parts model runs of schedules, workflow steps, and jobs that depend on other jobs.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +23,17 @@ from cluster.policy.forecast import ENDLESS, Part
 from cluster.policy.timing import TimingError, next_occurrence
 
 PARTS_MAX = 20_000
-RUNS_MAX = 5_000  # of schedules, whose times are looked up one by one
-RUNS_MIN = 2  # of each
+RUNS_MAX = 5_000  # fire times computed exactly, over all schedules
+RUNS_MIN = 2  # per schedule
 
 
 class Named(Struct):
-    """Whose end is told. Times as in an outlook; `due_ms`: when it must have ended. `queues` are
-    all that it needs; `waits_for`: why nobody can know its end. The run of a schedule has a
-    `job_id` once it is there, `needs` the queues of what it waits for, and may rest on `guesses`
-    about that."""
+    """A schedule run or workflow whose finish time is reported. Times are milliseconds from now.
+
+    `due_ms` is its deadline, and `queues` are the queues that it uses. `waits_for` says why its end
+    cannot be predicted. A schedule run also has a `job_id` once launched, the queues of its
+    children in `needs`, and assumptions about them in `guesses`.
+    """
 
     what: Literal["schedule", "workflow"]
     name: str
@@ -43,7 +48,7 @@ class Named(Struct):
 
 
 class Parts:
-    """Of a state at this moment. `of_job` has the part of each job that belongs to one."""
+    """The parts of the current state. `of_job` maps individually tracked jobs to their parts."""
 
     def __init__(self, state: State, kinds: Kinds, now_ms: int, horizon_ms: float) -> None:
         self._state, self._kinds = state, kinds
@@ -52,9 +57,10 @@ class Parts:
         self.named: list[Named] = []
         self.workflows: dict[int, Named] = {}  # by id
         self.of_job: dict[int, int] = {}
-        self._ranges: list[tuple[int, int, int]] = []  # first, behind the last, part
-        self.more: list[tuple[int, float, float]] = []  # kind, first, every: runs without a part
-        self.is_cut = False  # there are more than are looked at
+        self._ranges: list[tuple[int, int, int]] = []  # (first id, end id, part)
+        # (kind, first time, interval) of runs without a part
+        self.more: list[tuple[int, float, float]] = []
+        self.is_cut = False  # True if PARTS_MAX was reached
 
     def add(self, part: Part) -> int:
         self.all.append(part)
@@ -62,11 +68,11 @@ class Parts:
 
     @property
     def has_ranges(self) -> bool:
-        """Whether some jobs belong to a part because of their numbers."""
+        """Whether any jobs belong to a part through a range of ids."""
         return bool(self._ranges)
 
     def edges(self) -> set[int]:
-        """The ids at which `find` may give something else than for the one before."""
+        """Returns the ids at which the result of `find` may change."""
         of_ranges = (edge for first, end, _ in self._ranges for edge in (first, end))
         return {*self.of_job, *(job_id + 1 for job_id in self.of_job), *of_ranges}
 
@@ -77,19 +83,19 @@ class Parts:
         return -1
 
     def find(self, job_id: int) -> int:
-        """The part of a job, -1 if its end matters to nobody."""
+        """Returns a job's part, or -1 if its finish time is not tracked."""
         found = self.of_job.get(job_id, -1)
         return found if found >= 0 or not self._ranges else self._in_range(job_id)
 
     def _watch(self, job_id: int) -> int:
-        """The same of a job that something waits for."""
+        """Returns a job's part, and creates one if it has none."""
         found = self.find(job_id)
         if found < 0:
             found = self.of_job[job_id] = self.add(Part())
         return found
 
     def watch_all(self, job_ids: list[int]) -> set[int]:
-        """The parts of many jobs; those that have none get one together."""
+        """Returns the parts of these jobs. Jobs without a part share one new part."""
         parts = {job_id: self.find(job_id) for job_id in sorted(job_ids)}
         found, ranges = {*parts.values()} - {-1}, list[list[int]]()
         for job_id in (job_id for job_id, part in parts.items() if part < 0):
@@ -133,12 +139,12 @@ class Parts:
             part = self.add(Part(lots=((kind, 1),), due_ms=due_ms))
             next_ms = fires_ms[place + 1] - now_ms if place + 1 < len(fires_ms) else None
             self._name_run(row, part, due_ms, next_ms)
-        if len(fires_ms) > most:  # others come at the pace of these
+        if len(fires_ms) > most:  # extrapolate further runs at the same rate
             every_ms = max((fires_ms[-1] - fires_ms[0]) / most, 1.0)
             self.more.append((kind, fires_ms[-1] - now_ms + every_ms, every_ms))
 
     def _fires_ms(self, row: ScheduleRow, most: int) -> list[int]:
-        """The next runs up to the first behind the horizon; one more than `most` if there are."""
+        """Returns the next fire times through the first beyond the horizon, at most `most` + 1."""
         if row.paused or not row.next_fire_ms:
             return []
         end_ms, found = self._now_ms + self._horizon_ms, [row.next_fire_ms]
@@ -182,7 +188,7 @@ class Parts:
             part.after = tuple(numbers[edge.step] for edge in plan.after)
             fails = [edge.on == "failure" for edge in plan.after]
             if fails and all(fails):
-                continue  # it is expected to be left out
+                continue  # assume no failure, so this step is skipped
             if plan.wait is not None:
                 event = self._read_wait(plan, step, part)
                 waits_for = waits_for or event
@@ -227,7 +233,8 @@ class Parts:
     # -- jobs behind others ----------------------------------------------------------------------
 
     def read_dependents(self) -> None:
-        """Each group waits for jobs before it, whose own groups have been read by then."""
+        """Adds a part for each group of dependent jobs. Dependencies are older, so their parts
+        already exist."""
         jobs = self._state.tables.jobs
         for row in self._state.tables.dependents.rows():
             if len(self.all) >= PARTS_MAX:
@@ -242,7 +249,7 @@ class Parts:
             due_ms = row.run_at_ms - self._now_ms if row.run_at_ms else 0.0
             number = self.add(Part(after, ((kind, row.count),), due_ms))
             own = self.find(row.first)
-            if own >= 0:  # a step of a workflow that waits for more than its steps
+            if own >= 0:  # a workflow step that also depends on jobs outside the workflow
                 self.all[own].after = (*self.all[own].after, number)
             else:
                 self._ranges.append((row.first, row.first + row.count, number))

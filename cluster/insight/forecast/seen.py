@@ -1,5 +1,7 @@
-"""What of a forecast is for whoever asked. There may be queues by the ten thousand, so this is done
-in the child, and the loop gets no more than an answer can hold."""
+"""Filters a forecast to what the caller may see, and truncates it.
+
+This runs in the child process, so the event loop never handles tens of thousands of queues.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +17,14 @@ ELSEWHERE = "too little is known of the jobs that it waits for"
 
 
 def seen(told: Told, viewer: Viewer) -> Told:
-    """Sums over all that he may see, and what gives people something to do first."""
+    """Returns the queues and runs that the viewer may see, most urgent first, with their total
+    backlog."""
     sees = viewer.sees
     queues = [each for each in told.queues if sees is None or sees.have(each.queue)]
     runs = [each for each in told.runs if sees is None or all(map(sees.have, each.queues))]
     for run in runs:
-        if sees is not None and not all(map(sees.have, run.needs)):  # these would name their tasks
+        # the texts would reveal hidden task names
+        if sees is not None and not all(map(sees.have, run.needs)):
             run.unknown, run.few = [ELSEWHERE] if run.unknown else [], []
     waits = [0] * max((len(each.waits) for each in queues), default=0)
     for each in queues:

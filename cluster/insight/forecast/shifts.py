@@ -1,5 +1,7 @@
-"""How many workers will be there: as many as at the same time of the last two days, if these were
-alike, and for as much more or fewer as are there now."""
+"""Predicts worker counts from the same time of day on the last two days, if those days agree.
+
+The prediction is scaled by the ratio of the current count to yesterday's.
+"""
 
 from __future__ import annotations
 
@@ -13,20 +15,21 @@ from cluster.history.crews import Count, Queues
 from cluster.history.totals import DAY_MS, HOUR_MS
 
 STEP_MS = 600_000
-ALIKE = 2.0  # so many times as many workers on one day as on the other are not usual
-DOUBT_STEPS = HOUR_MS // STEP_MS  # who comes a little later on one of the days is still on time
+SIMILAR_RATIO = 2.0  # two days whose counts differ by more than this factor disagree
+# the days must disagree this long; a slightly late start is tolerated
+DOUBT_STEPS = HOUR_MS // STEP_MS
 
 
 class Shift(NamedTuple):
-    """`changes`: how many workers are there from when on, in ms from now. `doubt_ms`: from when on
-    the last two days do not tell; None: they do."""
+    """The predicted size of a pool. `changes` are (ms from now, workers). `doubt_ms` is the time
+    from which the last two days disagree, or None."""
 
     changes: tuple[tuple[float, float], ...] = ()
     doubt_ms: float | None = None
 
 
 class Shifts:
-    """By what the history knows of workers."""
+    """Predicts pool sizes from the worker counts in the history."""
 
     def __init__(self, counts: Iterable[Count], now_ms: int) -> None:
         self._now_ms = now_ms
@@ -37,16 +40,16 @@ class Shifts:
 
     @property
     def knows_day(self) -> bool:
-        """Whether a whole day is known."""
+        """Whether the data covers at least 24 hours."""
         return bool(self._known) and self._known[0][0] <= self._now_ms - DAY_MS
 
     def _at(self, at_ms: float, queues: Queues) -> int | None:
-        """How many were there; None if nobody knows."""
+        """Returns the number of workers for these queues at a past time, or None if unknown."""
         place = bisect_right(self._known, at_ms, key=lambda known: known[0])
         return self._known[place - 1][1].get(queues, 0) if place else None
 
     def of(self, queues: Queues, present: int, horizon_ms: float) -> Shift:
-        """What will become of the workers of these queues, of whom so many are there."""
+        """Predicts the size of the pool for `queues`, which has `present` workers now."""
         if not self.knows_day:
             return Shift()
         before = self._at(self._now_ms - DAY_MS, queues)
@@ -57,7 +60,7 @@ class Shifts:
             then_ms = self._now_ms + after_ms - DAY_MS * (1 + (after_ms - 1) // DAY_MS)
             one, other = self._at(then_ms, queues) or 0, self._at(then_ms - DAY_MS, queues)
             low, high = sorted((one, one if other is None else other))
-            unlike = unlike + 1 if high > ALIKE * low else 0
+            unlike = unlike + 1 if high > SIMILAR_RATIO * low else 0
             if unlike == DOUBT_STEPS:
                 doubt_ms = float(after_ms - (unlike - 1) * STEP_MS)
                 return Shift(tuple(each for each in changes if each[0] < doubt_ms), doubt_ms)

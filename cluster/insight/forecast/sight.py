@@ -1,6 +1,6 @@
-"""The state as a forecast sees it: everything that waits, runs and will come, counted by kinds.
+"""Builds the forecast's input: all waiting, running and expected jobs, counted by kind.
 
-Read in a forked child, so it may take its time and must change nothing that others see.
+It runs in a forked child, so it may be slow but must not change anything outside the process.
 """
 
 from __future__ import annotations
@@ -28,24 +28,27 @@ from cluster.machine.state import State
 from cluster.machine.tables import Block, Job, SpecRow
 from cluster.policy.forecast import Lot, Outlook, Running
 
-MOMENTS = 1_440  # jobs that are due in the same one count together
-PARTS = 4  # in which the jobs of a step come, unless they do at once
+MOMENTS = 1_440  # time buckets over the horizon; jobs due in the same bucket are counted together
+PARTS = 4  # batches into which a step's arrivals are split, unless they come in a burst
 
 
 class Sight(Struct):
-    """`unlike`: queues in which much more or less came within the last hour than a day before, as
-    how many came and were expected. `unknown`: tasks whose run times nobody knows, by queue.
-    `steady`: queues of which nobody knows how many jobs will come, though some always do.
-    `doubts_ms`: from when on nobody knows the workers of a pool. `few`: how many runs are known
-    of a queue and task, where that is too few to rely on. `waiting`: the jobs that exist and are
-    due, by queue."""
+    """The simulation's input (`outlook`) and the facts needed to explain its result.
+
+    * `unlike`: (actual, expected) arrivals for queues whose last hour differs from the day before.
+    * `unknown`: tasks without a known run time, by queue.
+    * `steady`: queues with continuous arrivals but too little history to predict them.
+    * `doubts_ms`: the time from which a pool's size is unknown.
+    * `few`: the number of known runs for lanes that have too few.
+    * `waiting`: the number of due jobs by queue.
+    """
 
     outlook: Outlook
     named: list[Named]
     knows_day: bool
     unlike: dict[str, tuple[int, int]]
     unknown: dict[str, set[str]]
-    later: dict[str, dict[float, int]]  # jobs that are there and not due yet, by queue and time
+    later: dict[str, dict[float, int]]  # existing jobs that are not due yet, by queue and time
     is_cut: bool
     steady: set[str]
     doubts_ms: dict[int, float]
@@ -72,11 +75,13 @@ class _Reader:
         self._specs: dict[int, SpecRow] = {}
         self._aparts: dict[int, Apart] = {}
         self._left_out: set[int] = set()
-        self._waiting: Counter[tuple[int, Apart, int, int]] = Counter()  # spec, part, moment
-        self._again: Counter[tuple[int, int]] = Counter()  # of these, due for another attempt
+        # keyed by (spec, constraints, part, time bucket)
+        self._waiting: Counter[tuple[int, Apart, int, int]] = Counter()
+        self._again: Counter[tuple[int, int]] = Counter()  # the retries among them
         self._running: list[tuple[Job, Apart]] = []
-        self._known: defaultdict[Lane, Counter[int]] = defaultdict(Counter)  # to come, by step
-        self._behind: Counter[Lane] = Counter()  # to come once others have ended
+        # known future jobs, by step
+        self._known: defaultdict[Lane, Counter[int]] = defaultdict(Counter)
+        self._dependent: Counter[Lane] = Counter()  # jobs that wait for other jobs
         tables = state.tables
         keyed = tables.job_keys
         matters = bool(tables.limits.keys or tables.breakers.open or keyed.placed)
@@ -108,7 +113,7 @@ class _Reader:
             if id(block.kind) not in self._left_out:
                 inside = edges[bisect_right(edges, block.id) : bisect_left(edges, block.end)]
                 for start, end in pairwise([block.id, *inside, block.end]):
-                    self._read_stretch(block, start, end)
+                    self._read_range(block, start, end)
 
     # -- jobs ------------------------------------------------------------------------------------
 
@@ -124,7 +129,8 @@ class _Reader:
         return asks, row.wants if row is not None else None, turn.locks
 
     def _read_rows(self, jobs: list[Job]) -> None:
-        """There may be millions, so those that nothing sets apart are counted at once."""
+        """Counts jobs that have rows. There may be millions, so ordinary jobs are counted in
+        bulk."""
         special = [self._keyed, self._turns, self.parts.of_job]
         if any(special) or self.parts.has_ranges:
             keyed, turns, find = self._keyed, self._turns, self.parts.find
@@ -139,7 +145,7 @@ class _Reader:
         self._running += [(job, PLAIN) for job in jobs if job.state == running]
         self._specs.update({id(job.kind): job.kind for job in jobs})
         now_ms = self._now_ms
-        alike = Counter(
+        counts = Counter(
             [
                 (
                     id(job.kind),
@@ -151,7 +157,7 @@ class _Reader:
                 if job.state != running and job.run_at_ms != lifecycle.FOR_JOBS_MS
             ]
         )
-        for (spec_id, moment, is_again), count in alike.items():
+        for (spec_id, moment, is_again), count in counts.items():
             if spec_id not in self._left_out:
                 self._waiting[spec_id, PLAIN, -1, int(moment)] += count
                 self._again[spec_id, int(moment)] += count * is_again
@@ -165,9 +171,9 @@ class _Reader:
         elif id(spec) not in self._left_out:
             self._wait(spec, apart, job.id, job.run_at_ms, 1)
 
-    def _read_stretch(self, block: Block, start: int, end: int) -> None:
-        """Neighbours that differ by their keys at most. So a workflow or a lock elsewhere costs a
-        million others no step each."""
+    def _read_range(self, block: Block, start: int, end: int) -> None:
+        """Counts a range of a block's jobs that differ at most in their keys. Working by range
+        keeps one workflow or lock from forcing a per-job pass over a million others."""
         by_keys: Mapping[KeyRow | None, int] = {None: block.count(start, end)}
         if self._keyed:
             by_keys = Counter(map(self._keyed.get, block.ids_between(start, end)))
@@ -179,15 +185,16 @@ class _Reader:
         part = self.parts.find(job_id)
         if due_ms == lifecycle.FOR_JOBS_MS:
             if not apart[2] or self._state.tables.dependents.of(job_id) is not None:
-                return  # it belongs to a part that begins when others have ended
-            due_ms = self._now_ms  # it stands in line for a lock
+                return  # already counted in a part that waits for other jobs
+            due_ms = self._now_ms  # it is waiting for a lock
         self._specs[id(spec)] = spec
-        # What is due in a few seconds belongs to the next moment: it does not wait now.
+        # A job that is due in a few seconds goes into the next bucket, because it is not waiting
+        # yet.
         moment = int((due_ms - self._now_ms) // self._moment_ms or due_ms > self._now_ms)
         self._waiting[id(spec), apart, part, moment] += jobs
 
     def _join(self) -> None:
-        """Those that count as a crowd are alike from here on."""
+        """Replaces rare keys and locks with their groups in all counts."""
         asked = Counter(apart for _, apart in self._running)
         for (_, apart, _, _), jobs in self._waiting.items():
             asked[apart] += jobs
@@ -198,7 +205,7 @@ class _Reader:
             self._running = [(job, joined[apart]) for job, apart in self._running]
 
     def count(self) -> list[Running]:
-        """Everything that was read, by kinds."""
+        """Converts the counted jobs into simulation input by kind, and returns the running jobs."""
         self._join()
         for (spec_id, apart, part, moment), jobs in self._waiting.items():
             spec = self._specs[spec_id]
@@ -225,7 +232,7 @@ class _Reader:
             self._see_new(job.kind.lane, kind, 1, came_ms - self._now_ms)
             pool = self._force.of_worker.get(job.worker_id, -1)
             if pool >= 0 and busy[pool] >= self._force.pools[pool].slots:
-                # There shall be fewer workers: it begins anew.
+                # The scenario has fewer workers, so this job starts again.
                 self.lots.append(Lot(kind, 1, job.run_at_ms - self._now_ms, self._part(job)))
             else:
                 found.append(self._run(job, kind, pool))
@@ -233,7 +240,8 @@ class _Reader:
         return found
 
     def _see_new(self, lane: Lane, kind: int, jobs: int, due_ms: float) -> None:
-        """These tell what comes, and when."""
+        """Records existing first attempts as evidence for the kinds and times of future
+        arrivals."""
         if jobs > 0:
             self._mix.see(lane, kind, jobs, due_ms)
             if due_ms <= 0:
@@ -248,7 +256,7 @@ class _Reader:
     def _run(self, job: Job, kind: int, pool: int) -> Running:
         runs_ms, ran_ms = self.kinds.all[kind].runs_ms, self._now_ms - job.started_ms
         longer = [each for each in runs_ms if each > ran_ms]
-        # One that runs for longer than any other did is taken to end soon.
+        # A job that has outlasted all known run times is assumed to end soon.
         left_ms = longer[job.id % len(longer)] - ran_ms if longer else self._moment_ms
         left_ms = min(left_ms, job.kind.spec.timeout_ms)
         return Running(kind, pool, left_ms, 1, self._part(job), max(ran_ms, 0.0))
@@ -259,14 +267,14 @@ class _Reader:
         self._known[lane][int(self._now_ms + due_ms) // STEP_MS] += jobs
 
     def expect(self) -> None:
-        """Adds what comes every day. What is known to come is part of that."""
+        """Adds the jobs that the daily pattern predicts, minus those already known to be coming."""
         for usual in self._awaiting.usual:
             self._come(*usual)
         for number, part in enumerate(self.parts.all):
             for kind, jobs in part.lots if number not in self._awaiting.stages else ():
                 spec = self.kinds.all[kind]
                 if part.after:
-                    self._behind[spec.queue, spec.task] += jobs
+                    self._dependent[spec.queue, spec.task] += jobs
                 else:
                     self._come((spec.queue, spec.task), part.due_ms, jobs)
         for kind, first_ms, every_ms in self.parts.more:
@@ -291,9 +299,9 @@ class _Reader:
             left = max(arrivals.expected(lane, step) - there, 0.0)
             if is_burst and step < now + HOUR:
                 left, early = max(left - early, 0.0), max(early - left, 0.0)
-            if is_burst and (behind := min(self._behind[lane], int(left))):
+            if is_burst and (behind := min(self._dependent[lane], int(left))):
                 left -= behind  # the next step of a workflow that runs every day
-                self._behind[lane] -= behind
+                self._dependent[lane] -= behind
             rest += left
             if rest < 1:
                 continue
@@ -309,7 +317,7 @@ class _Reader:
         self.lots += [Lot(kind, count, due_ms) for kind, count in some]
 
     def steady(self) -> set[str]:
-        """Queues in which jobs came again and again lately, and not by schedules."""
+        """Returns the queues with continuous recent arrivals that do not come from schedules."""
         planned = {(row.spec.queue, row.spec.name) for row in self._state.tables.schedules.values()}
         planned.update(lane for lane, _, _ in self._awaiting.usual)
         arrivals = self._usual.arrivals
@@ -328,7 +336,7 @@ def look(
     priorities: Mapping[Lane, int],
     traces: Traces,
 ) -> Sight:
-    """What a forecast starts from. `priorities` are those of jobs that are not there yet."""
+    """Builds the forecast's input. `priorities` apply to future jobs."""
     reader = _Reader(state, usual, force, now_ms, horizon_ms, without)
     reader.read(priorities, traces)
     running = reader.count()

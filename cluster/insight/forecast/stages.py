@@ -1,6 +1,7 @@
-"""What a run of a schedule waits for, in which order, as its last runs show it.
+"""Infers from a schedule's recent runs which child jobs a run waits for, and in what order.
 
-Nobody tells the cluster that a job waits. It has, if all of its work had ended before it did.
+The cluster is not told that a job waits. A run is assumed to have waited for children that all
+finished before it did.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from cluster.insight.forecast.offspring import Brood, Trace, maker_of
 from cluster.machine.state import State
 from cluster.machine.workflows.table import Workflow
 
-SOON_MS, SOON_PART = 1_000, 0.1  # who ends so soon after some jobs has waited for them
-BEFORE_MAX = 20  # stages that one is taken to follow, the latest
+SOON_MS, SOON_PART = 1_000, 0.1  # a run that ends this soon after some jobs waited for them
+BEFORE_MAX = 20  # predecessors kept per stage, the latest ones
 
-Source = tuple[str, str]  # the lane of jobs, or no queue and the name of workflows
+Source = tuple[str, str]  # (queue, task) for jobs, or ("", name) for workflows
 
 
 class Stage(NamedTuple):
-    """Like jobs that came `gap_ms` after the stages in `after` had ended. `made`: how many jobs or
-    workflows of its source the run submitted."""
+    """A group of similar child jobs that became due `gap_ms` after the stages in `after` finished.
+    `made` is the number of jobs or workflows of this source that the run submitted."""
 
     source: Source
     lane: Lane
@@ -34,21 +35,21 @@ class Stage(NamedTuple):
 
     @property
     def is_gradual(self) -> bool:
-        """Whether some came only when others had ended."""
+        """Whether some jobs became due only after others had finished."""
         return self.brood.last_due_ms >= self.brood.first_end_ms
 
     @property
     def least_ms(self) -> float:
-        """What it takes with any number of slots, as no more of them were due at a time."""
+        """The stage's duration with unlimited slots, given that its jobs become due gradually."""
         brood = self.brood
         busy = min(brood.busy_ms / max(brood.open_ms, 1), 1.0)
         return busy * (brood.last_end_ms - brood.first_due_ms) if self.is_gradual else 0.0
 
 
 class Routine(NamedTuple):
-    """Of the run that began at `start_ms`, and went on for `tail_ms` after its last stage.
-    `left_alone` is what it submits and does not wait for. `has_strangers`: jobs that nothing marks
-    as its own came and ended with each run."""
+    """The pattern of a schedule's runs, from the run that began at `start_ms` and continued for
+    `tail_ms` after its last stage. `left_alone` are the children that it does not wait for.
+    `has_strangers` means that jobs not marked as its children finished with every run."""
 
     stages: Sequence[Stage] = ()
     start_ms: int = 0
@@ -59,7 +60,8 @@ class Routine(NamedTuple):
 
 
 class Work:
-    """The jobs of a trace, by whose they are. `counts` says which lanes may be the run's."""
+    """The jobs of a trace, split into the run's children (`own`) and others (`strangers`). `counts`
+    says which lanes can hold children."""
 
     def __init__(self, state: State, trace: Trace, counts: Callable[[Lane], bool]) -> None:
         self.own = defaultdict[tuple[Source, Lane, str], Brood](Brood)
@@ -97,7 +99,7 @@ def source_of(flow: Workflow) -> Source:
 
 
 def maker_of_workflow(flow: Workflow) -> int:
-    """The key of a tenant's workflow begins as its queues do."""
+    """Returns the id of a workflow's parent job, or 0. A tenant's key has the tenant prefix."""
     queue = next((plan.spec.queue for plan in flow.plans if plan.has_job), "")
     return maker_of(flow.key) or maker_of(flow.key.removeprefix(queue.partition(".")[0] + "."))
 
@@ -105,7 +107,8 @@ def maker_of_workflow(flow: Workflow) -> int:
 def routine_of(
     state: State, traces: Sequence[Trace], counts: Callable[[Lane], bool], alive: Iterable[Source]
 ) -> Routine:
-    """By the newest of these runs. `alive` is what they have submitted and is not over yet."""
+    """Derives the pattern from the newest trace. `alive` are the sources of these runs' unfinished
+    children."""
     works = [Work(state, trace, counts) for trace in traces]
     left_alone = frozenset(alive).union(
         source
@@ -128,7 +131,8 @@ def routine_of(
     last_ms = stages[-1].brood.last_end_ms if stages else trace.end_ms
     is_sure = bool(stages) and (work.only_calls or _ends_with(trace, last_ms))
     strangers = set.intersection(*with_them) if len(traces) > 1 else set()
-    if stages and _ends_with(trace, last_ms):  # its own jobs explain its end, but may wait, too
+    # its children explain its end, but they may wait for their own
+    if stages and _ends_with(trace, last_ms):
         strangers &= work.deeper
     tail_ms = trace.end_ms - last_ms
     return Routine(stages, trace.start_ms, tail_ms, is_sure, left_alone, bool(strangers))

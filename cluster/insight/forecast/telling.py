@@ -1,6 +1,6 @@
-"""What a forecast says, and how many slots more would be enough.
+"""Runs the simulation, builds the forecast's result, and finds how many more slots would suffice.
 
-Runs in the child that looked at the state: each try of more slots is another run of the model.
+It runs in the forked child. Each candidate number of slots needs another simulation.
 """
 
 from __future__ import annotations
@@ -19,17 +19,18 @@ from cluster.insight.forecast.parts import Named
 from cluster.insight.forecast.sight import Sight
 from cluster.policy.forecast import Answer, Outlook, QueueCourse, run
 
-SEARCH_S = 2.0  # of CPU time, for more slots; what is not found by then is not told
-PATIENCE_S = 10.0  # for the same on a busy machine: who asks gets no answer at all after 20
-MORE_MAX = 20  # times the slots that are there
-LAST_PART = 4  # of the time says how a queue grows
-UNSEEN = 1.8  # a few days do not show the longest run times: ends of simulated days differ as much
+SEARCH_S = 2.0  # CPU time limit of the search for more slots
+SEARCH_TIMEOUT_S = 10.0  # wall time limit on a busy machine; the whole request times out at 20 s
+MORE_MAX = 20  # search up to this multiple of the current slots
+LAST_PART = 4  # growth is measured over the last quarter of the horizon
+# widens the margin, as a few days miss the longest run times; calibrated by simulation
+UNSEEN = 1.8
 HOUR_MS = 3_600_000
 
 
 class QueueTold(Struct, array_like=True):
-    """Times are epoch ms. `waits`: how many jobs wait at even steps from now to the end.
-    `unknown`: why nobody can know when it is empty."""
+    """The forecast for one queue. Times are epoch ms. `waits` is the backlog at even intervals up
+    to the horizon. `unknown` lists the reasons why the time until empty cannot be predicted."""
 
     queue: str
     waiting: int
@@ -37,14 +38,14 @@ class QueueTold(Struct, array_like=True):
     most: int
     most_ms: float
     waits: list[int]
-    growth: float  # jobs an hour at the end, where some wait
+    growth: float  # jobs per hour near the horizon, if a backlog remains
     held_by: str
     more_slots: int | None = None
     unknown: list[str] = []
     unlike: tuple[int, int] | None = None
-    delayed: list[int] = []  # jobs that are there and not due yet, at the same steps
-    left: int = 0  # that wait at the end
-    few: list[str] = []  # says so if it rests on few runs
+    delayed: list[int] = []  # existing jobs that are not due yet, at the same intervals
+    left: int = 0  # backlog at the horizon
+    few: list[str] = []  # a warning if the estimate is based on few runs
 
 
 class RunTold(Struct, array_like=True):
@@ -58,11 +59,11 @@ class RunTold(Struct, array_like=True):
     waits_for: str
     more_slots: int | None = None
     unknown: list[str] = []
-    late_ms: float | None = None  # in nine of ten cases it has ended by then
-    workflows: int = 0  # of that name; the one that ends last is told
+    late_ms: float | None = None  # 90th percentile of the finish time
+    workflows: int = 0  # number with this name; the last to finish is reported
     few: list[str] = []
-    needs: tuple[str, ...] = ()  # queues of what it waits for
-    guesses: list[str] = []  # about that
+    needs: tuple[str, ...] = ()  # queues of its child jobs
+    guesses: list[str] = []  # assumptions about its child jobs
 
 
 class Told(Struct, array_like=True):
@@ -70,26 +71,26 @@ class Told(Struct, array_like=True):
     horizon_ms: float
     queues: list[QueueTold]
     runs: list[RunTold]
-    pools: dict[str, tuple[int, int]]  # those that who asks knows: workers and slots
+    pools: dict[str, tuple[int, int]]  # (workers, slots) of the pools that the caller may see
     knows_day: bool
     is_cut: bool
     waiting: list[int] = []  # in all queues, due or not, at even steps
-    workers_change: bool = False  # some usually come or go within this time
+    workers_change: bool = False  # the number of workers usually changes within the horizon
 
 
 Fits = Callable[[Answer], bool]
 
 
 def tell(sight: Sight, now_ms: int) -> Told:
-    """Runs the outlook, and puts the answer in words that need nothing else."""
+    """Runs the simulation and returns a self-contained result."""
     outlook = sight.outlook
-    more, doubts = _More(outlook), Doubts(sight)
+    more, doubts = _SlotSearch(outlook), Doubts(sight)
     answer = more.answer
     queues = [
         _queue(sight, name, course, now_ms, more, doubts)
         for name, course in sorted(answer.queues.items())
     ]
-    runs = [_run(sight, alike, answer, now_ms, more, doubts) for alike in _alike(sight.named)]
+    runs = [_run(sight, group, answer, now_ms, more, doubts) for group in _grouped(sight.named)]
     pools: dict[str, tuple[int, int]] = {}
     for pool in outlook.pools:
         if pool.name:
@@ -102,13 +103,13 @@ def tell(sight: Sight, now_ms: int) -> Told:
 
 
 def _queue(
-    sight: Sight, name: str, course: QueueCourse, now_ms: int, more: _More, doubts: Doubts
+    sight: Sight, name: str, course: QueueCourse, now_ms: int, more: _SlotSearch, doubts: Doubts
 ) -> QueueTold:
     waits, hours = course.waits, sight.outlook.horizon_ms / HOUR_MS
     back = len(waits) // LAST_PART
     growth = (waits[-1] - waits[-1 - back]) / (hours * back / (len(waits) - 1))
     held = course.held.most_common(1)
-    told = QueueTold(
+    result = QueueTold(
         name, sight.waiting[name],
         None if course.empty_ms is None else now_ms + course.empty_ms,
         course.most, now_ms + course.most_ms, waits, growth if waits[-1] else 0.0,
@@ -118,8 +119,8 @@ def _queue(
         few=doubts.few_before(course.empty_ms, (name,)),
     )  # fmt: skip
     if course.empty_ms is None and course.waiting:
-        told.more_slots = more.find(name, lambda a: a.queues[name].empty_ms is not None)
-    return told
+        result.more_slots = more.find(name, lambda a: a.queues[name].empty_ms is not None)
+    return result
 
 
 def _delayed(later: dict[float, int], horizon_ms: float, count: int) -> list[int]:
@@ -133,7 +134,7 @@ def _delayed(later: dict[float, int], horizon_ms: float, count: int) -> list[int
 
 
 def _is_late(each: Named, answer: Answer, horizon_ms: float) -> bool | None:
-    """None: nobody knows, or it need not end at any time."""
+    """Whether a run misses its deadline; None if that is unknown or it has no deadline."""
     ended_ms = answer.ended_ms[each.part]
     if each.due_ms is None or each.waits_for:
         return None
@@ -142,18 +143,18 @@ def _is_late(each: Named, answer: Answer, horizon_ms: float) -> bool | None:
     return ended_ms > each.due_ms
 
 
-def _alike(named: list[Named]) -> list[list[Named]]:
-    """The runs of each schedule, and the workflows of each name."""
+def _grouped(named: list[Named]) -> list[list[Named]]:
+    """Groups the runs by schedule and the workflows by name."""
     found = defaultdict[tuple[Any, ...], list[Named]](list)
     for each in named:
         found[each.what, each.name, each.queues, each.waits_for].append(each)
     return [*found.values()]
 
 
-def _first(alike: list[Named], answer: Answer, horizon_ms: float) -> Named:
-    """Of a schedule the first run that is late, else the next one. Of workflows the one that ends
-    last, but one that is late before all that are not."""
-    late = [each for each in alike if _is_late(each, answer, horizon_ms)] or alike
+def _first(group: list[Named], answer: Answer, horizon_ms: float) -> Named:
+    """Picks the run to report. For a schedule, it is the first late run, or else the next run. For
+    workflows, it is the last to finish, preferring late ones."""
+    late = [each for each in group if _is_late(each, answer, horizon_ms)] or group
     if late[0].what == "schedule":
         return late[0]
     ended_ms = answer.ended_ms
@@ -161,43 +162,43 @@ def _first(alike: list[Named], answer: Answer, horizon_ms: float) -> Named:
 
 
 def _run(
-    sight: Sight, alike: list[Named], answer: Answer, now_ms: int, more: _More, doubts: Doubts
+    sight: Sight, group: list[Named], answer: Answer, now_ms: int, more: _SlotSearch, doubts: Doubts
 ) -> RunTold:
     horizon_ms = sight.outlook.horizon_ms
-    each = _first(alike, answer, horizon_ms)
+    each = _first(group, answer, horizon_ms)
     ended_ms = answer.ended_ms[each.part]
     is_late = _is_late(each, answer, horizon_ms)
     queues = (*sorted(each.needs), *each.queues)
-    # Jobs that were not counted can only make it later, and those that it does not wait for not.
+    # Uncounted children make "in time" uncertain. Children that it may not wait for make "late"
+    # uncertain.
     is_open = is_late is None or (IF_IT_WAITS if is_late else STRANGERS) in each.guesses
-    told = RunTold(
+    result = RunTold(
         each.what, each.name, each.queues, now_ms + each.start_ms,
         None if ended_ms is None or each.waits_for else now_ms + ended_ms,
         None if each.due_ms is None else now_ms + each.due_ms,
         None if is_open else not is_late, each.waits_for,
         unknown=doubts.before(ended_ms, queues),
-        workflows=len(alike) if each.what == "workflow" else 0,
+        workflows=len(group) if each.what == "workflow" else 0,
         few=doubts.few_before(ended_ms, queues), needs=each.needs, guesses=[*each.guesses],
     )  # fmt: skip
-    if told.end_ms is not None:
-        told.late_ms = told.end_ms + UNSEEN * answer.later_ms[each.part]
+    if result.end_ms is not None:
+        result.late_ms = result.end_ms + UNSEEN * answer.later_ms[each.part]
     for queue in queues if is_late else ():
-        told.more_slots = more.find(queue, lambda a: _is_late(each, a, horizon_ms) is False)
-        if told.more_slots:
+        result.more_slots = more.find(queue, lambda a: _is_late(each, a, horizon_ms) is False)
+        if result.more_slots:
             break
-    return told
+    return result
 
 
-class _More:
-    """Searches for the fewest slots that would be enough. Answers are kept: the next question may
-    be answered by the same ones. `answer` is that without more; where it takes long, nothing is
-    searched."""
+class _SlotSearch:
+    """Searches for the fewest additional slots that meet a goal, within a time limit. Simulations
+    are cached across searches. `answer` is the result without additional slots."""
 
     def __init__(self, outlook: Outlook) -> None:
         self._outlook = outlook
         self._known: defaultdict[int, dict[int, Answer]] = defaultdict(dict)
         self._end_s = time.thread_time() + SEARCH_S
-        self._late_s = time.monotonic() + PATIENCE_S
+        self._late_s = time.monotonic() + SEARCH_TIMEOUT_S
         self.answer = run(outlook)
 
     def _with(self, pool: int, slots: int) -> Answer | None:
@@ -211,7 +212,8 @@ class _More:
         return known[slots]
 
     def find(self, queue: str, fits: Fits) -> int | None:
-        """None: more slots do not help, or there was no time to find out."""
+        """Returns the additional slots with which `fits` holds; None if none help or time ran
+        out."""
         kinds = [kind for kind in self._outlook.kinds if kind.queue == queue and kind.pools]
         if not kinds:
             return None

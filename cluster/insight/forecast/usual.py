@@ -1,5 +1,4 @@
-"""What is usual: how long jobs run, how often they are tried again, and how many come in each hour
-of the day."""
+"""Historical statistics for the forecast: run times, retry rates and arrivals by time of day."""
 
 from __future__ import annotations
 
@@ -11,19 +10,19 @@ from cluster.history.totals import Stored, Total
 from cluster.history.tries import Tries
 from cluster.insight.forecast.arrivals import Arrivals, Lane
 
-DAYS = 30  # in which a task has run, if it did not lately
-ENOUGH = 20  # jobs of the last two days tell how long they run
-FEW = 100  # runs, below which nobody knows whether long ones are missing or too many
-SURE = 1.645 / 0.1  # their mean is right within a tenth in nine of ten cases
-SAMPLES = 64  # the longest of a hundred jobs tells when a step of a workflow ends
-# The median first, then evenly to both sides: so a few jobs are usual ones together.
+DAYS = 30  # fallback period for tasks that have not run recently
+ENOUGH = 20  # runs in the last two days needed to use their run times
+FEW = 100  # with fewer runs, the share of long runs is unreliable
+SURE = 1.645 / 0.1  # the mean is within 10 % with 90 % confidence
+SAMPLES = 64  # quantiles kept; a workflow step ends with its slowest job, so the tail matters
+# Bit-reversed order, median first, so that any prefix of the samples is representative.
 ORDER = (*(int(f"{n:06b}"[::-1], 2) for n in range(1, SAMPLES)), 0)
 
 
 class Habit(NamedTuple):
-    """Run times of attempts, each as likely as the others; nothing if no such job has ended. After
-    `again` of the attempts the job runs once more, and is due `pause_ms` later. `ran`: so many jobs
-    tell all this."""
+    """The run time distribution and retry rate of one queue and task. `runs_ms` are equally likely
+    attempt durations, empty if unknown. The share `again` of attempts is retried after `pause_ms`.
+    `ran` is the sample size."""
 
     runs_ms: tuple[float, ...] = ()
     again: float = 0.0
@@ -32,14 +31,15 @@ class Habit(NamedTuple):
 
     @property
     def is_vague(self) -> bool:
-        """Whether too few have run: the more their times differ, the more it takes."""
+        """Whether the sample is too small for its variance."""
         mean = sum(self.runs_ms) / SAMPLES
         variance = sum((each - mean) ** 2 for each in self.runs_ms) / SAMPLES
         return self.ran < FEW or self.ran * mean**2 < SURE**2 * variance
 
 
 class Usual:
-    """By the sums of the last two days in `hours`, and of the last weeks in `days`."""
+    """Statistics from the hourly totals of the last two days and the daily totals of recent
+    weeks."""
 
     def __init__(self, hours: Iterable[Stored], days: Iterable[Stored], now_ms: int) -> None:
         self._recent: dict[Lane, Total] = defaultdict(Total)
@@ -50,7 +50,7 @@ class Usual:
         for step in hours:
             for lane, total in _lanes(step):
                 self._recent[lane].add(total)
-                if total.due is not None:  # sums of earlier releases do not tell
+                if total.due is not None:  # totals from earlier releases have no arrival times
                     self.arrivals.since_ms = min(self.arrivals.since_ms, step.start_ms)
                     self.arrivals.add(lane, total.due)
         for step in days:
@@ -59,11 +59,12 @@ class Usual:
                 self._tasks[lane[1]].add(total)
 
     def lanes(self) -> Iterator[Lane]:
-        """Those of which jobs ended lately."""
+        """Yields the lanes with jobs that finished in the last two days."""
         yield from self._recent
 
     def habit(self, queue: str, task: str) -> Habit:
-        """Of the last two days if these have ENOUGH jobs, else of the last weeks."""
+        """Returns a lane's statistics for the last two days if it had ENOUGH runs, or else for
+        recent weeks."""
         lane = queue, task
         if lane not in self._habits:
             recent = self._recent.get(lane)
@@ -81,10 +82,10 @@ def _lanes(step: Stored) -> Iterator[tuple[Lane, Total]]:
 
 
 def _habit(total: Total) -> Habit:
-    """Run times are known to 9 %, but for their sum."""
+    """Builds a `Habit`. The histogram is accurate to 9 %, so it is scaled to the exact total."""
     tries = total.tries or Tries()
     found = total.quantiles_ms([(place + 0.5) / SAMPLES for place in ORDER])
-    attempts = max(total.ran + tries.attempts, 1)  # as some may be undone
+    attempts = max(total.ran + tries.attempts, 1)  # undo can make the count 0 or negative
     factor = total.busy_ms / attempts / max(sum(found) / SAMPLES, 1e-3)
     return Habit(
         tuple(max(each, 1e-3) * factor for each in found),

@@ -1,4 +1,4 @@
-"""Pools of workers as they are, or as somebody would have them."""
+"""The worker pools for a forecast, as they are or resized for a what-if scenario."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ NAMED_MAX = 10
 
 
 class UnknownPoolError(Exception):
-    """Nobody knows what these workers would take."""
+    """A scenario resizes a pool that has no worker, so the jobs that it accepts are unknown."""
 
 
 class Wanted(NamedTuple):
-    """So many workers in a pool; without a name, in all together."""
+    """A requested number of workers for a pool, or for all pools together if `pool` is empty."""
 
     pool: str
     workers: int
 
 
 class Viewer(NamedTuple):
-    """Who asks. He knows pools whose queues he all sees (None: any), by their names without the
-    prefix of his tenant."""
+    """The caller's visibility. A pool is visible if `sees` includes all its queues (None means
+    all). Names are shown without the tenant's `prefix`."""
 
     sees: SomeQueues | None = None
     prefix: str = ""
@@ -44,29 +44,29 @@ ANYBODY = Viewer()
 
 
 class Crew(NamedTuple):
-    """Workers that take the same jobs. `name` is that of their pool, "" if who asks has none. There
-    are no `rows` of those that left and will be back."""
+    """Workers that accept the same jobs. `name` is their pool's name, or empty if the caller cannot
+    see it. `rows` is empty for workers that have left and are expected back."""
 
     name: str
     queues: tuple[str, ...]
     tasks: tuple[str, ...]
     labels: Mapping[str, str]
     rows: list[WorkerRow]
-    slots: int = 0  # of a worker that will be back
+    slots: int = 0  # slots per worker, for workers that are expected back
 
     def takes(self, queue: str, task: str, wants: Wants | None) -> bool:
         is_asked = task in self.tasks and (queue in self.queues or "*" in self.queues)
         return is_asked and (wants is None or suits(self.labels, wants))
 
     def places(self, wants: Wants) -> int:
-        """How many jobs its resources are enough for."""
+        """Returns how many jobs with these resource needs fit on these workers at once."""
         fitting = [has(self.labels, name) // amount for name, amount in wants.resources if amount]
         return min(fitting, default=0) * max(len(self.rows), 1)
 
 
 class Workforce:
-    """All workers that do not drain, or as many as are wanted. Those that nobody said a number of
-    come and go as usual. `doubts_ms`: from when on nobody knows how many a pool has."""
+    """The pools of non-draining workers. Pools in `wanted` are resized, and the others follow their
+    daily pattern. `doubts_ms` has the time from which a pool's size is unknown."""
 
     def __init__(
         self, state: State, shifts: Shifts, horizon_ms: float, wanted: Sequence[Wanted] = (),
@@ -81,7 +81,7 @@ class Workforce:
         is_placed = bool(state.tables.job_keys.placed)
         for row in rows:
             spec, pool = row.spec, pool_of(row.spec)
-            # Labels matter only where some job asks for any.
+            # Labels matter only if some job has worker requirements.
             labels = spec.labels if is_placed else {}
             key = (pool, spec.tasks, *sorted(labels.items()))
             if key not in found:
@@ -115,7 +115,7 @@ class Workforce:
             self.pools.append(Pool(crew.name, slots, workers, changes))
 
     def _factors(self, wanted: Sequence[Wanted]) -> dict[int, float]:
-        """How many times as many workers there shall be."""
+        """Returns the scale factor for each resized group of workers, by index."""
         factors: dict[int, float] = {}
         named = [place for place, crew in enumerate(self.crews) if crew.name]
         for pool, workers in sorted(wanted):
@@ -125,14 +125,14 @@ class Workforce:
                 known = ", ".join(sorted({self.crews[place].name for place in named})[:NAMED_MAX])
                 if not known:
                     raise UnknownPoolError(
-                        "no worker is there, so nobody knows what more would do: start one first"
+                        "no worker is there to model additional workers on: start one first"
                     )
                 raise UnknownPoolError(f"no worker belongs to pool {pool}; there are: {known}")
             factors.update(dict.fromkeys(places, workers / there))
         return factors
 
     def takers(self, queue: str, task: str, wants: Wants | None) -> list[int]:
-        """Pools that take such jobs, those first that take the fewest others."""
+        """Returns the indexes of the pools that accept such jobs, most specialised first."""
         found = [
             n
             for n, crew in enumerate(self.crews)
@@ -144,7 +144,8 @@ class Workforce:
 
 
 def _gone(state: State, present: Set[Queues]) -> Iterator[Crew]:
-    """Who served queues that no worker serves now, as the last of them said."""
+    """Yields a group for each set of queues that no worker serves now, modelled on its last
+    worker."""
     found: dict[Queues, WorkerSpec] = {}
     for past in state.tables[PastPools].rows():
         found[past.spec.queues] = past.spec
@@ -154,7 +155,7 @@ def _gone(state: State, present: Set[Queues]) -> Iterator[Crew]:
 
 
 def _names(pools: Iterable[PoolKey], viewer: Viewer) -> dict[PoolKey, str]:
-    """As `/v1/scaling` names them."""
+    """Returns the names of the visible pools, as `/v1/scaling` gives them."""
     known = {
         (label, tuple(queue.removeprefix(viewer.prefix) for queue in queues), tasks): pool
         for pool in pools

@@ -1,3 +1,6 @@
-"""What did happen: the kept log applied once more, in a process of its own, to find out who changed
-what, and when a trouble began.
+"""Log replay: applies a cluster's retained log again in a separate process.
+
+It implements `quorate bisect` (when a problem began and who changed what), `quorate incident`
+(export and replay) and `quorate rehearse` (check a new release). A `Record` is the input: snapshots
+and the log between them. Replay never changes its source, and checks digests where they exist.
 """

@@ -1,7 +1,7 @@
-"""`python -m cluster.insight.replay`: answers questions about the log, outside the cluster.
+"""`python -m cluster.insight.replay`: replays a cluster's log outside the cluster.
 
-Prints JSON. Exit codes: 0 done; 1 nothing was found, an incident's trouble is still there, or the
-data is no good; 2 wrong arguments.
+Prints JSON. Exit codes: 0 on success; 1 if nothing was found, an incident still reproduces, a
+rehearsal failed or the data is unusable; 2 for invalid arguments.
 """
 
 from __future__ import annotations
@@ -40,38 +40,45 @@ def main(argv: Sequence[str] | None = None) -> int:
     gc.freeze()
     try:
         with OwnFolder("quorate-past-") as folder:
-            told, code = args.run(args, folder)
+            result, code = args.run(args, folder)
     except (ConditionError, MomentError) as error:
         print(f"quorate: {error}", file=sys.stderr)
         return 2
     except (BackupError, OSError) as error:
         print(f"quorate: {error}", file=sys.stderr)
         return 1
-    print(msgspec.json.encode(told).decode())
+    print(msgspec.json.encode(result).decode())
     return int(code)
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("python -m cluster.insight.replay", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    search = commands.add_parser("bisect", help="the entry by which a trouble began")
+    search = commands.add_parser(
+        "bisect", help="find the log entry at which a condition became true"
+    )
     search.set_defaults(run=_bisect)
     search.add_argument("--until", required=True)
-    save = commands.add_parser("export", help="an incident as a file")
+    save = commands.add_parser("export", help="export an incident to a file")
     save.set_defaults(run=_export)
-    save.add_argument("--until", help="else the worst that is seen")
+    save.add_argument("--until", help="the condition; by default, the worst problem found")
     save.add_argument("--into", required=True, type=Path)
     save.add_argument("--open", action="store_true")
-    again = commands.add_parser("run", help="whether an incident's trouble is still there")
+    again = commands.add_parser("run", help="check whether an incident still reproduces")
     again.set_defaults(run=_run)
     again.add_argument("file", type=Path)
-    ahead = commands.add_parser("rehearse", help="whether this release books the log as it was")
+    ahead = commands.add_parser(
+        "rehearse", help="check that this release replays the log with the same results"
+    )
     ahead.set_defaults(run=_rehearse)
-    ahead.add_argument("data", help="as for bisect")
-    ahead.add_argument("--marks", default="[]", help="JSON: what nodes tell of their digests")
-    ahead.add_argument("--state", help="a backup that the log leads to, to compare with")
+    ahead.add_argument("data", help="a node's data folder, or backups with their log")
+    ahead.add_argument("--marks", default="[]", help="the nodes' state digests, as JSON")
+    ahead.add_argument("--state", help="a later backup to compare the replayed state with")
     for each in (search, save):
-        text = "data folder of a node, or backups with their kept log; else it only checks the rest"
+        text = (
+            "a node's data folder, or backups with their log; if omitted, only the arguments "
+            "are checked"
+        )
         each.add_argument("data", nargs="?", help=text)
         each.add_argument("--from", dest="since", default="")
         each.add_argument("--to", default="")
@@ -81,7 +88,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _range(args: argparse.Namespace) -> Range:
-    """Of what is asked, which is right then."""
+    """Validates the condition and returns the requested time range."""
     if args.until is not None:
         parse_condition(args.until)
     from_ms = _ms(args.since) if args.since else 0.0
@@ -96,7 +103,7 @@ def _ms(text: str) -> int:
 
 
 def _opened(args: argparse.Namespace, wanted: Range, scratch: Path) -> Record:
-    """BackupError also if all of it is later than what is wanted."""
+    """Opens the log. Raises BackupError if that fails or the log starts after the range."""
     record = open_record(args.data, scratch)
     oldest = record.starts[0].at_ms
     if wanted.to_ms < oldest:
@@ -112,8 +119,8 @@ def _bisect(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], in
     if args.data is None:
         return {}, 0
     record = _opened(args, wanted, scratch)
-    told = told_of(record, args.until, wanted)
-    return told, int(not told["found"])
+    result = told_of(record, args.until, wanted)
+    return result, int(not result["found"])
 
 
 def _export(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
@@ -126,17 +133,17 @@ def _export(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], in
     until = args.until or guess(record, wanted)
     incident = export(record, until, wanted, args.into, scratch, masks)
     with OwnFolder("quorate-past-") as folder:
-        told = told_of_incident(args.into, folder)
+        result = told_of_incident(args.into, folder)
     return {
         "to_file": str(args.into),
         **msgspec.to_builtins(incident),
-        "shows_it": _is_there(told),
+        "shows_it": _reproduces(result),
         "log_from": utc(record.starts[0].at_ms),
     }, 0
 
 
 def _require_place(file: Path) -> None:
-    """Raises BackupError where the file could not be written in the end."""
+    """Raises BackupError early if the output file cannot be written."""
     if file.is_dir():
         raise BackupError(f"{file} is a folder: name a file in it")
     if not file.parent.is_dir():
@@ -148,8 +155,8 @@ def _require_place(file: Path) -> None:
 
 
 def _run(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
-    told = told_of_incident(args.file, scratch)
-    return told, int(_is_there(told))
+    result = told_of_incident(args.file, scratch)
+    return result, int(_reproduces(result))
 
 
 def _rehearse(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
@@ -158,49 +165,50 @@ def _rehearse(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], 
     if args.state:
         record = leading_to(record, args.state, scratch)
     found = rehearse(record, marks)
-    told = msgspec.to_builtins(found)
-    told |= {"good": found.is_good, "level_known": HIGHEST_LEVEL, "at": utc(found.at_ms)}
-    return told, int(not found.is_good)
+    result = msgspec.to_builtins(found)
+    result |= {"good": found.is_good, "level_known": HIGHEST_LEVEL, "at": utc(found.at_ms)}
+    return result, int(not found.is_good)
 
 
-def _is_there(told: dict[str, Any]) -> bool:
-    return bool(told["found"] or told["already_at"])
+def _reproduces(result: dict[str, Any]) -> bool:
+    return bool(result["found"] or result["already_at"])
 
 
 def told_of_incident(file: Path, scratch: Path) -> dict[str, Any]:
-    """Whether its trouble is there, as this release books its log: another one may have mended it.
-    BackupError."""
+    """Replays an incident file and reports whether its condition still occurs with this release,
+    which may have fixed it. Raises BackupError."""
     incident, folder = unpack(file, scratch)
     differs: list[int] = []
     record = open_record(str(folder), scratch)._replace(is_strict=False, differs=differs)
-    told = told_of(record, incident.until, Range(0, float("inf")))
-    return told | {"release": incident.release, "differs_from": differs[0] if differs else None}
+    result = told_of(record, incident.until, Range(0, float("inf")))
+    return result | {"release": incident.release, "differs_from": differs[0] if differs else None}
 
 
 def told_of(record: Record, until: str, wanted: Range) -> dict[str, Any]:
-    """For people and programs: `found`, or else `already_at`, if it was so from the beginning."""
+    """Searches the log and returns the JSON result. It has `found`, or `already_at` if the
+    condition held from the start."""
     found = find(record, until, wanted)
-    told: dict[str, Any] = {"until": until, "log_from": utc(record.starts[0].at_ms)}
+    result: dict[str, Any] = {"until": until, "log_from": utc(record.starts[0].at_ms)}
     if isinstance(found, Found):
-        return told | {
+        return result | {
             "found": True,
             "already_at": None,
             "at": utc(found.at_ms),
             "index": found.index,
             "times": found.times,
             "first_at": utc(found.first_ms),
-            "did": [_told(act) for act in found.did],
-            "before": [_told(act) for act in found.before],
+            "did": [_act_json(act) for act in found.did],
+            "before": [_act_json(act) for act in found.before],
             "submitted": [each._asdict() for each in found.arrived],
         }
     since = utc(found.already_ms) if found.already_ms else None
-    before = [_told(act) for act in found.before]
+    before = [_act_json(act) for act in found.before]
     if wanted.from_ms > record.starts[0].at_ms:
-        told["looked_from"] = utc(round(wanted.from_ms))
-    return told | {"found": False, "already_at": since, "before": before, "alike": found.alike}
+        result["looked_from"] = utc(round(wanted.from_ms))
+    return result | {"found": False, "already_at": since, "before": before, "alike": found.alike}
 
 
-def _told(act: Act) -> dict[str, Any]:
+def _act_json(act: Act) -> dict[str, Any]:
     return {
         "at": utc(act.at_ms),
         "by": act.by or None,

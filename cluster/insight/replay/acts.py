@@ -1,7 +1,6 @@
-"""What people did: the commands of theirs in the log, in words, and what these are about.
+"""Extracts operators' actions from a replayed log, with the queues and tasks that they affected.
 
-With access control the audit trail says who it was. Without it nobody knows, but what was done
-still stands in the log.
+With access control, the audit trail names who acted. Without it, the actions are anonymous.
 """
 
 from __future__ import annotations
@@ -33,16 +32,19 @@ from .record import Step
 ACTS_MAX = 10_000
 SPECS_LOOKED_AT = 10_000
 KEYED_LOOKED_AT = 10_000  # the oldest jobs that have keys
-JOBS_LOOKED_AT = 20  # of a command about thousands
+JOBS_LOOKED_AT = 20  # jobs sampled from a bulk command
 CAME = "register"  # a worker
 CHANGE = "change"
 CLUSTER = "the cluster"  # by itself: it removes lost workers, for instance
 
 
 class Act(Struct, frozen=True):
-    """`before` and `after` are as in the audit trail, JSON; `things` are what it touched beside its
-    target: the queue of a job, for instance. `index` 0: from before the log that was read.
-    `deed`: what it was part of, if that could be taken back."""
+    """One action by an operator or the cluster.
+
+    `before` and `after` are JSON values, as in the audit trail. `things` are the queues, tasks and
+    other resources that it affected. `index` is 0 if it predates the replayed log. `deed` is its
+    undo entry, if it has one.
+    """
 
     index: int
     at_ms: int
@@ -55,12 +57,12 @@ class Act(Struct, frozen=True):
     deed: UndoEntry | None = None
 
     def concerns(self, thing: Thing) -> bool:
-        """Also what pauses all queues, or a worker that serves all."""
+        """Whether the action affects `thing`, directly or through a wildcard such as all queues."""
         return thing in self.things or Thing(thing.kind, EVERY) in self.things
 
     @property
     def settings(self) -> set[tuple[str, str]]:
-        """Those that it changed, by target and field."""
+        """The settings that the action changed, as (target, field)."""
         if self.action != CHANGE or self.target.startswith("job"):
             return set()
         old, new = (each if isinstance(each, dict) else {} for each in (self.before, self.after))
@@ -70,7 +72,7 @@ class Act(Struct, frozen=True):
 
 
 def said(value: Any) -> Any:
-    """None for whatever stands for nothing: a rate of zeros, for instance."""
+    """Normalises empty values, such as a rate of all zeros, to None."""
     is_nothing = not any(value) if isinstance(value, list) else not value
     return None if is_nothing else value
 
@@ -87,21 +89,21 @@ class _Seen(Struct):
 
 
 class Acts:
-    """Gathers them while a log is applied once more."""
+    """Collects actions during a replay. Call `look` before each entry and `take` after it."""
 
     def __init__(self, state: State) -> None:
         self.found: deque[Act] = deque(maxlen=ACTS_MAX)
         self._state = state
         self._number = state.tables.audit.last_number
         self._seen: list[_Seen] = []
-        self._parted: set[tuple[type, int]] = set()  # requests that took several commands
-        self._offers = {  # by queues, of the last worker that serves them
+        self._parted: set[tuple[type, int]] = set()  # bulk requests that span several commands
+        self._offers = {  # the latest worker's spec for each set of queues
             worker.spec.queues: worker.spec for worker in state.tables.workers.values()
         }
         self.found.extend(_of_trail(entry, 0, ()) for entry in state.tables.audit.rows())
 
     def look(self, step: Step) -> None:
-        """Before the entry is applied."""
+        """Captures the state that the entry's audited commands are about to change."""
         self._seen = []
         for command in step.batch.commands:
             kind = type(command)
@@ -109,7 +111,7 @@ class Acts:
                 self._seen.append(self._before(command))
             elif kind is NoteAct:
                 self._seen.append(_Seen(command, True, "", None, frozenset()))
-            elif isinstance(command, RegisterWorker) and self._is_news(command.spec):
+            elif isinstance(command, RegisterWorker) and self._is_new_release(command.spec):
                 self._seen.append(_Seen(command, False, "", None, frozenset()))
 
     def _before(self, command: Any) -> _Seen:
@@ -123,7 +125,7 @@ class Acts:
         return _Seen(inner, is_signed, target, _plain(before), things, deed)
 
     def take(self, step: Step) -> list[Act]:
-        """What people did by the entry, once it is applied."""
+        """Records and returns the actions of the entry that was just applied."""
         if not self._seen:
             return []
         state, signed = self._state, [one for one in self._seen if one.is_signed]
@@ -132,7 +134,7 @@ class Acts:
         acts = [_of_trail(entry, step.index, signed) for entry in new]
         for one in self._seen:
             if isinstance(one.command, RegisterWorker):
-                acts.append(self._came(step.index, one.command.spec))
+                acts.append(self._registered(step.index, one.command.spec))
                 continue
             is_part = self._is_part(one.command)
             if one.is_signed or is_part or not one.target:
@@ -149,16 +151,16 @@ class Acts:
         self.found.extend(acts)
         return acts
 
-    def _is_news(self, spec: WorkerSpec) -> bool:
-        """Whether it offers something else than the last worker for the same queues: of a thousand
-        that restart only the first one says that there is another release."""
+    def _is_new_release(self, spec: WorkerSpec) -> bool:
+        """Whether a worker's tasks or release differ from the previous worker's for the same
+        queues. A rolling restart is thus reported once."""
         last = self._offers.get(spec.queues)
         return last is None or (last.tasks, last.labels.get(RELEASE)) != (
             spec.tasks,
             spec.labels.get(RELEASE),
         )
 
-    def _came(self, index: int, spec: WorkerSpec) -> Act:
+    def _registered(self, index: int, spec: WorkerSpec) -> Act:
         last = self._offers.get(spec.queues, spec)
         self._offers[spec.queues] = spec
         shown = {
@@ -172,7 +174,7 @@ class Acts:
         return Act(index, now_ms, CLUSTER, CAME, target, None, shown, frozenset(things))
 
     def _is_part(self, command: Any) -> bool:
-        """Whether it goes on with what somebody did to many: only the first part says who."""
+        """Whether the command continues a bulk request. Only the first command names its author."""
         request = (type(command), getattr(command, "undo_id", 0))
         is_known = request in self._parted
         if request[1]:
@@ -180,9 +182,9 @@ class Acts:
         return is_known
 
     def about(self, thing: Thing, limit: int) -> list[Act]:
-        """The last ones that have to do with it, newest first, and as many older settings again
-        that nobody has changed since. Where a thousand workers leave, the cluster does more than
-        people, who are not to be crowded out."""
+        """Returns up to `limit` recent actions that affect `thing`, newest first, plus older
+        setting changes that still apply, up to twice `limit` in all. The cluster's own removals of
+        workers are capped so that they do not crowd out operators' actions."""
         found, leaving, things = list[Act](), 0, {thing, *_templates(self._state, thing)}
         holders, changed = set(_holders(self._state, thing)), set[tuple[str, str]]()
         for act in reversed(self.found):
@@ -201,7 +203,8 @@ class Acts:
 
 
 def _holders(state: State, thing: Thing) -> Iterator[Thing]:
-    """Whose pauses and limits hold for jobs of it: their queues, tasks, tenants and keys."""
+    """Yields the queues, tasks, tenants and keys whose pauses and limits apply to `thing`'s
+    jobs."""
     for spec in islice(state.tables.specs, SPECS_LOOKED_AT):
         if thing.has(spec):
             tenant, dot, _ = spec.queue.partition(".")
@@ -218,7 +221,7 @@ def _holders(state: State, thing: Thing) -> Iterator[Thing]:
 
 
 def _templates(state: State, thing: Thing) -> Iterator[Thing]:
-    """Those that jobs of it were made from. Their tags do not say whose they are."""
+    """Yields the templates of `thing`'s jobs, with and without the tenant, which tags omit."""
     for spec in islice(state.tables.specs, SPECS_LOOKED_AT):
         if thing.has(spec):
             tenant, dot, _ = spec.queue.partition(".")
@@ -240,18 +243,18 @@ def _of_trail(entry: Entry, index: int, seen: Iterable[_Seen]) -> Act:
 
 
 def _plain(shown: Any) -> Any:
-    """As the audit trail has it."""
+    """Converts a value to plain JSON types, as in the audit trail."""
     return msgspec.json.decode(msgspec.json.encode(shown))
 
 
 def _named(target: str) -> frozenset[Thing]:
-    """`limit of queue mail` is about the queue mail."""
+    """Returns the resource that an audit target names: `limit of queue mail` gives queue `mail`."""
     kind, _, name = target.removeprefix("limit of ").partition(" ")
     return frozenset({Thing(kind, name)})
 
 
 def _shown(value: Any) -> frozenset[Thing]:
-    """A schedule names the queue and the task of its jobs."""
+    """Returns the queue and task that an audited value, such as a schedule, names."""
     if not isinstance(value, dict):
         return frozenset()
     return frozenset(
@@ -260,14 +263,14 @@ def _shown(value: Any) -> frozenset[Thing]:
 
 
 def _touched(state: State, command: Any) -> Iterator[Thing]:
-    """Queues and tasks of the jobs or of the worker that a command names."""
+    """Yields the queues and tasks of the jobs or the worker that a command names."""
     if (worker_id := getattr(command, "worker_id", None)) is not None:
         worker = views.worker(state, worker_id)
         if worker is not None:
             yield from (Thing("queue", name) for name in worker.spec.queues)
             yield from (Thing("task", name) for name in worker.spec.tasks)
     if isinstance(command, Undo):
-        yield from _returning(state, command)
+        yield from _restored(state, command)
     job_ids = getattr(command, "job_ids", None) or [getattr(command, "job_id", 0)]
     for job_id in job_ids[:JOBS_LOOKED_AT]:
         job = views.job(state, job_id)
@@ -276,8 +279,8 @@ def _touched(state: State, command: Any) -> Iterator[Thing]:
             yield Thing("task", job.spec.name)
 
 
-def _returning(state: State, command: Undo) -> Iterator[Thing]:
-    """What the jobs or the schedule are about that come back."""
+def _restored(state: State, command: Undo) -> Iterator[Thing]:
+    """Yields the queues, tasks and schedule that an undo command restores."""
     page = state.tables.undo_log.pages.get(command.undo_id, {}).get(command.page)
     if page is None or page.kind in APART:
         return

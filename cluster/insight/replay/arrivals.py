@@ -1,4 +1,4 @@
-"""Who submitted the jobs that came to a queue, or of a task, during the last minutes."""
+"""Counts who submitted jobs to a queue or task in the last ten minutes of a replay."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ from .conditions import Thing
 
 MINUTE_MS = 60_000
 MINUTES_KEPT = 10
-TOLD = 3
+TOP_SUBMITTERS = 3
 
 
 class Arrived(NamedTuple):
-    """`by`: a person, a schedule or the cluster; empty where nobody is asked for a key."""
+    """The number of jobs that one submitter sent for a task. `by` is a person, a schedule or the
+    cluster, and is empty without access control."""
 
     by: str
     task: str
@@ -28,7 +29,7 @@ class Arrived(NamedTuple):
 
 
 class Arrivals:
-    """Gathers them while a log is applied once more."""
+    """Counts submissions per minute during a replay."""
 
     def __init__(self, state: State, about: Thing) -> None:
         self._state = state
@@ -37,7 +38,7 @@ class Arrivals:
         self._minutes: deque[tuple[int, Counter[tuple[str, str]]]] = deque(maxlen=MINUTES_KEPT)
 
     def take(self) -> None:
-        """After an entry was applied."""
+        """Counts the jobs created by the entry that was just applied."""
         first, self._next_id = self._next_id, self._state.next_job_id
         if first >= self._next_id:
             return
@@ -50,24 +51,25 @@ class Arrivals:
                 self._minutes[-1][1][by, spec.name] += jobs
 
     def _by_itself(self, schedule: str) -> str:
-        """Who submits jobs that nobody has signed: steps of workflows, for instance."""
+        """Names the submitter of jobs without an author, such as schedule runs and workflow
+        steps."""
         if schedule:
             return f"schedule {schedule}"
         return CLUSTER if views.opening(self._state) is not None else ""
 
     def most(self) -> list[Arrived]:
-        """Of the last minutes, who submitted most first."""
+        """Returns the top submitters of the last minutes, largest first."""
         since = self._state.now_ms // MINUTE_MS - MINUTES_KEPT
         total: Counter[tuple[str, str]] = Counter()
         for minute, counts in self._minutes:
             if minute > since:
                 total.update(counts)
-        return [Arrived(by, task, jobs) for (by, task), jobs in total.most_common(TOLD)]
+        return [Arrived(by, task, jobs) for (by, task), jobs in total.most_common(TOP_SUBMITTERS)]
 
 
 def _specs(state: State, job_id: int, end: int) -> Iterator[tuple[JobSpec, int, str]]:
-    """Of the jobs from one id to before another that live, with how many they are, and the schedule
-    that launched them."""
+    """Yields (spec, count, schedule id) for the live jobs with ids from `job_id` to before
+    `end`."""
     jobs = state.tables.jobs
     while job_id < end:
         block, count = jobs.block_of(job_id), 1

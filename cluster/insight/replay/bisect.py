@@ -1,7 +1,7 @@
-"""Finds the log entry by which a trouble began, and who gave the orders before it.
+"""Finds the log entry at which a condition became true, and the operator actions before it.
 
-States of the past are few and dear to load, so the search first asks which two of them the trouble
-began between. From there the log is applied entry by entry.
+Snapshots are few and expensive to load. The search first finds the two snapshots between which the
+condition began, and then replays that interval entry by entry.
 """
 
 from __future__ import annotations
@@ -23,17 +23,18 @@ SUSPECTS = 10
 
 
 class Range(NamedTuple):
-    """Moments, as epoch milliseconds; the last may be infinite."""
+    """A time range in epoch milliseconds. `to_ms` may be infinite."""
 
     from_ms: float
     to_ms: float
 
 
 class Found(Struct, frozen=True):
-    """The trouble began with the entry at `index`, or in the quiet before it. `did`: what people
-    did by it; `before`: what they did before that has to do with the same thing, newest first.
-    `times`: so often it began between two states of the past, first at `first_ms`, of which this
-    was the last time."""
+    """The condition last became true at entry `index`, or in the idle time before it.
+
+    `did` are the related actions in that entry, and `before` the earlier ones, newest first. The
+    condition became true `times` times in this snapshot interval, first at `first_ms`.
+    """
 
     index: int
     at_ms: int
@@ -45,9 +46,9 @@ class Found(Struct, frozen=True):
 
 
 class NotFound(Struct, frozen=True):
-    """It never began. `already_ms`: it was so from this first moment on that is known, 0 if it
-    never was. `before`: what people did that has to do with it, newest first. `alike`: where the
-    log ends nothing has that name, but these."""
+    """The condition never changed to true. `already_ms` is the start of the search if it held from
+    then, or else 0. `before` are related actions, newest first. `alike` suggests names if the
+    condition's name does not exist at the end of the log."""
 
     already_ms: int = 0
     before: list[Act] = []
@@ -55,14 +56,15 @@ class NotFound(Struct, frozen=True):
 
 
 class _Interval(NamedTuple):
-    """From a state of the past to the next one, or to the end."""
+    """The log from one snapshot to the next, or to the end."""
 
     start: Start
     following: Start | None
 
 
 def find(record: Record, text: str, wanted: Range) -> Found | NotFound:
-    """The last time that a condition came to hold. BackupError and ConditionError."""
+    """Finds the last time that the condition `text` became true. Raises BackupError and
+    ConditionError."""
     starts = [each for each in record.starts if each.at_ms <= wanted.to_ms]
     first = sum(each.at_ms <= wanted.from_ms for each in starts) or 1
     starts = starts[first - 1 :] or record.starts[:1]
@@ -72,23 +74,27 @@ def find(record: Record, text: str, wanted: Range) -> Found | NotFound:
         place = _last_began(intervals, text)
         if place is not None:
             return _search(record, text, intervals[place], intervals[place].start.load(), wanted)
-        if parse_condition(text).about.kind != "schedule":  # which may have been there for a while
+        # a schedule may have existed only between two snapshots
+        if parse_condition(text).about.kind != "schedule":
             del intervals[1:-1]
     found = _search(record, text, intervals[-1], state, wanted)
     for interval in intervals[-2::-1]:
         if isinstance(found, Found):
             break
         earlier = _search(record, text, interval, interval.start.load(), wanted)
-        if isinstance(earlier, NotFound):  # what people did is known best at the end
+        if isinstance(earlier, NotFound):  # the last interval has the most complete actions
             earlier = replace(found, already_ms=earlier.already_ms)
         found = earlier
     return found
 
 
 def _last_began(intervals: list[_Interval], text: str) -> int | None:
-    """In which interval it came to hold, as it does at the beginning of the last one. Back in ever
-    longer steps to a state where it does not, then between the two. If there is none, it may still
-    have been over for a while: then all states are asked. None if it holds in all."""
+    """Returns the interval in which the condition became true, given that it holds at the last
+    snapshot.
+
+    Searches backwards exponentially and then bisects. If that finds no snapshot where the condition
+    is false, checks all of them. Returns None if it holds in every snapshot.
+    """
 
     @cache
     def holds(place: int) -> bool:
@@ -107,7 +113,7 @@ def _last_began(intervals: list[_Interval], text: str) -> int | None:
 
 
 class _Watch:
-    """Asks a condition while the log is applied to a state, and keeps when it last came to hold."""
+    """Evaluates a condition during a replay and remembers when it last became true."""
 
     def __init__(self, text: str, state: State, wanted: Range) -> None:
         self._condition = parse_condition(text)
@@ -115,20 +121,21 @@ class _Watch:
         self._wanted = wanted
         self._acts, self._arrivals = Acts(state), Arrivals(state, self._condition.about)
         self._found: Found | NotFound = NotFound()
-        self._is_so: bool | None = None
+        self._holds: bool | None = None
 
     def begin(self, at_ms: int) -> None:
-        """The first look, after which a change is one."""
-        self._is_so = self._condition.holds(self._state) or self._waited_until(at_ms) is not None
-        self._found = NotFound(at_ms if self._is_so else 0)
+        """Evaluates the condition for the first time, as the baseline for changes."""
+        self._holds = self._condition.holds(self._state) or self._waited_until(at_ms) is not None
+        self._found = NotFound(at_ms if self._holds else 0)
 
     def before(self, step: Step) -> None:
-        """Time has passed since the last entry, and the range may have begun meanwhile."""
+        """Handles the time since the previous entry, in which the range or the condition may
+        begin."""
         from_ms, to_ms = self._wanted
         if step.batch.now_ms >= from_ms:
-            if self._is_so is None:
+            if self._holds is None:
                 self.begin(round(from_ms))
-            at_ms = None if self._is_so else self._waited_until(min(step.batch.now_ms, to_ms))
+            at_ms = None if self._holds else self._waited_until(min(step.batch.now_ms, to_ms))
             if at_ms is not None:
                 self._began(step.index, max(at_ms, self._state.now_ms), [])
         self._acts.look(step)
@@ -136,15 +143,15 @@ class _Watch:
     def after(self, step: Step) -> None:
         did = self._acts.take(step)
         self._arrivals.take()
-        if self._is_so is None:
+        if self._holds is None:
             return
         if not self._condition.holds(self._state):
-            self._is_so = False
-        elif not self._is_so:
+            self._holds = False
+        elif not self._holds:
             self._began(step.index, self._state.now_ms, did)
 
     def _waited_until(self, now_ms: float) -> int | None:
-        """Only a wait becomes a trouble without an entry."""
+        """Returns when an `oldest` condition became true; no other kind changes between entries."""
         if not isinstance(self._condition, Oldest):
             return None
         return self._condition.since_ms(self._state, round(now_ms))
@@ -155,7 +162,7 @@ class _Watch:
         before = [act for act in self._acts.about(about, SUSPECTS) if act not in did]
         did = [act for act in did if act.concerns(about)]
         self._found = Found(index, at_ms, did, before, self._arrivals.most(), times, first_ms)
-        self._is_so = True
+        self._holds = True
 
     def result(self) -> Found | NotFound:
         if isinstance(self._found, Found):

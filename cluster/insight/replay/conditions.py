@@ -1,7 +1,7 @@
-"""Troubles as operators say them, such as `oldest(mail) > 5m`, asked of a state.
+"""Parses conditions such as `oldest(mail) > 5m` and evaluates them against a state.
 
-They are asked after each log entry, of which there may be millions: what takes a walk through jobs
-is only computed when its answer can have changed.
+A condition is evaluated after each of possibly millions of log entries, so a scan of jobs is
+repeated only when its result can have changed.
 """
 
 from __future__ import annotations
@@ -32,17 +32,18 @@ COMPARED: dict[str, Callable[[float, float], bool]] = {
     "<=": lambda found, limit: found <= limit,
     "=": lambda found, limit: found == limit,
 }
-KNOWN_OF = {"waiting": "queue", "oldest": "queue", "failed": "task"}  # the rest of both
+# the others take a queue or a task
+KNOWN_OF = {"waiting": "queue", "oldest": "queue", "failed": "task"}
 UNLIMITED = float("inf")
 ALIKE_MAX = 5
 
 
 class ConditionError(ValueError):
-    """Nobody can tell what is meant; one line with examples."""
+    """A condition is invalid. The message is one line and shows the correct form."""
 
 
 class Thing(NamedTuple):
-    """What a condition is about. `kind`: queue, task or schedule."""
+    """The resource that a condition or action concerns, such as a queue, task or schedule."""
 
     kind: str
     name: str
@@ -51,12 +52,12 @@ class Thing(NamedTuple):
         return f"{self.kind} {self.name}"
 
     def has(self, spec: JobSpec) -> bool:
-        """Whether such jobs are in this queue, or of this task."""
+        """Whether jobs with this spec belong to this queue or task."""
         return self.name == (spec.queue if self.kind == "queue" else spec.name)
 
 
 def alike(state: State, thing: Thing) -> list[str]:
-    """Nothing if there is such a thing, else names that there are, the most similar first."""
+    """Suggests existing names, most similar first. Returns none if `thing` exists."""
     tables = state.tables
     names = set({"queue": tables.queues, "schedule": tables.schedules}.get(thing.kind, ()))
     if thing.kind == "task":
@@ -69,7 +70,7 @@ def alike(state: State, thing: Thing) -> list[str]:
 
 
 class Condition(Protocol):
-    """Asked of one state that goes on, entry by entry."""
+    """A predicate on one state, evaluated repeatedly as the replay advances."""
 
     @property
     def about(self) -> Thing: ...
@@ -78,10 +79,10 @@ class Condition(Protocol):
 
 
 def parse_condition(text: str) -> Condition:
-    """Raises ConditionError."""
+    """Parses a condition. Raises ConditionError if it is invalid."""
     found = WHOLE.fullmatch(text)
     if found is None or not found[2]:
-        raise ConditionError(f"{text!r} is no condition; write one like {EXAMPLES}")
+        raise ConditionError(f"{text!r} is not a valid condition; write one like {EXAMPLES}")
     word, name, comparison, value = found.groups()
     if word in ("paused", "schedule"):
         return _switch(text, word, name, comparison, value)
@@ -92,11 +93,13 @@ def parse_condition(text: str) -> Condition:
     limit = _limit(text, value, is_time=word == "oldest")
     about = _thing(name, KNOWN_OF.get(word, "queue"))
     if about.kind != KNOWN_OF.get(word, about.kind):
-        raise ConditionError(f"{text!r}: {word} is only known of a {KNOWN_OF[word]}")
+        raise ConditionError(f"{text!r}: {word} applies only to a {KNOWN_OF[word]}")
     if word in COUNTS:
         return Counted(about, COUNTS[word], COMPARED[comparison], limit)
     if comparison not in (">", ">="):
-        raise ConditionError(f"{text!r}: {word} goes with > alone, e.g. {word}({name}) > {value}")
+        raise ConditionError(
+            f"{text!r}: {word} supports only > and >=, e.g. {word}({name}) > {value}"
+        )
     if word == "oldest":
         return Oldest(about, round(limit * 1000))
     return Failed(about, limit if comparison == ">" else limit - 1)
@@ -114,7 +117,7 @@ def _limit(text: str, value: str, *, is_time: bool) -> float:
 
 
 def _thing(name: str, kind: str) -> Thing:
-    """`task send` and `queue mail` say which of both is meant."""
+    """Parses a name. A prefix, as in `task send` or `queue mail`, overrides the default kind."""
     first, _, rest = name.partition(" ")
     return Thing(first, rest.strip()) if first in get_args(Kind) and rest else Thing(kind, name)
 
@@ -130,7 +133,7 @@ def _switch(text: str, word: str, name: str, comparison: str | None, value: str 
 
 
 class Switch(NamedTuple):
-    """Something that is so, or not."""
+    """A boolean condition, such as a paused queue or a deleted schedule."""
 
     about: Thing
     is_so: Callable[[State, Thing], bool]
@@ -155,7 +158,7 @@ SCHEDULE_STATES: dict[str, Callable[[State, Thing], bool]] = {
 
 
 class Counted(NamedTuple):
-    """A number that the state has at hand."""
+    """A condition that compares a count from the state with a limit."""
 
     about: Thing
     read: Callable[[State, Thing], float]
@@ -196,22 +199,23 @@ COUNTS: dict[str, Callable[[State, Thing], float]] = {
 
 
 class Oldest:
-    """A ready job of a queue has been due for longer than this."""
+    """The condition that a ready job in a queue has been due for longer than `limit_ms`."""
 
     def __init__(self, about: Thing, limit_ms: int) -> None:
         self.about = about
         self._limit_ms = limit_ms
         self._job_id = 0
-        self._not_before_ms = 0  # no job can have waited for so long before
+        self._not_before_ms = 0  # the condition cannot hold before this time
 
     def holds(self, state: State) -> bool:
         return self.since_ms(state, state.now_ms) is not None
 
     def since_ms(self, state: State, now_ms: int) -> int | None:
-        """When a job's wait got too long, if one is at `now_ms` and the state stays until then."""
+        """Returns when a job's wait exceeded the limit, or None if no wait exceeds it at `now_ms`.
+        Assumes that the state does not change until then."""
         if now_ms < self._not_before_ms or not views.queue(state, self.about.name).ready:
             return None
-        if self._job_id:  # mostly it is still the same one
+        if self._job_id:  # usually the same job as last time
             job = state.tables.jobs.get(self._job_id)
             if job is not None and self._waits(job, now_ms):
                 return job.run_at_ms + self._limit_ms
@@ -227,7 +231,7 @@ class Oldest:
 
 
 def _due(state: State, queue: str) -> Iterator[tuple[int, int]]:
-    """(job, since when it is due) of a queue that has some."""
+    """Yields (job id, due time) for each ready job or block in a queue."""
     jobs, row = state.tables.jobs, state.tables.queues.get(queue)
     waiting: list[Job | Block] = [*jobs.all_rows(), *jobs.blocks.values()]
     for each in waiting:
@@ -237,13 +241,13 @@ def _due(state: State, queue: str) -> Iterator[tuple[int, int]]:
 
 
 class Failed:
-    """More than so many dead letters of a task."""
+    """The condition that a task has more than `limit` dead letters."""
 
     def __init__(self, about: Thing, limit: float) -> None:
         self.about = about
         self._limit = limit
         self._mark: tuple[int, ...] = ()
-        self._not_before = 0.0  # failures of all tasks, since the beginning
+        self._not_before = 0.0  # total failures needed before the condition can hold
         self._holds = False
 
     def holds(self, state: State) -> bool:

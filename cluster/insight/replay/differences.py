@@ -1,4 +1,4 @@
-"""In what two states differ that should be the same: one of this release and one of a cluster."""
+"""Lists the differences between the state that this release replayed and the cluster's state."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ from cluster.machine.schedules.snapshot import schedule_entry
 from cluster.machine.state import State
 from cluster.timerwheel import Timer
 
-EACH_MAX = 3  # of a kind: the others mostly follow from these
+EACH_MAX = 3  # differences per kind; further ones usually follow from these
 CHARACTERS_MAX = 200
 
 
 class Place(NamedTuple):
-    """A field of a thing: `priority` of `job` 17. Without a field it is the whole thing."""
+    """A location in the state, such as field `priority` of `job` 17. An empty field means the whole
+    row."""
 
     kind: str
     name: str
@@ -29,7 +30,7 @@ class Place(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """What stands there in the state of this release, and in that of the cluster."""
+    """The value at a place in this release's state (`here`) and in the cluster's (`there`)."""
 
     place: Place
     here: str
@@ -37,7 +38,7 @@ class Difference(NamedTuple):
 
 
 def differences(here: State, there: State) -> Iterator[Difference]:
-    """The first ones of each kind. Takes a second for a million jobs if there is none."""
+    """Yields the first differences of each kind. Equal states take a second per million jobs."""
     if _checksum(here) == _checksum(there):
         return
     for kind in ("cluster", "job", "schedule", "request", "unique", *here.tables.standalone):
@@ -45,7 +46,7 @@ def differences(here: State, there: State) -> Iterator[Difference]:
 
 
 def value(state: State, place: Place) -> str | None:
-    """What stands there as text; None if there is no such thing."""
+    """Returns the value at a place as text, or None if the row does not exist."""
     row = _row(state, place.kind, place.name)
     if row is None:
         return None
@@ -54,7 +55,7 @@ def value(state: State, place: Place) -> str | None:
             row = row[int(step)] if int(step) < len(row) else None
         else:
             row = row.get(step) if isinstance(row, dict) else getattr(row, step, None)
-    return _said(row)
+    return _as_text(row)
 
 
 def _checksum(state: State) -> int:
@@ -70,26 +71,28 @@ def _of_kind(kind: str, here: State, there: State) -> Iterator[Difference]:
             name, is_here = (one or other)[0], one is not None
             if one is not None and _row(there, kind, one[0]) is not None:
                 name, is_here = (other or one)[0], False
-            said = ("is there", "is missing")
-            yield Difference(Place(kind, name, ""), *(said if is_here else said[::-1]))
-            return  # what follows stands beside something else
-        for field, *values in _unlike(one[1], other[1], ""):
-            yield Difference(Place(kind, one[0], field), *map(_said, values))
+            texts = ("is there", "is missing")
+            yield Difference(Place(kind, name, ""), *(texts if is_here else texts[::-1]))
+            return  # later rows are no longer aligned
+        for field, *values in _differing_fields(one[1], other[1], ""):
+            yield Difference(Place(kind, one[0], field), *map(_as_text, values))
 
 
-def _unlike(here: Any, there: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
-    """Each field that is another one, with both values."""
+def _differing_fields(here: Any, there: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
+    """Recursively yields the path and both values of each field that differs."""
     if type(here) is not type(there):
         yield path, here, there
     elif isinstance(here, Struct):
         for name in here.__struct_fields__:
-            yield from _unlike(getattr(here, name), getattr(there, name), _inner(path, name))
+            yield from _differing_fields(
+                getattr(here, name), getattr(there, name), _inner(path, name)
+            )
     elif isinstance(here, dict) and here.keys() == there.keys():
         for name, each in here.items():
-            yield from _unlike(each, there[name], _inner(path, str(name)))
+            yield from _differing_fields(each, there[name], _inner(path, str(name)))
     elif isinstance(here, (list, tuple)) and len(here) == len(there):
         for place, each in enumerate(here):
-            yield from _unlike(each, there[place], _inner(path, str(place)))
+            yield from _differing_fields(each, there[place], _inner(path, str(place)))
     elif here != there:
         yield path, here, there
 
@@ -98,7 +101,7 @@ def _inner(path: str, name: str) -> str:
     return f"{path}.{name}" if path else name
 
 
-def _said(found: Any) -> str:
+def _as_text(found: Any) -> str:
     try:
         text = found.decode() if isinstance(found, bytes) else str(found)
     except UnicodeDecodeError:
@@ -110,7 +113,7 @@ def _said(found: Any) -> str:
 
 
 def _rows(state: State, kind: str) -> Iterator[tuple[str, Any]]:
-    """All things of a kind with their names, in an order that is the same everywhere."""
+    """Yields (name, row) for all rows of a kind, in a deterministic order."""
     tables = state.tables
     if kind == "cluster":
         return iter([("", _row(state, kind, ""))])
@@ -124,7 +127,7 @@ def _rows(state: State, kind: str) -> Iterator[tuple[str, Any]]:
     table = tables.standalone[kind]
     if isinstance(table, RecordTable):
         return ((str(place), record) for place, record in enumerate(table.records()))
-    return ((_said(getattr(row, row.__struct_fields__[0])), row) for row in table.rows())
+    return ((_as_text(getattr(row, row.__struct_fields__[0])), row) for row in table.rows())
 
 
 def _row(state: State, kind: str, name: str) -> Any:
@@ -147,7 +150,7 @@ def _job(job: Job) -> dict[str, Any]:
 
 
 def _plain(row: Struct | None) -> dict[str, Any]:
-    """Its fields, and of a timer when it is due. What many rows share is left out."""
+    """Returns a row's fields, with timers as due times and without `kind` and `extra`."""
     if row is None:
         return {}
     fields = ((name, getattr(row, name)) for name in row.__struct_fields__ if name != "kind")

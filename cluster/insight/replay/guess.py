@@ -1,4 +1,4 @@
-"""What went wrong in a range of time, where nobody has said it: jobs waited, or failed."""
+"""Picks an incident's condition when the user gives none, based on long waits or failed jobs."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from .bisect import Range
 from .conditions import ConditionError
 from .record import Record, replay
 
-LONG_MS = 10_000  # a shorter wait is no trouble
-LOOK_MS = 5_000  # between two looks at least, as each walks through all jobs
-LOOKS = 60  # in a range that has an end; else they get ever more seldom
+LONG_MS = 10_000  # shorter waits are not a problem
+LOOK_MS = 5_000  # minimum time between samples, as each scans all jobs
+LOOKS = 60  # samples in a bounded range; in an open range the interval grows
 
 
 class _Worst:
-    """The longest wait in each queue and the most dead letters of each task: when first looked at,
-    and ever."""
+    """The longest wait per queue and the dead letters per task, at the first sample and at their
+    peak."""
 
     def __init__(self, state: State) -> None:
         self.first_waits, self.first_dead = _waits_ms(state), _dead(state)
@@ -31,8 +31,9 @@ class _Worst:
         self.dead |= _dead(state)
 
     def trouble(self) -> str:
-        """What began comes before what went on. A limit lies halfway, so that a cure which helps
-        only a little does not pass."""
+        """Returns a condition for the worst problem, preferring one that began within the range.
+        Its threshold is halfway to the peak, so that a fix that helps only a little does not
+        pass."""
         long = [queue for queue, ms in self.waits.most_common() if ms >= LONG_MS]
         new = [queue for queue in long if self.first_waits[queue] < LONG_MS]
         failing = (self.dead - self.first_dead).most_common(1)
@@ -41,7 +42,7 @@ class _Worst:
             return f"failed({task}) > {self.first_dead[task] + more // 2}"
         if not long:
             raise ConditionError(
-                "no job waited long or failed in that time: say what the trouble is, e.g. "
+                "no job waited long or failed in that time: describe the problem, e.g. "
                 "--until 'workers(mail) < 3'"
             )
         queue = (new or long)[0]
@@ -49,7 +50,8 @@ class _Worst:
 
 
 def guess(record: Record, wanted: Range) -> str:
-    """A condition that came to hold. BackupError and ConditionError."""
+    """Returns a condition that describes the worst problem in the range. Raises BackupError and
+    ConditionError."""
     before = [each for each in record.starts if each.at_ms <= wanted.from_ms]
     start = before[-1] if before else record.starts[0]
     state, worst = start.load(), None

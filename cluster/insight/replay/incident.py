@@ -1,7 +1,8 @@
-"""An incident as a file: the state before, the log from there on, and the trouble that it shows.
+"""Writes and reads incident files: a starting state, the log after it, and the problem's
+condition.
 
-It is a backup with its kept log, packed with a note of what is wrong. So whatever reads these reads
-an incident, too.
+The file is an archive of a backup, its log and a note, so the code that reads backups can read
+it.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ from .record import Record, Start, Step, replay
 
 NOTE = "incident.json"
 FOLDER = "log"
-NOBODY = bytes(16)  # the cluster is not named
+NOBODY = bytes(16)  # an anonymous cluster id
 ENTRIES_AT_ONCE = 1_000
-COMPRESSION = 6  # a log becomes no smaller by the highest level, in five times the time
+COMPRESSION = 6  # the highest level takes five times as long for no gain
 
 
 class Incident(Struct, frozen=True, kw_only=True):
-    """`until` is the trouble, as `quorate bisect` takes it. Times are RFC 3339. `release` made the
-    file; it takes one that knows feature `level`."""
+    """An incident file's metadata. `until` is the condition, as for `quorate bisect`. Times are RFC
+    3339. `release` wrote the file, and a reader must support feature level `level`."""
 
     until: str
     since: str
@@ -58,43 +59,43 @@ class Incident(Struct, frozen=True, kw_only=True):
 def export(
     record: Record, until: str, wanted: Range, into: Path, scratch: Path, masks: Masks | None
 ) -> Incident:
-    """Writes what happened in a range of time. Without `masks` all is in it as it was. Raises
-    BackupError and OSError."""
+    """Writes an incident file for a time range, unmasked if `masks` is None. Raises BackupError and
+    OSError."""
     start = [each for each in record.starts if each.at_ms <= wanted.from_ms] or record.starts[:1]
     folder = scratch / FOLDER
     folder.mkdir()
     try:
         incident = _write(record, start[-1], until, wanted, folder, masks)
     except ValueError as error:
-        raise BackupError(f"{error}; --open leaves all as it is") from error
+        raise BackupError(f"{error}; --open exports the data without masking") from error
     with tarfile.open(into, "w:gz", compresslevel=COMPRESSION) as tar:
         note = msgspec.json.format(msgspec.json.encode(incident)) + b"\n"
         head = tarfile.TarInfo(NOTE)
         head.size = len(note)
         tar.addfile(head, io.BytesIO(note))
         for path in sorted(folder.iterdir()):
-            tar.add(path, f"{FOLDER}/{path.name}", filter=_of_nobody)
+            tar.add(path, f"{FOLDER}/{path.name}", filter=_anonymised)
     into.chmod(0o600)
     return incident
 
 
-def _of_nobody(info: tarfile.TarInfo) -> tarfile.TarInfo:
+def _anonymised(info: tarfile.TarInfo) -> tarfile.TarInfo:
     info.uid = info.gid = info.mtime = 0
     info.uname = info.gname = ""
     return info
 
 
 def masked_condition(until: str, masks: Masks) -> str:
-    """The same about what the file has."""
+    """Returns the condition with its name masked as in the file."""
     name = parse_condition(until).about.name
     return until.replace(name, masks.name(name))
 
 
 class Shadow:
-    """A masked state, beside the one that it comes from."""
+    """A masked copy of a state, kept in step with the original."""
 
     def __init__(self, source: State, masks: Masks) -> None:
-        """Raises ValueError."""
+        """Masks a snapshot of `source`. Raises ValueError if it cannot be masked."""
         self._source = source
         self._masks = masks
         self.chunks = [*snapshot.changed(snapshot.dump(source), masks.of)]
@@ -102,11 +103,12 @@ class Shadow:
         masks.version_of = self._version
 
     def masked(self, batch: Batch) -> Batch:
-        """Of what is to be applied to both."""
+        """Returns the masked form of a batch that is about to be applied to the original."""
         return self._masks.batch(batch)
 
     def _version(self, job_id: int, version: int) -> int:
-        """What a command says that it has seen of a job, so that it is still right."""
+        """Translates a job version that a command expects, so that the check passes in the masked
+        state too."""
         before, after = (_job(state, job_id) for state in (self._source, self.state))
         if before is None or after is None or version_of(self._source, before) != version:
             return version
@@ -114,8 +116,8 @@ class Shadow:
 
 
 class _Copy:
-    """What is written: the same, or what a shadow does, so that the digests are of what stands in
-    the file."""
+    """Writes the incident's state and log. With masking, it replays the masked log on a `Shadow`,
+    so that the digests match the file's content."""
 
     def __init__(self, folder: Path, state: State, masks: Masks | None) -> None:
         self._folder = folder
@@ -129,7 +131,7 @@ class _Copy:
         self.entries = 0
 
     def begin(self, index: int, at_ms: int) -> None:
-        """Before the first entry that is wanted."""
+        """Writes the starting state. Call it before the first entry of the range."""
         self.begun = True
         if self._masks is not None:
             self._shadow = Shadow(self._source, self._masks)
@@ -137,11 +139,12 @@ class _Copy:
         _write_state(self._folder, self._source, chunks, index, at_ms)
 
     def look(self, batch: Batch) -> None:
-        """Before an entry is applied to the state that it comes from."""
+        """Prepares a batch for the file. Call it before applying the batch to the original
+        state."""
         self._batch = batch if self._shadow is None else self._shadow.masked(batch)
 
     def take(self, index: int) -> None:
-        """Once it was."""
+        """Appends the prepared batch and its digest. Call it after applying the batch."""
         assert self._batch is not None
         state = self._source
         if self._shadow is not None:
@@ -223,14 +226,17 @@ def _write_state(
 
 
 def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
-    """What the file says of itself, and a folder with its backup and log. BackupError."""
+    """Extracts an incident file. Returns its metadata and the folder with its backup and log.
+    Raises BackupError."""
     folder = scratch / FOLDER
     folder.mkdir()
     try:
         with tarfile.open(path, "r:gz") as tar:
             first = tar.next()
             if first is None or first.name != NOTE:
-                raise BackupError(f"{path} is no incident: `quorate incident export` makes them")
+                raise BackupError(
+                    f"{path} is not an incident file: create one with `quorate incident export`"
+                )
             incident = msgspec.json.decode(_content(tar, first).read(), type=Incident)
             for member in tar:
                 if member.name == NOTE:
@@ -240,7 +246,7 @@ def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
                     while piece := part.read(PIECE_BYTES):
                         file.write(piece)
     except (tarfile.TarError, EOFError, OSError, msgspec.MsgspecError) as error:
-        raise BackupError(f"{path} is no incident, or is damaged: {error}") from error
+        raise BackupError(f"{path} is not an incident file, or is damaged: {error}") from error
     if incident.level > HIGHEST_LEVEL:
         raise BackupError(
             f"{path} was made by release {incident.release}, and has what this one "
@@ -252,5 +258,7 @@ def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
 def _content(tar: tarfile.TarFile, member: tarfile.TarInfo) -> Any:
     part = tar.extractfile(member)
     if part is None:
-        raise BackupError(f"it has {member.name!r}, which is no file")
+        raise BackupError(
+            f"the incident file contains {member.name!r}, which is not a regular file"
+        )
     return part

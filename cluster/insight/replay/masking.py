@@ -1,9 +1,8 @@
-"""Takes out of a state and its log what is nobody's business, so that both still fit together.
+"""Masks private data in a state and its log consistently, so that the log still replays.
 
-Payloads, outputs, messages, keys of customers, secrets, names of people and tenants become other
-characters. Lengths stay, what was equal stays equal, and JSON stays JSON. Names of queues, tasks
-and schedules stay as they are, and so do settings. A field that is new is masked until it is named
-here.
+Payloads, outputs, messages, customer keys, secrets and the names of people and tenants are
+replaced. Masking preserves lengths, equality and JSON syntax. Settings and the names of queues,
+tasks and schedules are kept. A new field is masked unless it is listed here.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from cluster.machine.snapshot.format import BlockEntry
 
 T = TypeVar("T")
 
-# Texts that the machine or a reader goes by, and that tell of settings, not of data.
+# Fields that stay unmasked, because they hold settings that the state machine or a reader needs.
 OPEN = {
     "action", "calendars", "catchup", "comparison", "cron", "ended", "error_type", "fair_by",
     "gap", "kind", "lane", "missed", "names", "on", "on_holiday", "outcome", "outside", "overlap",
@@ -37,7 +36,7 @@ OPEN = {
     "schedule_ids", "scope", "signal", "status", "sticky_by", "strategy", "tasks", "timezone",
     "watch",
 }  # fmt: skip
-# `name` is that of a queue, a task, a kind of key or a calendar.
+# Types whose `name` is that of a queue, a task, a kind of key or a calendar, and stays unmasked.
 NAMED = (
     "Breaker", "CalendarEntry", "Control", "DeleteCalendar", "JobKey", "JobSpec", "Limit", "Owed",
     "PutCalendar", "SetBreaker", "SetControl", "SetLimit",
@@ -49,7 +48,7 @@ OPEN_IN = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id
     ("PutOpenSchedule", "reason"),
 }
 NO_TEXT = {("BlockEntry", "ends"), ("BlockEntry", "gone"), ("MixedGroup", "priorities")}
-# How the audit trail names what keeps its name, or has none.
+# Prefixes of audit targets whose names stay unmasked.
 SHOWN = ("limit of queue ", "limit of task ", "queue ", "task ", "schedule ", "job ", "jobs ")
 
 WORD = re.compile(rb'\\(?:u[0-9a-fA-F]{4}|.)|[^\s{}\[\]():,."\\*-]+', re.DOTALL)
@@ -63,17 +62,18 @@ DIGITS = b"123456789"
 TO_LETTERS, TO_DIGITS = (
     bytes(some[byte % len(some)] for byte in range(256)) for some in (LETTERS, DIGITS)
 )
-SHORT = 12  # longer words never become the same by chance
+SHORT = 12  # longer words are not checked for collisions
 TRIES = 16
 ROUNDS = 4
 
 
 class Masks:
-    """What each word becomes: another one in every file, as nobody knows the key."""
+    """Replaces words with pseudonyms under a random key, so that every export uses different
+    ones."""
 
     def __init__(self, tenants: Iterable[str] = ()) -> None:
-        """`tenants`: their names stand before a dot in those of their queues, for example, and
-        have to be known before the first of these."""
+        """`tenants` must be known before any name with their prefix, such as a queue's, is
+        masked."""
         self.tenants = set(tenants)
         self.version_of: Callable[[int, int], int] = lambda job_id, version: version
         self._key = secrets.token_bytes(32)
@@ -82,7 +82,7 @@ class Masks:
         self._last = b"", b""  # many jobs in a row often have the same payload
 
     def meet(self, batch: Batch) -> None:
-        """Tenants that come into being by it."""
+        """Learns the names of the tenants that a batch creates."""
         for each in batch.commands:
             command: Any = each
             if isinstance(each, Signed):
@@ -100,18 +100,19 @@ class Masks:
         return self._last[1]
 
     def text(self, value: str) -> str:
-        if value.startswith(MARK):  # who made a job
+        if value.startswith(MARK):  # a tag that names a job's submitter
             return MARK + self.text(value.removeprefix(MARK))
-        if (made := TEMPLATE.fullmatch(value)) is not None:  # by which version of what a job was
+        # a tag with a job's template and version
+        if (made := TEMPLATE.fullmatch(value)) is not None:
             return f"{made[1]}{self.text(made[2])}{made[3]}"
         return self.data(FOREIGN.sub(self._ascii, value).encode()).decode()
 
     def _ascii(self, found: re.Match[str]) -> str:
-        """By characters: a letter with an accent is several bytes, and lengths are to stay."""
+        """Replaces non-ASCII text with ASCII letters, preserving the number of characters."""
         return self._made(found[0].encode(errors="replace"), 0).decode()[: len(found[0])]
 
     def name(self, value: str) -> str:
-        """Of a queue, a task or a schedule: only the tenant's part is masked."""
+        """Masks only the tenant prefix of a queue, task or schedule name."""
         tenant, dot, rest = value.partition(".")
         return f"{self.text(tenant)}.{rest}" if dot and tenant in self.tenants else value
 
@@ -128,7 +129,8 @@ class Masks:
             known = self._short[word] = self._number(word)
         if known is None:
             tried = (self._made(word, turn) for turn in range(TRIES))
-            left = map(bytes, product(CAPITALS, repeat=len(word)))  # where most are taken
+            # fallback when most short words are taken
+            left = map(bytes, product(CAPITALS, repeat=len(word)))
             free = (each for each in chain(tried, left) if each not in self._taken)
             known = next(free, None) or self._made(word, 0)
             self._short[word] = known
@@ -136,8 +138,8 @@ class Masks:
         return known
 
     def _number(self, word: bytes) -> bytes:
-        """Another one with as many digits. No two become the same, as data has whole ranges of
-        numbers: a Feistel network, repeated until what comes out is in range."""
+        """Maps a number to another with as many digits. Data often has whole ranges of numbers, so
+        the mapping is a permutation: a Feistel network with cycle walking."""
         if len(word) > 1 and word.startswith(b"0"):
             return b"0" + self._number(word[1:])
         least = 10 ** (len(word) - 1) if len(word) > 1 else 0
@@ -161,11 +163,11 @@ class Masks:
         return (some * (len(word) // size + 1))[: len(word)]
 
     def batch(self, batch: Batch) -> Batch:
-        """Raises ValueError for one with a command that nobody can read."""
+        """Returns the masked batch. Raises ValueError if it has an unreadable command."""
         return Batch(batch.epoch, batch.now_ms, self.of(batch.commands), batch.setbacks)
 
     def of(self, value: T, field: str = "") -> T:
-        """The same with other texts; `field` says whose value it is."""
+        """Returns a masked copy of `value`, which belongs to the field named `field`."""
         return self._of(value, field in OPEN)  # type: ignore[no-any-return]
 
     def _of(self, value: Any, is_open: bool) -> Any:
@@ -181,7 +183,7 @@ class Masks:
 
     def _struct(self, row: Struct) -> Struct:
         if isinstance(row, Unreadable):
-            raise ValueError(f"a command cannot be read, so nobody can mask it: {row.why}")
+            raise ValueError(f"a command cannot be read, so it cannot be masked: {row.why}")
         kind = type(row).__name__
         changed: dict[str, Any] = {}
         for name in row.__struct_fields__:
@@ -209,20 +211,21 @@ class Masks:
         return self.text(target) if kind is None else kind + self.name(target.removeprefix(kind))
 
     def _shown(self, value: bytes) -> bytes:
-        """What the trail says of a thing: its fields, numbers and switches stay."""
+        """Masks a value of the audit trail, keeping its field names, numbers and booleans."""
         shown = msgspec.json.decode(value)
         if not isinstance(shown, dict):
             return self.data(value)
         return msgspec.json.encode({key: self._field(key, each) for key, each in shown.items()})
 
     def _field(self, key: str, value: Any) -> Any:
-        if key.endswith("crc32") and isinstance(value, int):  # of a text that might be guessed
+        # a checksum could confirm a guessed text
+        if key.endswith("crc32") and isinstance(value, int):
             return int(self._number(b"%d" % value))
         return value if isinstance(value, int | float) else self._of(value, key in OPEN)
 
 
 def _payloads(block: BlockEntry) -> Iterator[bytes]:
-    """One by one: equal ones are to stay equal."""
+    """Yields a block's payloads separately, so that equal payloads are masked equally."""
     payloads, ends = block.payloads, block.ends
     if isinstance(ends, int):
         return (payloads[at : at + ends] for at in range(0, len(payloads), ends or 1))

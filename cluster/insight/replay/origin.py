@@ -1,4 +1,4 @@
-"""By which command a field got the value that it should not have."""
+"""Finds the commands that changed a field whose replayed value differs from the cluster's."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TIMER = "a timer"
 
 
 class Origin(NamedTuple):
-    """What changed a field last, and what did so first: an entry, and the command in it."""
+    """The log entry and command that changed a field last, and those that changed it first."""
 
     entry: int
     command: str
@@ -29,23 +29,24 @@ class Origin(NamedTuple):
 
 
 class _Watched(list[Any]):
-    """Commands of an entry; `look` is told of each before the next one."""
+    """An entry's commands. Iterating calls `look` with each command's name after it has been
+    applied."""
 
     def __init__(self, commands: Iterable[Any], look: Callable[[str], None]) -> None:
         super().__init__(commands)
         self._look = look
 
     def __iter__(self) -> Iterator[Any]:
-        said = TIMER
+        applied = TIMER
         for command in super().__iter__():
-            self._look(said)
+            self._look(applied)
             yield command
-            said = name_of(command)
-        self._look(said)
+            applied = name_of(command)
+        self._look(applied)
 
 
 def name_of(command: object) -> str:
-    """As the source calls it; what somebody signed is named itself."""
+    """Returns a command's class name, unwrapping a `Signed` command."""
     if isinstance(command, Signed):
         command = decode_command(msgspec.Raw(command.command))
     return type(command).__name__
@@ -54,8 +55,8 @@ def name_of(command: object) -> str:
 def origins(
     record: Record, start: Start, last: int, places: Sequence[Place]
 ) -> dict[Place, Origin]:
-    """Applies the log from `start` on up to the entry `last` once more, and says for each place
-    what changed it. Those that nothing changed are left out."""
+    """Replays from `start` through entry `last` and returns what changed each place. Omits places
+    that did not change."""
     state, found = start.load(), dict[Place, Origin]()
     known = {place: value(state, place) for place in places}
     for index, _, entry in record.entries(start.index):

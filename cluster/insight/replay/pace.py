@@ -1,4 +1,4 @@
-"""How far the log has been looked through, for whoever waits for it at a terminal."""
+"""Shows the progress of a replay on the terminal."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ Entry = tuple[int, int | None, bytes]
 
 
 def told(entries: Iterator[Entry]) -> Iterator[Entry]:
-    """The same entries. Since most logs lead up to this minute, the time of an entry tells what is
-    left. The line is gone in the end."""
+    """Yields the entries unchanged. On a terminal, shows the current entry's index and time on a
+    status line, which is cleared at the end."""
     if not sys.stderr.isatty():
         yield from entries
         return

@@ -1,4 +1,5 @@
-"""Time goes on while nothing enters the log, and jobs that are stuck wait ever longer."""
+"""Extends a replay over the idle time after the last log entry, in which stuck jobs keep
+waiting."""
 
 from __future__ import annotations
 
@@ -14,15 +15,16 @@ from .record import Record
 
 
 class Quiet(NamedTuple):
-    """A cluster says that its last entry is of `from_ms`, and that it is `to_ms` now."""
+    """An idle period that the cluster reported: its last entry is from `from_ms`, and its current
+    time is `to_ms`."""
 
     from_ms: int = 0
     to_ms: int = 0
 
 
 def with_quiet_end(record: Record, to_ms: float, quiet: Quiet) -> Record:
-    """Its log ends with an empty entry at the last moment until then of which it is known that
-    nothing happened before."""
+    """Returns the record with an empty final entry that advances time as far towards `to_ms` as the
+    log is known to be idle."""
 
     def entries(after: int) -> Iterator[tuple[int, int | None, bytes]]:
         last, later = None, None
@@ -38,14 +40,15 @@ def with_quiet_end(record: Record, to_ms: float, quiet: Quiet) -> Record:
             if end_ms > batch.now_ms:
                 empty = replace(batch, now_ms=round(end_ms), commands=[])
                 yield later[0] if later else after + 1, None, encode_batch(empty)
-        if later:  # By this one a reader knows that the log was left, and has not ended.
+        if later:  # This entry tells the reader that the log continues beyond the range.
             yield later[0], None, later[2]
 
     return record._replace(entries=entries)
 
 
 def _last_of(record: Record, index: int) -> Batch | None:
-    """As far as the state after it tells."""
+    """Returns an empty batch with the epoch and time of the snapshot at `index`, if there is
+    one."""
     start = next((each for each in record.starts if each.index == index), None)
     if start is None:
         return None

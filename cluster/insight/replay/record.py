@@ -1,7 +1,6 @@
-"""What is known of a cluster's past: states at some moments, and the log between them.
+"""Opens and replays a cluster's recorded past: snapshots and the log between them.
 
-It comes from the data folder of a node with the past that this keeps, or from backups with their
-kept log.
+The source is a node's data folder, including its archived log, or backups with their log.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ IDENTITY_FILE = "identity.json"
 
 
 class Start(Struct, frozen=True):
-    """A state that the log goes on from."""
+    """A state from which a replay can start, loaded on demand."""
 
     index: int
     at_ms: int
@@ -47,9 +46,9 @@ class Start(Struct, frozen=True):
 
 
 class Record(NamedTuple):
-    """`entries(index)` are those behind an index, as (index, digest after it or None, entry).
-    `is_strict`: it is an error if this release books something else than the cluster did; else
-    `differs` gets the entries from which on it does."""
+    """Snapshots and the log of one cluster. `entries(index)` yields the entries after an index as
+    (index, digest after it or None, entry). A digest mismatch is an error if `is_strict`, and is
+    otherwise appended to `differs`."""
 
     where: str
     starts: list[Start]  # oldest first, never empty
@@ -59,8 +58,7 @@ class Record(NamedTuple):
 
 
 class Step(Struct, frozen=True):
-    """An entry of the log that is applied once more. `digest`: of the state after it, if that was
-    kept."""
+    """A replayed log entry. `digest` is the cluster's digest after it, if that was recorded."""
 
     index: int
     batch: Batch
@@ -74,9 +72,9 @@ def replay(
     look: Callable[[Step], None] = lambda step: None,
     following: Start | None = None,
 ) -> Iterator[Step]:
-    """Applies what came after `start` to its state, up to the state `following`, or to the end;
-    `look` is told of each entry before it is applied. BackupError where an entry is missing, or
-    this release books something else."""
+    """Applies the entries after `start` to `state`, up to `following` or the end, and yields each.
+    Calls `look` before each entry. Raises BackupError if an entry is missing or, in strict mode, a
+    digest differs."""
     last = start.index
     for index, digest, entry in told(record.entries(start.index)):
         if following is not None and index > following.index:
@@ -101,15 +99,16 @@ def replay(
 
 def _differs(record: Record, last: int, index: int, state: State, digest: int) -> BackupError:
     return BackupError(
-        f"the log in {record.where} does not lead from entry {last} to {index}: the digest there "
-        f"is {state.digest:08x}, it was {digest:08x}. Entries are missing, or this release books "
-        f"them differently; ask for what was before {utc(state.now_ms)}, or give another log"
+        f"the log in {record.where} does not lead from entry {last} to {index}: the "
+        f"replayed digest is {state.digest:08x}, but the cluster's was {digest:08x}. "
+        "Entries are missing, or this release applies them differently; limit the range "
+        f"to before {utc(state.now_ms)}, or give another log"
     )
 
 
 def open_record(text: str, scratch: Path) -> Record:
-    """Of a node's data folder, or the log that a node has sent; or of backups in a folder or at an
-    address. `scratch` is for what has to be fetched. BackupError."""
+    """Opens a node's data folder, a log exported by a node, or backups in a folder or at a URL.
+    Downloads go to `scratch`. Raises BackupError."""
     if not is_address(text) and is_log(Path(text)):
         folder = scratch / "node"
         unpack_log(Path(text), folder)
@@ -145,7 +144,7 @@ def _of_node(root: Path) -> Record:
         at_ms = 0 if first is None else stamp_ms(first)
         starts.insert(0, Start(FIRST_INDEX, at_ms, State, lambda: 0))
     if not starts:
-        raise BackupError(f"{root} has no snapshot that its journal goes on from")
+        raise BackupError(f"{root} has no snapshot from which its journal can be replayed")
     return Record(str(root), starts, entries)
 
 
@@ -162,7 +161,8 @@ def _digest(file: SnapshotFile) -> int:
 
 
 def _read(file: SnapshotFile, how: Callable[[Iterator[bytes]], T]) -> T:
-    moved = file.path.parent.parent / FOLDER / file.path.name  # when two newer ones were there
+    # it moves there once two newer snapshots exist
+    moved = file.path.parent.parent / FOLDER / file.path.name
     try:
         return how(chunks_of(file if file.path.exists() else replace(file, path=moved)))
     except FileNotFoundError as error:
@@ -187,14 +187,14 @@ def _of_backups(text: str, scratch: Path) -> Record:
         )
     place = folder_of(found[0].at)
     if not has_log(place):
-        raise BackupError(f"{place} has no kept log (log-....kept), so nobody knows what happened")
+        raise BackupError(f"{place} has no kept log (log-....kept), so there is nothing to replay")
     folder = fetched_log(place, scratch, found[0].index)
     starts = [_of_backup(one, scratch) for one in found]
     return Record(place, starts, lambda after: kept_entries(folder, after))
 
 
 def leading_to(record: Record, file: str, scratch: Path) -> Record:
-    """With the state in this backup among those that are known. BackupError."""
+    """Returns the record with this backup added to its snapshots. Raises BackupError."""
     starts = [*record.starts, *(_of_backup(one, scratch) for one in listed(file))]
     return record._replace(starts=sorted(starts, key=lambda start: start.index))
 

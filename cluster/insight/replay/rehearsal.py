@@ -1,9 +1,8 @@
-"""Whether this release books the log of a cluster as that does: asked before anybody upgrades.
+"""Checks before an upgrade that this release replays a cluster's log with the same results.
 
-The log is applied once more, beside the cluster, and the digests of the states are compared: with
-those that nodes tell of themselves, that stand in later snapshots, and that are kept with the log.
-A digest covers answers and counts. So the last state that the cluster has told is compared as a
-whole, too, and a difference is followed back to the command that made it.
+The replayed digests are compared with those that nodes report, those in later snapshots, and those
+stored with the log. A digest covers only results and counts, so the cluster's last snapshot is also
+compared field by field, and each difference is traced to the command that caused it.
 """
 
 from __future__ import annotations
@@ -32,8 +31,9 @@ class Mark(Struct, frozen=True):
 
 
 class Field(Struct, frozen=True):
-    """What is not as in the cluster. `entry` and `command` changed it last before that was seen,
-    and `first_entry` and `first_command` first; none of them if nothing in the log did."""
+    """A field whose replayed value differs from the cluster's. `entry` and `command` changed it
+    last, and `first_entry` and `first_command` first. They are None if the log did not change
+    it."""
 
     kind: str
     name: str
@@ -47,10 +47,13 @@ class Field(Struct, frozen=True):
 
 
 class Rehearsed(Struct):
-    """`differs`: the first digest that was another one, with the last entry known to be `equal`,
-    and the `commands` of the entry. `bugs` are what reducers raised; `unread`: so many commands are
-    not known to this release. `states`: so many were compared as a whole. `is_short`: the log ended
-    before something that it was held against."""
+    """The result of a rehearsal.
+
+    `differs` is the first mismatching digest, `commands` are that entry's commands, and `equal` is
+    the last entry known to match. `bugs` are exceptions from reducers. `unread` counts commands
+    that this release does not know, and `states` counts full comparisons. `is_short` means that the
+    log ended before a digest or snapshot that was to be compared.
+    """
 
     first: int
     last: int = 0
@@ -74,14 +77,14 @@ class Rehearsed(Struct):
 
 
 class _Marks:
-    """Compares them in the order of their entries."""
+    """Compares the cluster's digests with the replayed ones, in log order."""
 
     def __init__(self, marks: Iterable[Mark], result: Rehearsed) -> None:
         self._left = sorted(marks, key=lambda mark: -mark.index)
         self._result = result
 
     def pass_by(self, index: float, digest: int) -> None:
-        """The state has this digest from the last entry on until that at `index`."""
+        """Compares `digest` with all remaining marks before entry `index`."""
         while self._left and self._left[-1].index < index:
             self.compare(self._left.pop(), digest)
 
@@ -94,15 +97,15 @@ class _Marks:
             result.differs = result.differs or mark
 
 
-def rehearse(record: Record, told: Iterable[Mark]) -> Rehearsed:
-    """From the oldest state on: to the end, or to the first difference and the next state that the
-    cluster has told. BackupError."""
+def rehearse(record: Record, reported: Iterable[Mark]) -> Rehearsed:
+    """Replays from the oldest snapshot to the end, or to the first snapshot after a mismatch.
+    Raises BackupError."""
     start, later = record.starts[0], record.starts[1:]
-    told = [*told]
+    reported = [*reported]
     state, result = start.load(), Rehearsed(start.index, start.index)
     snapshots = [Mark("a snapshot", each.index, each.digest()) for each in later]
-    marks = _Marks([*(each for each in told if each.index >= start.index), *snapshots], result)
-    whole = _Whole(later, result)
+    marks = _Marks([*(each for each in reported if each.index >= start.index), *snapshots], result)
+    whole = _SnapshotComparison(later, result)
     bugs: list[str] = []
     Strictness.report = lambda bug: bugs.append(f"{type(bug).__name__}: {bug}")
 
@@ -116,7 +119,7 @@ def rehearse(record: Record, told: Iterable[Mark]) -> Rehearsed:
         reached = step.index
         if whole.found or bugs or (result.differs and not whole.is_left):
             break
-        if result.differs:  # on to the next state that is known
+        if result.differs:  # continue to the next snapshot
             continue
         result.entries += 1
         result.last = step.index
@@ -128,7 +131,7 @@ def rehearse(record: Record, told: Iterable[Mark]) -> Rehearsed:
     else:
         marks.pass_by(float("inf"), state.digest)
         whole.pass_by(float("inf"), state)
-        known = [*(mark.index for mark in told), *(each.index for each in later)]
+        known = [*(mark.index for mark in reported), *(each.index for each in later)]
         result.is_short = max(known, default=0) > reached
     result.bugs = bugs[:1]
     result.level, result.at_ms = state.level, state.now_ms
@@ -137,8 +140,9 @@ def rehearse(record: Record, told: Iterable[Mark]) -> Rehearsed:
     return result
 
 
-class _Whole:
-    """Compares the last state that the cluster has told; after a difference of digests the next."""
+class _SnapshotComparison:
+    """Compares the full state with the cluster's last snapshot, or with the first one after a
+    digest mismatch."""
 
     def __init__(self, later: Sequence[Start], result: Rehearsed) -> None:
         self._later = [*later]
@@ -150,11 +154,11 @@ class _Whole:
         return bool(self._later)
 
     def pass_by(self, index: float, state: State) -> None:
-        """The state has been like this from the last entry on until that at `index`."""
+        """Handles the snapshots before entry `index`, which should equal `state`."""
         while self._later and self._later[0].index < index:
-            told = self._later.pop(0)
+            reported = self._later.pop(0)
             if self._result.differs or not self._later:
-                self.found = [*differences(state, told.load())]
+                self.found = [*differences(state, reported.load())]
                 self._result.states += 1
                 self._later = []
 
@@ -166,7 +170,7 @@ def _commands(step: Step) -> list[str]:
 def _fields(
     record: Record, start: Start, result: Rehearsed, found: Sequence[Difference]
 ) -> list[Field]:
-    """Those first that the entry made whose digest is another one."""
+    """Traces the differences to their commands, and sorts the most recently changed first."""
     last = result.differs.index if result.differs else result.last
     made = origins(record, start, last, [each.place for each in found])
     fields = [

@@ -1,4 +1,4 @@
-"""What somebody did, in words: `concurrency of queue mail from 50 to 5`."""
+"""Describes an operator's action in words, such as `concurrency of queue mail from 50 to 5`."""
 
 from __future__ import annotations
 
@@ -17,13 +17,14 @@ PAST = {
     "backfill of", "store": "stored", "trigger": "triggered",
 }  # fmt: skip
 UNLIMITED = ("concurrency", "jobs_max", "rate")  # where 0 means that there is no limit
-COUNTERS = ("version",)  # say nothing by themselves
+COUNTERS = ("version",)  # changes to these fields are not reported
 CHANGES_MAX = 5
 CHARACTERS_MAX = 80
 
 
 def words_of(act: Act) -> str:
-    """One line, which a terminal takes as text whatever people have written."""
+    """Describes an action in one line, with control characters replaced so that it is safe to
+    print."""
     words = _words_of(act)
     if act.deed is not None and act.action != "undo":
         words += f" by {act.deed.action!r}, undo {act.deed.id}"
@@ -35,8 +36,8 @@ def _words_of(act: Act) -> str:
     if act.action == "undo" and isinstance(act.before, dict):
         return f"took back {act.before['action']!r} of {act.before['jobs']}, {target}"
     if act.action == CAME:
-        told = [f"{how} {_value(how, value)}" for how, value in act.after.items() if value]
-        return ", ".join((f"{target} came", *told))
+        details = [f"{how} {_value(how, value)}" for how, value in act.after.items() if value]
+        return ", ".join((f"{target} came", *details))
     if target.startswith("worker ") and isinstance(act.before, dict) and act.before.get("name"):
         target += f" ({act.before['name']})"
     did = f"{PAST.get(act.action, act.action)} {target}"

@@ -1,4 +1,4 @@
-"""Which pools of workers there are, and which of them would take a job."""
+"""Groups workers into pools and decides which pool would run a job."""
 
 from __future__ import annotations
 
@@ -14,29 +14,30 @@ from cluster.machine.time.coming import Kind
 from cluster.machine.workers.placement import RESOURCE, Wants, has, suits
 from cluster.machine.workers.pools import PastPools, PoolKey, pool_of
 
-PORTION = 50  # workers; others may run before the next ones
+PORTION = 50  # workers processed between yields to the event loop
 ANY = "*"
-SLOTS = 16  # of a worker that nobody has seen yet: as many as by default
+SLOTS = 16  # assumed for a pool that never had a worker; the worker's default
 
 
 class Pool:
-    """Workers that come and go as one. `past_slots`: of one that has left; 0: none was ever
-    there."""
+    """Workers that are scaled together. `past_slots` is the slot count of an earlier worker, or 0
+    if the pool never had one."""
 
     def __init__(self, key: PoolKey, past_slots: int = 0) -> None:
         self.key = key
         self.workers = self.slots = self.busy = 0
-        self.newest_ms = 0  # when the last one came
+        self.newest_ms = 0  # when the newest worker registered
         self.past_slots = past_slots
 
     def slots_each(self, assumed: int = 0) -> float:
-        """`assumed`: as long as there has been no worker; 0: as many as by default."""
+        """Returns the slots per worker. A pool that never had a worker uses `assumed`, or the
+        default if that is 0."""
         return self.slots / self.workers if self.workers else self.past_slots or assumed or SLOTS
 
 
 class Offer(NamedTuple):
-    """What some workers of a pool take. What suits several goes where least else is offered, so
-    that a plain job buys no GPU."""
+    """The jobs that some workers of a pool accept. A job goes to the most specialised offer with
+    the fewest resources (lowest `rank`), so that a plain job does not start a GPU worker."""
 
     rank: tuple[object, ...]
     pool: Pool
@@ -48,8 +49,8 @@ class Offer(NamedTuple):
         return is_served and (wants is None or suits(self.labels, wants))
 
     def slots_for(self, wants: Wants | None) -> float:
-        """How many slots one such job costs: while it runs, others may stay free for want of
-        resources."""
+        """Returns how many slots one such job effectively occupies, since its resource needs can
+        leave other slots unusable."""
         each = self.pool.slots_each()
         amounts = wants.resources if wants is not None else ()
         fits = min((has(self.labels, name) // much for name, much in amounts if much), default=0)
@@ -57,20 +58,20 @@ class Offer(NamedTuple):
 
 
 class Crews:
-    """All pools. `running_s`: by task, how long the oldest job of some worker has run."""
+    """All worker pools. `running_s` is the longest current run time seen for each task."""
 
     def __init__(self) -> None:
         self.pools: dict[PoolKey, Pool] = {}
         self.running_s: dict[str, float] = {}
         self._offers: dict[str, list[Offer]] = {}  # by task
-        self._past: dict[str, list[Offer]] = {}  # of those that have left, or are about to
+        self._past: dict[str, list[Offer]] = {}  # offers of departed or draining workers
         self._past_queues: dict[str, list[Offer]] = {}
-        self._queues: set[str] = set()  # that somebody serves now
+        self._queues: set[str] = set()  # queues that a worker serves now
         self._seen: set[tuple[object, ...]] = set()
 
     def taker(self, kind: Kind) -> Offer | None:
-        """Whose job it is: of those that are there, or else of those that have left. None: more
-        workers would not help."""
+        """Returns the offer that should run such jobs, preferring current workers to departed ones.
+        Returns None if more workers would not help."""
         for offers in (self._offers, self._past):
             for offer in offers.get(kind.name, ()):
                 if offer.takes(kind.queue, kind.wants):
@@ -80,8 +81,8 @@ class Crews:
         return self._newcomer(kind)
 
     def _newcomer(self, kind: Kind) -> Offer | None:
-        """Nobody serves the queue, and nobody has ever offered the task: the next release of those
-        who served the queue last will, or else a pool of its own."""
+        """Picks a pool for a task that no worker has offered, in a queue that no worker serves: the
+        pool that served the queue before, or else a new pool."""
         for offer in chain(self._past_queues.get(kind.queue, ()), self._past_queues.get(ANY, ())):
             if offer.takes(kind.queue, kind.wants):
                 return offer
@@ -92,7 +93,7 @@ class Crews:
         return Offer((), pool, frozenset(key[1]), {})
 
     def others(self, kind: Kind, taker: Offer) -> Iterator[Pool]:
-        """Pools that are there and would take such jobs as well."""
+        """Yields the other current pools that also accept such jobs."""
         for offer in self._offers.get(kind.name, ()):
             if offer.pool is not taker.pool and offer.takes(kind.queue, kind.wants):
                 yield offer.pool
@@ -119,7 +120,7 @@ class Crews:
 
 
 def crews(state: State, asked: Set[str], now_ms: int) -> Steps[Crews]:
-    """`asked` are the labels that some job wants or avoids."""
+    """Builds the pools from the state. `asked` are the labels that some job requires or avoids."""
     found, same, jobs = Crews(), SameCode(), state.tables.jobs
     rows = list(state.tables.workers.values())
     labelled = LabelledPools(state)
@@ -140,7 +141,7 @@ def crews(state: State, asked: Set[str], now_ms: int) -> Steps[Crews]:
         if not count % PORTION:
             yield
         pool = found._add(key_of(row.spec), row.spec, asked, is_past=row.draining)
-        if row.draining:  # it takes nothing more
+        if row.draining:  # it accepts no new jobs
             continue
         pool.workers += 1
         pool.slots += row.spec.slots

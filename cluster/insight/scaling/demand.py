@@ -1,4 +1,4 @@
-"""What waits for workers, by kinds of jobs, and how much of it limits let run."""
+"""Counts the jobs that wait for workers, by kind, and how many of them the limits allow to run."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from cluster.machine.tables import Job
 from cluster.machine.time.coming import Kind
 from cluster.policy.dispatch import Facts, may_start
 
-PORTION = 100  # lanes; others may run before the next ones
-LANES_MAX = 100_000  # beyond are customers whose jobs are held up by limits of their own
-SAMPLE = 50  # entries of a lane: what keys these have is taken for the rest
+PORTION = 100  # lanes processed between yields to the event loop
+LANES_MAX = 100_000  # further lanes belong to customers that their own limits block
+SAMPLE = 50  # entries sampled per lane to estimate its keys
 
 
 class Lot(NamedTuple):
-    """Like jobs. Those with `due_ms` are not due yet. `values`: of their keys there are so many
-    others like this one, each with limits of its own."""
+    """A group of similar jobs. A nonzero `due_ms` means that they are not due yet. `values` is the
+    estimated number of key values that the group stands for, each with its own limits."""
 
     kind: Kind
     jobs: float
@@ -35,13 +35,14 @@ class Lot(NamedTuple):
 
 
 def waiting(ready: ReadyQueues, state: State) -> Steps[list[Lot]]:
-    """Jobs that are due and have no worker."""
+    """Returns the jobs that are due and unassigned, in groups."""
     found, tables = list[Lot](), state.tables
     for count, lane in enumerate(list(islice(ready.lanes(), LANES_MAX)), 1):
         if not count % PORTION:
             yield
         queue = tables.queues.get(lane.queue)
-        jobs = min(len(lane), queue.ready if queue is not None else 0)  # a lane counts stale ones
+        # a lane's length includes stale entries
+        jobs = min(len(lane), queue.ready if queue is not None else 0)
         if not jobs:
             continue
         if isinstance(lane, Line):
@@ -78,10 +79,10 @@ def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[L
 
 
 class Limits:
-    """What limits leave to jobs that wait: what one kind takes, the next does not find.
+    """Tracks the capacity that limits leave for waiting jobs, as each group uses some of it.
 
-    `held` tells of a task which part of the time until the target its running jobs keep their
-    places."""
+    `held` is, by task, the share of the target wait for which running jobs keep their slots.
+    """
 
     def __init__(self, state: State, held: Mapping[str, float]) -> None:
         self._tables = state.tables
@@ -90,7 +91,8 @@ class Limits:
         self._starts: dict[Subject, float] = {}  # per second
 
     def let(self, lot: Lot, slots: float, run_s: float) -> tuple[float, str]:
-        """So many slots are of use, and which gate holds back the rest."""
+        """Reserves up to `slots` for a group. Returns the slots that it can use and the gate that
+        blocks the rest."""
         kind, tables = lot.kind, self._tables
         queue_paused, task_paused = tables.controls.pauses(kind.queue, kind.name)
         if not may_start(Facts(queue_paused, task_paused)):

@@ -1,4 +1,4 @@
-"""How long machines took to appear lately: so far ahead is looked for work."""
+"""Measures how long new workers take to start, which sets how far ahead scaling looks for work."""
 
 from __future__ import annotations
 
@@ -9,23 +9,25 @@ from cluster.machine.workers.pools import PoolKey
 
 ASSUMED_MS = 60_000
 MIN_MS, MAX_MS = 15_000, 600_000
-KEPT = 3  # times of each pool; the longest counts
+KEPT = 3  # measurements kept per pool; the longest is used
 
 SATISFIED, MEASURED = 0, -1
 
 
 class Lead:
-    """In the leader's memory, as all that is known of who is there: the next one begins anew."""
+    """Startup lead times by pool. They exist only in the leader's memory, so a failover resets
+    them."""
 
     def __init__(self) -> None:
-        self._asked_ms: dict[PoolKey, int] = {}  # since when more are wanted; or one of the above
+        # when more workers were first wanted, or SATISFIED or MEASURED
+        self._asked_ms: dict[PoolKey, int] = {}
         self._took_ms: dict[PoolKey, deque[int]] = {}
 
     def of(self, pool: PoolKey) -> int:
         return max(self._took_ms.get(pool, (ASSUMED_MS,)))
 
     def see(self, found: dict[PoolKey, Need], now_ms: int) -> None:
-        """Notes who is asked for, and who has come since."""
+        """Records which pools want more workers, and measures the delay when one has registered."""
         for gone in self._asked_ms.keys() - found.keys():
             del self._asked_ms[gone]
             self._took_ms.pop(gone, None)

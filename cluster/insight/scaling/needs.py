@@ -1,7 +1,7 @@
-"""How many slots each pool needs, so that nothing waits for longer than the target.
+"""Computes how many slots each pool needs so that no job waits longer than the target.
 
-A running job keeps its slot for what is left of it, so short ones make room for those that wait and
-long ones do not. What is held back by anything but a lack of workers asks for none.
+A running job keeps its slot for its remaining run time, so short jobs make room and long ones do
+not. Jobs that are blocked by anything other than a lack of workers add no demand.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from cluster.machine.base.steps import Steps
 from cluster.machine.state import State
 from cluster.machine.workers.pools import PoolKey
 
-PORTION = 100  # kinds of jobs; others may run before the next ones
+PORTION = 100  # job kinds processed between yields to the event loop
 
 
 class Need:
-    """Of one pool."""
+    """One pool's demand for slots."""
 
     def __init__(self, pool: Pool, lead_ms: int) -> None:
         self.pool = pool
         self.lead_ms = lead_ms
-        self.slots = 0.0  # for what waits or will be due
-        self.kept = 0.0  # by what runs now
+        self.slots = 0.0  # for jobs that are waiting or due soon
+        self.kept = 0.0  # slots that running jobs keep
         self.waiting = self.due = self.work_s = 0.0
         self.held = Counter[str]()  # jobs, by the gate that holds them
 
@@ -37,12 +37,13 @@ class Need:
         return max(self.pool.busy, math.ceil(round(asked, 2)), int(self.slots > 0))
 
     def wanted_workers(self, slots: int = 0) -> int:
-        """`slots`: of a worker, as long as there has been none; 0: as many as by default."""
+        """Returns the workers needed. `slots` is the assumed worker size for a pool that never had
+        one, and 0 means the default."""
         return math.ceil(round(self.wanted_slots / self.pool.slots_each(slots), 2))
 
 
 def kept_part(run_s: float, target_s: float) -> float:
-    """Which part of the time until the target a job that runs now keeps its slot, on average."""
+    """Returns the average share of the target wait for which a running job keeps its slot."""
     return run_s / 2 / target_s if run_s <= target_s else 1 - target_s / 2 / run_s
 
 
@@ -58,7 +59,7 @@ def needs(
     found = {pool: Need(pool, lead_ms(key)) for key, pool in crews.pools.items()}
     held = yield from _keep(state, crews, found, times, target_s)
     limits = Limits(state, held)
-    shared = Counter[tuple[Pool, Pool]]()  # slots of the first that the second would serve
+    shared = Counter[tuple[Pool, Pool]]()  # the first pool's demand that the second could serve
     for count, lot in enumerate(lots, 1):
         if not count % PORTION:
             yield
@@ -91,8 +92,8 @@ def needs(
 
 
 def _share(found: dict[Pool, Need], shared: Mapping[tuple[Pool, Pool], float]) -> None:
-    """Pools that are busy now go on with what suits them, too: nobody needs to be there twice for
-    it."""
+    """Moves demand to other pools whose busy slots will soon be free, to avoid scaling up
+    needlessly."""
     for (pool, other), slots in shared.items():
         need, helper = found[pool], found[other]
         free = helper.pool.busy - helper.kept - helper.slots
@@ -105,8 +106,7 @@ def _share(found: dict[Pool, Need], shared: Mapping[tuple[Pool, Pool], float]) -
 def _keep(
     state: State, crews: Crews, found: dict[Pool, Need], times: RunTimes, target_s: float
 ) -> Steps[dict[str, float]]:
-    """Books what running jobs keep of their pools, by the mix of tasks that run; the same part by
-    task."""
+    """Sets each pool's `kept` slots from the mix of running tasks. Returns `kept_part` by task."""
     held: dict[str, float] = {}
     running, kept = Counter[Pool](), dict[Pool, float]()
     for count, row in enumerate(list(state.tables.task_names.values()), 1):

@@ -1,5 +1,7 @@
-"""How long jobs of a task usually run: what the history of this node says, moved by those that
-ended lately. An API that has become slow needs more workers today, not when the month is over."""
+"""Estimates run times from the history's totals, adjusted by a moving average of recent jobs.
+
+A task that has just become slow needs more workers now, long before its monthly mean shows it.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +18,14 @@ from cluster.machine.effects import Effects
 
 log = logging.getLogger("quorate.scaling")
 
-ASSUMED_S = 10.0  # of a task that has never ended
+ASSUMED_S = 10.0  # for a task that has never finished
 DAYS = 30
-PAUSE_MS = 30_000  # the sums of the history are about as old
+PAUSE_MS = 30_000  # between reads; the history's totals lag about as much
 IDLE_FACTOR = 20  # so at most a twentieth of the time goes into reading
 FIRST_WAIT_S = 2.0
 RECENT_MAX = 10_000  # tasks and lanes
-RECENT_MS = 600_000  # after the last job it is no news any more
-KNOWN_WEIGHT, WEIGHT_MAX = 20, 200  # in jobs: of what the history says, and of all before the next
+RECENT_MS = 600_000  # a moving average expires this long after its last job
+KNOWN_WEIGHT, WEIGHT_MAX = 20, 200  # in jobs: the history's weight, and the cap on the total
 
 Read = Callable[[int, int, str], Awaitable[Mapping[Key, Total]]]
 Lane = tuple[str, str]
@@ -36,7 +38,7 @@ class Recent(NamedTuple):
 
 
 class RunTimes:
-    """Of a queue and a task; what a queue has not had yet is taken from the others."""
+    """Mean run times by queue and task. A task's other queues are the fallback for a new queue."""
 
     def __init__(self, read: Read, clock: Clock) -> None:
         self._read = read
@@ -46,7 +48,7 @@ class RunTimes:
         self._recent: dict[str | Lane, Recent] = {}
         self._reading: asyncio.Task[None] | None = None
         self._due_ms = 0
-        self.running_s: Mapping[str, float] = {}  # by task, how long some job has run by now
+        self.running_s: Mapping[str, float] = {}  # the longest current run time seen per task
 
     def usual_s(self, queue: str, name: str) -> float:
         return self.known_s(queue, name) or max(self.running_s.get(name, 0.0), ASSUMED_S)
@@ -55,7 +57,7 @@ class RunTimes:
         return self._task_s(name) or max(self.running_s.get(name, 0.0), ASSUMED_S)
 
     def known_s(self, queue: str, name: str) -> float | None:
-        """The same without assumptions."""
+        """Returns the measured mean run time, or None if there is no measurement."""
         lane = queue, name
         recent = self._recent.get(lane)
         return recent.mean_s if recent else self._of_lane.get(lane) or self._task_s(name)
@@ -65,7 +67,7 @@ class RunTimes:
         return recent.mean_s if recent else self._of_task.get(name)
 
     def learn(self, effects: Effects, _index: int) -> None:
-        """One job of a batch is enough."""
+        """Updates the moving averages with one sample from the jobs that a log entry finished."""
         if not effects.jobs_finished:
             return
         finished = effects.jobs_finished.like_last()
@@ -85,15 +87,15 @@ class RunTimes:
         self._recent[key] = Recent(weight, mean_s + (took_s - mean_s) / weight, now_ms)
 
     async def refresh(self) -> None:
-        """Reads again if the last time was long enough ago. Only the first answer is waited for,
-        and not for long: what nobody knows is assumed."""
+        """Reloads the history's totals if they are stale. Waits only for the first load, and only
+        briefly."""
         is_first = not self._due_ms
         reading = self.look()
         if is_first and reading is not None:
             await asyncio.wait([reading], timeout=FIRST_WAIT_S)
 
     def look(self) -> asyncio.Task[None] | None:
-        """Begins to read again if the last time was long enough ago."""
+        """Starts a background reload if one is due, and returns its task."""
         if self._reading is None and self._clock.monotonic_ms() >= self._due_ms:
             self._reading = asyncio.create_task(self._read_all())
             return self._reading
@@ -107,7 +109,11 @@ class RunTimes:
             since_ms = self._clock.now_ms() - RECENT_MS
             self._recent = {k: v for k, v in self._recent.items() if v.ended_ms > since_ms}
         except HistoryError as error:
-            log.warning("run times are as they were: %s", error)
+            log.warning(
+                "scaling keeps its previous run time estimates, because the history cannot "
+                "be read: %s",
+                error,
+            )
         finally:
             now_ms = self._clock.monotonic_ms()
             self._due_ms = now_ms + max(PAUSE_MS, IDLE_FACTOR * (now_ms - begun_ms))

@@ -22,10 +22,11 @@ Owner = tuple[str, frozenset[str]]  # the label, and the tenants whose queues ar
 
 
 class SameCode:
-    """Pools without a label that serve the same queues and have a task in common. Of the users'
-    tasks, that is: all workers offer the built-in ones.
+    """Joins unlabelled pools that serve the same queues and share a task, other than the built-in
+    tasks that every worker offers.
 
-    Works with numbers, as a key with thousands of tasks takes its time to be looked up."""
+    It is a union-find over integers, because hashing a key with thousands of tasks is slow.
+    """
 
     def __init__(self) -> None:
         self._keys: list[PoolKey] = []
@@ -48,7 +49,7 @@ class SameCode:
             self._into[max(one, other)] = min(one, other)
 
     def pool(self, key: PoolKey) -> PoolKey:
-        """The one that stands for all that are the same."""
+        """Returns the representative key of the joined pool."""
         return self._keys[self._stands_for(self._numbers[key])]
 
     def _stands_for(self, number: int) -> int:

@@ -1,4 +1,4 @@
-"""What the leader says of its pools. Looked up when somebody asks, in slices, and not too often."""
+"""The scaling service: computes the pools' needs on demand, in short slices, and caches them."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ if TYPE_CHECKING:
     from cluster.raft_state import RaftState
 
 PAUSE_MS = 1_000
-IDLE_FACTOR = 50  # so at most a fiftieth of the time goes into looking, for each target
-TARGETS_MAX = 5  # that are remembered
+IDLE_FACTOR = 50  # computing takes at most a fiftieth of the time, per target
+TARGETS_MAX = 5  # target waits whose results are cached
 POOLS_SHOWN_MAX = 100  # in metrics
 
 Writer = Callable[[], Iterable["Metric"]]
 Needs = dict[PoolKey, Need]
 
 
-class _Sight(NamedTuple):
-    """`changes`: how often workers had come or changed until then."""
+class _CachedNeeds(NamedTuple):
+    """A cached result. `changes` is the count of worker changes when it was computed."""
 
     found: Needs
     until_ms: int
@@ -48,8 +48,8 @@ class _Sight(NamedTuple):
 
 
 def names_of(keys: Iterable[PoolKey]) -> dict[PoolKey, str]:
-    """By their label, or else by their queues; who would share a name has a number behind it that
-    follows from what the pool takes."""
+    """Names pools by their label, or else by their queues. Pools with the same name get a suffix
+    that is a hash of their key."""
     named: dict[str, list[PoolKey]] = {}
     for key in keys:
         named.setdefault(key[0] or ",".join(key[1]), []).append(key)
@@ -61,7 +61,7 @@ def names_of(keys: Iterable[PoolKey]) -> dict[PoolKey, str]:
 
 
 class Scaling:
-    """One a node; what it says of another leader's workers is as good as its replica."""
+    """A node's scaling service. On a follower, results are only as current as its replica."""
 
     def __init__(
         self,
@@ -82,8 +82,8 @@ class Scaling:
         self._changes = 0  # of workers
         raft.on_effects(self._on_workers, "workers_changed")
         self._lead = Lead()
-        self._sights: dict[float, _Sight] = {}  # by target
-        self._looking = asyncio.Lock()
+        self._cache: dict[float, _CachedNeeds] = {}  # by target
+        self._computing = asyncio.Lock()
         self._releasing = asyncio.Lock()
         self._refresh: asyncio.Task[Needs] | None = None
 
@@ -91,28 +91,30 @@ class Scaling:
         self._changes += 1
 
     async def look(self, target_s: float = 0, *, misses_one: bool = False) -> Needs:
-        """What each pool needs so that nothing waits for longer than that; 0: as is set. Who
-        `misses_one` is told anew if workers have come since the last look."""
+        """Returns what each pool needs so that no job waits longer than `target_s` (0 means the
+        configured target). With `misses_one`, bypasses the cache if workers have changed."""
         target_s = target_s or self._target_s
-        async with self._looking:
-            sight = self._sights.get(target_s)
+        async with self._computing:
+            cached = self._cache.get(target_s)
             if (
-                sight is not None
-                and self.clock.monotonic_ms() < sight.until_ms
-                and not (misses_one and sight.changes != self._changes)
+                cached is not None
+                and self.clock.monotonic_ms() < cached.until_ms
+                and not (misses_one and cached.changes != self._changes)
             ):
-                return sight.found
+                return cached.found
             changes = self._changes
             await self.times.refresh()
             slices = Slices(self.clock)
             found = await self._find(slices, target_s)
             if target_s == self._target_s:
                 self._lead.see(found, self._raft.now_ms)
-            self._sights.pop(target_s, None)
-            while len(self._sights) >= TARGETS_MAX:
-                del self._sights[next(iter(self._sights))]
+            self._cache.pop(target_s, None)
+            while len(self._cache) >= TARGETS_MAX:
+                del self._cache[next(iter(self._cache))]
             pause_ms = max(PAUSE_MS, IDLE_FACTOR * slices.worked_ms)
-            self._sights[target_s] = _Sight(found, self.clock.monotonic_ms() + pause_ms, changes)
+            self._cache[target_s] = _CachedNeeds(
+                found, self.clock.monotonic_ms() + pause_ms, changes
+            )
             return found
 
     async def _find(self, slices: Slices, target_s: float) -> Needs:
@@ -131,16 +133,19 @@ class Scaling:
     async def release(
         self, pool: PoolKey, count: int, *, keep: int | None = None
     ) -> list[WorkerRow]:
-        """Lets so many workers of a pool finish and leave: idle ones first, then those that are
-        free soonest as far as the number of their jobs tells. With `keep` all but so many; the
-        answer has those that were leaving before, so that it is the same when asked again."""
-        async with self._releasing:  # or two requests would send the same ones away
+        """Drains `count` workers of a pool, those with the fewest running jobs first, and returns
+        them.
+
+        With `keep`, drains all but that many. The result then includes workers that were already
+        draining, so repeating the call gives the same result.
+        """
+        async with self._releasing:  # concurrent requests would otherwise pick the same workers
             leaving, found = list[WorkerRow](), list[WorkerRow]()
             for row in await self._workers_of(pool):
                 (leaving if row.draining else found).append(row)
             if keep is not None:
                 count = max(len(found) - keep, 0)
-            # Who came last has loaded least.
+            # On a tie, drain the newest worker, which has the coldest caches.
             chosen = nsmallest(count, found, key=lambda row: (len(row.running), -row.id))
             done = await asyncio.gather(*(self._registry.drain(row.id) for row in chosen))
             left = [row for row, is_known in zip(chosen, done, strict=True) if is_known]
@@ -180,17 +185,18 @@ class Scaling:
     # -- metrics ---------------------------------------------------------------------------------
 
     def take(self) -> Writer:
-        """What was found last; who asks has the next answer looked up."""
+        """Returns a metrics writer for the cached result, and starts a refresh for the next
+        scrape."""
         if not self._raft.is_leader:
             return lambda: ()
         if self._refresh is None or self._refresh.done():
             self._refresh = asyncio.create_task(self.look())
-        sight = self._sights.get(self._target_s)
-        return lambda: _metrics(sight.found) if sight is not None else ()
+        cached = self._cache.get(self._target_s)
+        return lambda: _metrics(cached.found) if cached is not None else ()
 
 
 def _asked(kinds: Iterable[Kind]) -> set[str]:
-    """The labels that decide who may take one of these."""
+    """Returns the worker labels that these job kinds require, avoid or use as resources."""
     found = set[str]()
     for wants in {kind.wants for kind in kinds if kind.wants is not None}:
         found.update(name for name, _ in (*wants.requires, *wants.avoids))
