@@ -28,13 +28,14 @@ from bench import machine, past
 from bench.harness import QUIET, batch_body, post_batch
 from bench.usage import usage_of
 from chaos.live.processes import ROOT, LocalCluster, NodeChild, shown_key
-from cluster.history import booking, totals
+from cluster.history import totals
+from cluster.history import totals_writer as booking
 from cluster.history.chunks import chunk
 from cluster.history.schema import transaction
 from cluster.history.store import Store
 from cluster.history.totals import BOOKED_CHUNKS, DAY_MS
 from cluster.machine.model import JobSpec
-from cluster.machine.workers.rates import micros, rate_of
+from cluster.machine.workers.prices import micros, rate_of
 
 TENANTS = ("red", "blue", "green")
 FAILED = 0.07

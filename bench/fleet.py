@@ -28,7 +28,7 @@ from cluster.actors.proposals.waiters import Waiters
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.detector import Detector
-from cluster.actors.workers.live_output import LiveBoard
+from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api.jobs.outputs import Outputs
 from cluster.api.workers import frames
@@ -205,7 +205,7 @@ class Fleet:
         self.proposer = Proposer(self.raft)
         self.waiters = Waiters(self.raft)
         self.registry = WorkerRegistry(
-            self.raft, self.proposer, self.clock, LiveBoard(self.raft), GRACE_MS
+            self.raft, self.proposer, self.clock, LiveJobOutput(self.raft), GRACE_MS
         )  # fmt: skip
         self.dispatcher = Dispatcher(self.raft, self.proposer, self.registry, self.ready)
         self.detector = Detector(self.raft, self.proposer, self.registry, self.clock, TTL_MS)

@@ -17,15 +17,16 @@ from typing import NamedTuple
 
 from msgspec import msgpack
 
-from cluster.history import booking, totals
+from cluster.history import totals
+from cluster.history import totals_writer as booking
 from cluster.history.chunks import chunk, postings, signatures
 from cluster.history.chunks.chunk import Chunk, Values
 from cluster.history.chunks.inserts import Inserts
-from cluster.history.ended import spec_bytes
+from cluster.history.finished_batch import spec_bytes
 from cluster.history.schema import transaction
 from cluster.history.store import Store
 from cluster.machine.model import JobSpec
-from cluster.machine.workers.rates import Rate, Spent
+from cluster.machine.workers.prices import Rate, Spent
 
 ROWS = 1_024  # in a chunk, as upkeep leaves them
 SPAN_MS = 30 * totals.DAY_MS

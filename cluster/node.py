@@ -22,10 +22,10 @@ from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.dispatch.releases import ReleaseWatch
 from cluster.actors.history.archivist import Archivist
 from cluster.actors.history.fetcher import Fetcher
-from cluster.actors.history.holders import Holders
+from cluster.actors.history.removal_check import Holders
 from cluster.actors.leader_metrics import Leading
 from cluster.actors.maintenance import backup_scheduler_of
-from cluster.actors.maintenance.backup_places import require_places
+from cluster.actors.maintenance.backup_destination_check import require_places
 from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
 from cluster.actors.maintenance.dead_step_pruner import DeadStepPruner
 from cluster.actors.maintenance.leader_watch import LeaderWatch
@@ -39,23 +39,23 @@ from cluster.actors.schedules.prompt_launcher import PromptLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services import Services
-from cluster.actors.step_room import StepRoom
+from cluster.actors.step_backpressure import StepRoom
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_watch import ClockWatch
 from cluster.actors.time.time_corrector import TimeCorrector
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.traces import exporters
 from cluster.actors.workers.detector import Detector
-from cluster.actors.workers.live_output import LiveBoard
+from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.actors.workers.waking import telling_woken
+from cluster.actors.workers.waking import send_wakeups_to_workers
 from cluster.api.http.tls import peer_context
 from cluster.api.nodes.peer_clock import PeerClockClient
 from cluster.api.nodes.peer_history import PeerHistoryClient
 from cluster.api.schedules.declaration_follower import DeclarationFollower
 from cluster.backup import BackupError
-from cluster.backup.places import Places, note
+from cluster.backup.destinations import Places, note
 from cluster.backup.source import Source
 from cluster.clock import Clock, GuardedClock, SystemClock, elapsed_ms, host_id
 from cluster.consensus import ConsensusConfig, ConsensusStartError, TransferError
@@ -66,8 +66,8 @@ from cluster.level_file import LevelError, LevelFile
 from cluster.machine.levels import OWN, Support
 from cluster.policy.timing import RELEASES
 from cluster.preflight import NodeStartError, prepare_folder, require_free, require_store
-from cluster.projections.closures import Closures
 from cluster.projections.metrics import Metrics
+from cluster.projections.pause_intervals import Closures
 from cluster.projections.time_series import TimeSeries
 from cluster.raft_state import RaftState
 from cluster.serving import Serving, port_hint
@@ -198,10 +198,10 @@ class Node:
         self.archivist = Archivist(self.raft, self.history)
         sealer = Sealer(self.raft, settings)
         self.proposer = Proposer(self.raft, settings.overload_wait_seconds, sealer)
-        self.live = LiveBoard(self.raft)
+        self.live = LiveJobOutput(self.raft)
         self.waiters = Waiters(self.raft)
         grace_ms = round(settings.worker_reconnect_grace_seconds * 1000)
-        self.registry = telling_woken(
+        self.registry = send_wakeups_to_workers(
             self.raft, WorkerRegistry(self.raft, self.proposer, clock, self.live, grace_ms)
         )
         self.metrics.add_gauges(self.registry.gauges)

@@ -11,8 +11,8 @@ from pathlib import Path
 from aiohttp import web
 
 from cluster.actors.services import Services
+from cluster.api.access.access_warning import log_notice
 from cluster.api.access.first_key import NAME, RECOVERY, ask_for_keys, read_first_key, recover
-from cluster.api.access.open_access import log_notice
 from cluster.api.access.usage import SUBMISSIONS
 from cluster.api.app import build_app
 from cluster.api.http.acceptor import Acceptor

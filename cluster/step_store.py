@@ -18,7 +18,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.machine.durable.records import LARGE_VALUE_BYTES, Function, Record, Value
+from cluster.machine.durable.step_journal import LARGE_VALUE_BYTES, Function, Record, Value
 from cluster.machine.durable.table import Functions
 from cluster.scratch import Scratch, Spilled
 

@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 
 from cluster.backup.folder import BackupFolder
-from cluster.backup.logs import KeptLog, read_entries
+from cluster.backup.kept_log import KeptLog, read_entries
 from cluster.backup.store import Store
 from cluster.history import damage
 from cluster.history.store import Store as HistoryStore

@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 
 from cluster import scratch, step_store
-from cluster.actors.step_room import StepRoom
+from cluster.actors.step_backpressure import StepRoom
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.durable import table
-from cluster.machine.durable.cancelling import begin_clean_up
-from cluster.machine.durable.records import CLEAN_UP, AdvanceFunctions, Record, Save
+from cluster.machine.durable.cancel_cleanup import begin_clean_up
+from cluster.machine.durable.step_journal import CLEAN_UP, AdvanceFunctions, Record, Save
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.ending.unfinished import cancelled_for
+from cluster.machine.jobs.ending.failed_attempts import cancelled_for
 from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import PerJob, Rejected
@@ -217,7 +217,7 @@ async def test_the_machine_reads_a_long_reason_for_a_cancellation_back(tmp_path:
 async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.actors.step_room.TURNS_MAX", 0)
+    monkeypatch.setattr("cluster.actors.step_backpressure.TURNS_MAX", 0)
     replicas = Replicas(tmp_path)
     state = replicas.state
     replicas.save(21_000)
@@ -233,13 +233,13 @@ async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(
 async def test_turns_pass_on_and_end_before_the_limits_of_the_machine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.actors.step_room.TURNS_MAX", 1)
+    monkeypatch.setattr("cluster.actors.step_backpressure.TURNS_MAX", 1)
     replicas = Replicas(tmp_path)
     replicas.save(21_000)
     room = StepRoom(lambda: replicas.state, Settings(step_results_max_mb=1))
     assert room.pause_seconds(2, takes_turn=False) > 0
     assert (room.pause_seconds(1), room.pause_seconds(2) > 0) == (0, True)
-    monkeypatch.setattr("cluster.actors.step_room.TURN_MS", 0)
+    monkeypatch.setattr("cluster.actors.step_backpressure.TURN_MS", 0)
     assert room.pause_seconds(2) == 0
     for limit in ("BYTES_MAX", "LARGE_BYTES_MAX"):
         with monkeypatch.context() as patch:

@@ -258,11 +258,11 @@ def test_code_calls_are_found() -> None:
 
 def test_impure_calls_are_found() -> None:
     source = "x = hash('a')\ny = datetime.now(UTC)\nz = 1 / 2\nfor q in {1, 2}: pass"
-    assert len(purity_faults("cluster.machine.jobs.moves", source)) == 2
+    assert len(purity_faults("cluster.machine.jobs.job_transitions", source)) == 2
     assert len(purity_faults("cluster.policy.cron", source)) == 1
-    assert purity_faults("cluster.api.jobs.single", source) == []
-    assert len(float_faults("cluster.machine.jobs.moves", source)) == 1
-    assert len(set_walk_faults("cluster.machine.jobs.moves", source)) == 1
+    assert purity_faults("cluster.api.jobs.job_routes", source) == []
+    assert len(float_faults("cluster.machine.jobs.job_transitions", source)) == 1
+    assert len(set_walk_faults("cluster.machine.jobs.job_transitions", source)) == 1
 
 
 def test_a_page_that_names_a_lost_test_is_found() -> None:

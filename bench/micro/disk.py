@@ -14,7 +14,7 @@ from cluster.consensus.log.recovery import Recovered
 from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.consensus.log.storage import FILES
 from cluster.history.chunks.merging import SPAN_MS_MAX, Merger
-from cluster.history.ended import Ended
+from cluster.history.finished_batch import Ended
 from cluster.history.store import Store
 from cluster.machine.commands import encode_batch
 

@@ -18,7 +18,7 @@ from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import Sink
 from cluster.actors.supervisor import Supervisor
-from cluster.actors.workers.live_output import LiveBoard
+from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock, SystemClock
 from cluster.consensus import ConsensusConfig, ProposalCallback, ProposalOutcome, Role
@@ -119,7 +119,7 @@ class Leader:
         self.ready = ReadyQueues()
         self.raft.on_effects(lambda effects, _: self.ready.feed(effects))
         self.proposer = Proposer(self.raft)
-        live = LiveBoard(self.raft)
+        live = LiveJobOutput(self.raft)
         self.registry = WorkerRegistry(self.raft, self.proposer, clock, live, GRACE_MS)
         self.dispatcher = Dispatcher(self.raft, self.proposer, self.registry, self.ready)
         self.duties = Supervisor([self.dispatcher], lambda actor: None)

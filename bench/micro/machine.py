@@ -10,7 +10,7 @@ from bench.micro.replay import NOW_MS, SPEC, book, entry, state_after
 from bench.micro.timing import Step, Work
 from cluster.machine import snapshot
 from cluster.machine.commands import Batch, CancelJobs, FireSchedule, PutSchedule, RaiseLevel
-from cluster.machine.durable.records import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.state import State
 

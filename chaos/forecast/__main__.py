@@ -21,7 +21,7 @@ from chaos.forecast.shop import Shop
 from chaos.forecast.studio import Studio
 from cluster.actors.workers import detector
 from cluster.insight.forecast.forecasts import Question, forecast
-from cluster.insight.forecast.telling import Told
+from cluster.insight.forecast.simulation_results import Told
 from cluster.insight.forecast.workforce import Wanted
 from cluster.machine.jobs import lifecycle
 from quorate.testing.simulation.loop import VirtualLoop, close

@@ -15,11 +15,11 @@ from chaos.sim.node import SimNode
 from chaos.sim.world import World
 from cluster.actors.dispatch.assigned import Assigned
 from cluster.actors.services import AttemptError
-from cluster.history.ended import Ended
+from cluster.history.finished_batch import Ended
+from cluster.history.maintenance import Upkeep
 from cluster.history.store import Store
-from cluster.history.upkeep import Upkeep
+from cluster.insight.forecast.child_jobs import live_runs
 from cluster.insight.forecast.forecasts import Past, read_past
-from cluster.insight.forecast.offspring import live_runs
 from cluster.machine.commands import Command, JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.limits.table import SetLimit

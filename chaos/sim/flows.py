@@ -26,8 +26,8 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
     Wait,
 )
-from cluster.machine.workflows.handling import NOT_NEEDED, unhandled
-from cluster.machine.workflows.judging import Verdict, judge_whole
+from cluster.machine.workflows.failure_handling import NOT_NEEDED, unhandled
+from cluster.machine.workflows.step_readiness import Verdict, judge_with_nesting
 
 if TYPE_CHECKING:
     from chaos.sim.node import SimNode
@@ -253,7 +253,7 @@ class Flows(Checker):
             self._world.fail(f"workflow {workflow_id}: {lifecycle.STATUS[flow.state]}")
         for place, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):
             name = f"step {plan.id} of workflow {workflow_id}"
-            verdict, _ = judge_whole(level, flow, graph, place)
+            verdict, _ = judge_with_nesting(level, flow, graph, place)
             has_lost_race = step.started_ms > 0 and step.reason == NOT_NEEDED
             is_skipped = step.state == lifecycle.SKIPPED and not has_lost_race
             if (verdict is Verdict.SKIP) != is_skipped:

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 
 from cluster.history import FinishedJob, PastEvent
-from cluster.history.crews import PastCrews
-from cluster.history.ended import record_of
+from cluster.history.finished_batch import record_of
+from cluster.history.worker_counts import PastCrews
 from cluster.machine.effects import Finished
 
 SYNC_S = 0.3

@@ -34,7 +34,7 @@ from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.detector import Detector
-from cluster.actors.workers.live_output import LiveBoard
+from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock, GuardedClock
 from cluster.consensus import Consensus, ConsensusConfig
@@ -76,7 +76,7 @@ class SimNode:
     planner: Planner
     registry: WorkerRegistry
     waiters: Waiters
-    live: LiveBoard
+    live: LiveJobOutput
     ready_queues: ReadyQueues
     dispatcher: Dispatcher
     submissions: Submissions
@@ -150,7 +150,7 @@ class SimNode:
         Archivist(raft, cast(History, self.history))
         self.proposer = Proposer(raft)
         self.planner = Planner(raft, clock)
-        self.live = LiveBoard(raft)
+        self.live = LiveJobOutput(raft)
         self.waiters = Waiters(raft)
         rng = Random(world.rng.random())
         self.registry = WorkerRegistry(

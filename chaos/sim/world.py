@@ -46,7 +46,7 @@ from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.storage import blocks
 from cluster.machine.model import WorkerSpec
-from cluster.machine.workflows import items
+from cluster.machine.workflows import map_items as items
 from quorate.testing.simulation.clock import TrueTime
 from quorate.testing.simulation.ledger import Ledger
 from quorate.testing.simulation.loop import VirtualLoop, close

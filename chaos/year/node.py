@@ -14,9 +14,9 @@ from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.history.archivist import Archivist
 from cluster.clock import ManualClock
 from cluster.history import History, PastEvent
-from cluster.history.ended import Ended
+from cluster.history.finished_batch import Ended
+from cluster.history.maintenance import Upkeep
 from cluster.history.store import Store
-from cluster.history.upkeep import Upkeep
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command, RaiseLevel
 from cluster.machine.effects import Effects, EffectsListener, Finished

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
-from cluster.machine.jobs.storage.backlogs import ROW_BYTES, backlogs
+from cluster.machine.jobs.storage.memory_use import ROW_BYTES, backlogs
 from cluster.machine.state import State
 
 PAUSE_MS = 2_000

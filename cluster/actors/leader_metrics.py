@@ -18,8 +18,8 @@ from cluster.machine import views
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.projections.families import counter, gauge
 from cluster.projections.outcomes import ended_by_task
+from cluster.projections.prometheus import counter, gauge
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric

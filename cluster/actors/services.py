@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec import Struct
 
 from cluster.actors.backlogs import Backlogs
-from cluster.actors.proposals.under_way import UnderWay
-from cluster.actors.step_room import StepRoom
+from cluster.actors.proposals.quota_reservations import QuotaReservations
+from cluster.actors.step_backpressure import StepRoom
 from cluster.insight.scaling.scaling import Scaling
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.assigned import Assigned
     from cluster.actors.dispatch.queues.ready import ReadyQueues
     from cluster.actors.history.fetcher import Fetcher
-    from cluster.actors.history.holders import Holders
+    from cluster.actors.history.removal_check import Holders
     from cluster.actors.maintenance.backup_scheduler import BackupScheduler
     from cluster.actors.maintenance.upgrader import Upgrader
     from cluster.actors.payloads.data_keys import DataKeys
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
     from cluster.actors.schedules.planner import Planner
     from cluster.actors.time.clock_watch import ClockWatch
     from cluster.actors.time.time_corrector import TimeCorrector
-    from cluster.actors.workers.live_output import LiveBoard
+    from cluster.actors.workers.live_output import LiveJobOutput
     from cluster.actors.workers.polls import PollingWorkers
     from cluster.actors.workers.registry import WorkerRegistry
     from cluster.backup.source import Source
     from cluster.clock import Clock
     from cluster.history import History
-    from cluster.projections.closures import Closures
     from cluster.projections.metrics import Metrics
+    from cluster.projections.pause_intervals import Closures
     from cluster.projections.time_series import TimeSeries
     from cluster.raft_state import RaftState
     from cluster.settings import Settings
@@ -125,7 +125,7 @@ class Services:
     registry: WorkerRegistry
     polls: PollingWorkers
     waiters: Waiters
-    live: LiveBoard
+    live: LiveJobOutput
     history: History
     metrics: Metrics
     clocks: ClockWatch
@@ -140,7 +140,7 @@ class Services:
     ready: ReadyQueues
     series: TimeSeries
     closures: Closures
-    under_way: UnderWay = field(default_factory=UnderWay)
+    under_way: QuotaReservations = field(default_factory=QuotaReservations)
     backlogs: Backlogs = field(default_factory=Backlogs)
     # Held during a full scan of the state.
     looking_through: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -7,18 +7,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from cluster.actors.alerts.incident_commands import ends
 from cluster.actors.alerts.measures import RUN_FAILED
 from cluster.actors.alerts.rules import EACH, SCOPES, WATCHES, Watch, told_scope
-from cluster.actors.alerts.telling import ends
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import require_few
+from cluster.api.access.usage import require_below_count_limit
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.intake import ms
-from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.lookup import cursor_of, place_in
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.models import PageQuery
 from cluster.api.pagination import in_slices
@@ -140,7 +140,7 @@ async def put_alert(call: Call[AlertRequest, Query]) -> AlertView:
     """An alert notifies its channels when it fires, once a day while it lasts, and when it ends."""
     state, name = call.services.raft.state, own(call.path("name"))
     row = _row(call.services, name, call.body)
-    require_few("alerts", name, alerts(state).by_name)
+    require_below_count_limit("alerts", name, alerts(state).by_name)
     old: Alert | None = alerts(state).by_name.get(name)
     if old is not None and (old.scope, old.subject) == (row.scope, row.subject):
         row = replace(row, succeeded_ms=old.succeeded_ms)

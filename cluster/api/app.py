@@ -21,12 +21,12 @@ from cluster.api.access.principals import Keyring
 from cluster.api.access.usage import SUBMISSIONS, Submissions
 from cluster.api.dashboard import stream as counts_stream
 from cluster.api.errors import ProblemError, method_not_allowed, problem_of
-from cluster.api.http.codec import sent_back
+from cluster.api.http.codec import explain_read_only_fields
 from cluster.api.http.connection import HANDLER_ARGS
 from cluster.api.http.forwarding import Forwarding, session_context
+from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from cluster.api.http.origins import Origins
-from cluster.api.http.plain import INDEX_HEADER, LEADER_HEADER
-from cluster.api.http.shared_answers import SharedAnswers
+from cluster.api.http.response_cache import SharedAnswers
 from cluster.api.nodes.member_changes import MEMBER_CHANGES, MemberChanges
 from cluster.api.routing import HISTORY_HEADER, KEPT, SERVICES, Endpoint, Kept, Served, places
 from cluster.api.workers import stream
@@ -122,7 +122,9 @@ class _Edge:
             if row is not None and row.on_refusal is not None:
                 row.on_refusal(request, problem)
             if row is not None and row.method in ("PUT", "PATCH") and problem.pointer:
-                problem = sent_back(problem, await request.read(), row.body, row.answer)
+                problem = explain_read_only_fields(
+                    problem, await request.read(), row.body, row.answer
+                )
             return problem.response(request)
 
     def _misaddressed(self, request: web.Request, error: Exception) -> ProblemError | None:

@@ -16,9 +16,9 @@ from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import require_few
+from cluster.api.access.usage import require_below_count_limit
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.render import time_field, time_text
 from cluster.api.routing import Call, Empty, Query, Routes
@@ -122,7 +122,7 @@ async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
     request, name = call.body, own(call.path("name"))
     _check_url(request)
     _check_secret(request)
-    require_few("channels", name, channels(call.services.raft.state).by_name)
+    require_below_count_limit("channels", name, channels(call.services.raft.state).by_name)
     row = Channel(
         name, request.kind, _own_secrets(request.url), _own_secrets(request.secret),
         request.sender or "", tuple(request.receivers or ()),

@@ -16,10 +16,10 @@ from cluster.actors.payloads.envelopes import GONE
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import ADDRESSES_MAX, require_few
+from cluster.api.access.usage import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.intake import ms
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.api.render import seconds_or_none, time_field
@@ -34,7 +34,7 @@ from cluster.machine.checkins import (
     checkins,
 )
 from cluster.plan import Plan, Trigger
-from cluster.policy.expected import expected_ms
+from cluster.policy.checkin_times import expected_ms
 from cluster.policy.timing import TimingError
 from quorate.wire.base import Page
 from quorate.wire.checkins import CheckinRequest, CheckinView
@@ -91,7 +91,7 @@ async def put_checkin(call: Call[CheckinRequest, Query]) -> CheckinView:
     """A replaced check-in keeps its URL. To get a new URL, delete the check-in first."""
     given, name, planner = call.body, own(call.path("name")), call.services.planner
     table = checkins(call.services.raft.state)
-    require_few("checkins", name, table.by_name, ADDRESSES_MAX)
+    require_below_count_limit("checkins", name, table.by_name, ADDRESSES_MAX)
     every_ms = ms(given.every_seconds) if given.every_seconds is not None else 0
     plan = Plan((Trigger(given.schedule or "", every_ms),), timezone=given.timezone)
     try:

@@ -15,9 +15,9 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO, prefix_of
-from cluster.api.access.queues import ANY, offered
+from cluster.api.access.queue_scope import ANY, offered
 from cluster.api.access.rights import WORK
 from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError, refusal, require_level
@@ -32,7 +32,7 @@ from cluster.api.jobs.defaults import (
     variants_of,
 )
 from cluster.api.jobs.intake import callback_of
-from cluster.api.jobs.labels import check_label, refuse
+from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
 from cluster.api.schedules.declaration_follower import follow_at_once

@@ -75,7 +75,7 @@ class Document:
         return self._body, self._etag
 
     def _build(self) -> bytes:
-        from cluster.api.table import TABLE
+        from cluster.api.route_table import TABLE
 
         return encode_json(build_document(TABLE, release()))
 

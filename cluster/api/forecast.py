@@ -18,12 +18,12 @@ from cluster.api.errors import ProblemError
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Routes
-from cluster.insight.forecast.doubts import COMING
+from cluster.insight.forecast.exclusions import UnknownNameError
 from cluster.insight.forecast.forecasts import ForecastError, Forecasts, Question
-from cluster.insight.forecast.left_out import UnknownNameError
-from cluster.insight.forecast.telling import QueueTold, RunTold, Told
+from cluster.insight.forecast.simulation_results import QueueTold, RunTold, Told
+from cluster.insight.forecast.uncertainties import COMING
 from cluster.insight.forecast.workforce import UnknownPoolError, Viewer, Wanted
-from cluster.machine.access.own_tasks import named
+from cluster.machine.access.tenant_task_names import named
 from quorate.wire import forecast as wire
 from quorate.wire.base import Time
 

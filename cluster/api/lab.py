@@ -19,9 +19,9 @@ from cluster.api.access.rights import READ, READ_PAYLOADS, SUBMIT
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import encode_json
 from cluster.api.http.idempotency import REPLAYED
-from cluster.api.jobs.archives import DoneError, NotHereError
 from cluster.api.jobs.intake import definition_payload, group_of
 from cluster.api.jobs.lookup import find_job, page, parse_job_id
+from cluster.api.jobs.peer_lookup import AppliedButNotLocalError, NotInLocalHistoryError
 from cluster.api.jobs.submission import IDEMPOTENCY_KEY, ids_of, request_key, submit
 from cluster.api.nodes.stats import stats_of
 from cluster.api.render import NULL, time_field, worker_text
@@ -291,8 +291,8 @@ async def submit_lab_job(call: Call[LabJobRequest, Query]) -> web.Response:
     headers = {"Location": f"/jobs/{job_id}", **(REPLAYED if result.replayed else {})}
     try:
         shown = _job(services, await find_job(services, job_id))
-    except NotHereError:
-        raise DoneError(headers["Location"], 201, headers) from None
+    except NotInLocalHistoryError:
+        raise AppliedButNotLocalError(headers["Location"], 201, headers) from None
     if not result.replayed:
         # The job may have started already, but the exercises expect a pending job.
         shown.status, shown.attempt, shown.worker_id = "pending", 0, None

@@ -14,20 +14,20 @@ import msgspec
 from msgspec import UNSET
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPERATE, READ_TENANT
 from cluster.api.access.tenants import own, shown
 from cluster.api.errors import require_level
 from cluster.api.http.codec import encode_json
-from cluster.api.jobs.labels import check_label, refuse
 from cluster.api.jobs.lookup import cursor_of, place_in
+from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.models import PageQuery
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Empty, Query, Routes
 from cluster.machine import views
-from cluster.machine.base import pages
+from cluster.machine.base import pagination as pages
 from cluster.machine.levels import SHARING
 from cluster.machine.limits.breakers import PROBE_MS
 from cluster.machine.limits.table import (

@@ -8,16 +8,16 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPERATE_QUEUE, READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenants import own, shown
 from cluster.api.errors import ProblemError
-from cluster.api.http.client_left import while_connected
+from cluster.api.http.client_disconnect import while_connected
 from cluster.api.jobs.intake import ms
-from cluster.api.jobs.labels import check_label
-from cluster.api.jobs.links import require_links
+from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.lookup import cursor_of, place_in
+from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.submission import propose
 from cluster.api.models import PageQuery
 from cluster.api.render import time_field, time_text

@@ -12,9 +12,9 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta, UnsetType
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import require_queue
+from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.rights import OPERATE_QUEUE, READ_QUEUE
 from cluster.api.access.tenants import own, shown
 from cluster.api.errors import ProblemError, require_level
@@ -27,10 +27,10 @@ from cluster.api.models import PageQuery
 from cluster.api.pagination import CURSOR_CHARACTERS_MAX
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Empty, Query, Routes
-from cluster.api.undo.opening import open_undo
+from cluster.api.undo.undo_records import open_undo
 from cluster.machine import views
-from cluster.machine.access.own_tasks import OF_TENANT
-from cluster.machine.base import pages
+from cluster.machine.access.tenant_task_names import OF_TENANT
+from cluster.machine.base import pagination as pages
 from cluster.machine.commands import CancelJobs
 from cluster.machine.levels import HOLDS, REPAIRS, SHARING
 from cluster.machine.limits.table import Limit, Subject, rate_text

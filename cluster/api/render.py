@@ -13,18 +13,18 @@ from typing import Any, cast
 
 import msgspec
 
-from cluster.api.access.error_texts import shown_error
-from cluster.api.access.queues import unique_key_of
+from cluster.api.access.error_redaction import shown_error
+from cluster.api.access.queue_scope import unique_key_of
 from cluster.api.access.tenants import shown
-from cluster.api.jobs.key_texts import shown_key
+from cluster.api.jobs.unique_key_format import shown_key
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.creator_tags import split_tags
 from cluster.machine.jobs.ending.outcomes import as_json
-from cluster.machine.jobs.makers import split_tags
 from cluster.machine.jobs.notes import read_notes
 from cluster.machine.model import RetrySpec
 from cluster.machine.views import JobView
 from cluster.machine.workers.placement import PARTS, Wants
-from cluster.machine.workers.rates import Spent, micros
+from cluster.machine.workers.prices import Spent, micros
 from cluster.policy.dispatch import shut
 from cluster.projections.job_facts import facts_of
 from quorate.wire import jobs as wire

@@ -5,16 +5,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster.actors.payloads.stored_files import LookFailedError, used_files
+from cluster.actors.payloads.stored_files import StateScanError, used_files
 from cluster.actors.services import Services
 from cluster.api.access.rights import SUBMIT_QUEUE, WORK
 from cluster.api.errors import ProblemError
 from cluster.api.http.forwarding import SESSION
-from cluster.api.jobs.archives import statuses
 from cluster.api.jobs.lookup import parse_job_id
+from cluster.api.jobs.peer_lookup import statuses
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
-from cluster.api.store_marks import marks_of
+from cluster.api.store_prefixes import marks_of
 from cluster.machine import views
 from quorate.wire.store import (
     StoredFilesAnswer,
@@ -100,6 +100,6 @@ async def used(call: Call[StoredFilesRequest, Query]) -> StoredFilesAnswer:
         if own:
             async with services.looking_through:
                 found = await used_files(services.raft, keys.opened if keys.is_on else None, own)
-    except (LookFailedError, OSError) as error:
+    except (StateScanError, OSError) as error:
         raise ProblemError("overloaded", str(error)) from None
     return StoredFilesAnswer([each for each in files if each in found or each not in own])

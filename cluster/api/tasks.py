@@ -17,7 +17,7 @@ from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenants import shown_task
 from cluster.api.declarations import declared_views, queue_view
 from cluster.api.errors import require_level
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.limits import More, breaker_texts, limit_command, set_limit
 from cluster.api.pagination import NamesQuery, page_by_name
@@ -27,8 +27,8 @@ from cluster.api.routing import Call, Empty, Query, Routes
 from cluster.api.schedules.declaration_follower import follow_at_once
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.access.own_tasks import OF_TENANT, named
-from cluster.machine.base import pages
+from cluster.machine.access.tenant_task_names import OF_TENANT, named
+from cluster.machine.base import pagination as pages
 from cluster.machine.declarations import DeleteDeclaration, row_name
 from cluster.machine.levels import HOLDS, ISOLATION
 from cluster.machine.limits.table import Subject

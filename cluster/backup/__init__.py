@@ -1,9 +1,9 @@
 """Backups, point-in-time restore, and copies in object stores.
 
 A full backup (`Bundle`) is a tar file with a `Manifest`, a snapshot of the state at one log index
-and optionally the job history. The "kept log" (`logs.py`) is a continuous backup of every applied
-entry. A restore loads a full backup, replays the kept log to the requested time, and writes the
-data folder of a new cluster.
+and optionally the job history. The "kept log" (`kept_log.py`) is a continuous backup of every
+applied entry. A restore loads a full backup, replays the kept log to the requested time, and writes
+the data folder of a new cluster.
 
 Invariants:
 
@@ -21,7 +21,7 @@ from .errors import BackupError
 if TYPE_CHECKING:
     from .bundle import Bundle
     from .manifest import Manifest
-    from .opening import open_bundle
+    from .unpacking import open_bundle
 
 __all__ = ["BackupError", "Bundle", "Manifest", "open_bundle"]
 
@@ -30,6 +30,6 @@ def __getattr__(name: str) -> Any:
     """Import the other public names lazily, because most nodes need only `BackupError`."""
     if name not in __all__:
         raise AttributeError(f"module 'cluster.backup' has no attribute {name!r}")
-    from . import opening
+    from . import unpacking as opening
 
     return getattr(opening, name)

@@ -25,14 +25,14 @@ from quorate.wire.parsing.moments import parse_moment
 
 from .bundle import Bundle
 from .errors import BackupError
+from .kept_log import Target, utc
 from .listing import chosen, folder_of, fuller, has_log, listed
 from .log_extent import reach
-from .logs import Target, utc
 from .manifest import Manifest
-from .opening import open_bundle
 from .restore import Restored, restore, verify
 from .restored_state import IDS_SKIPPED, SPEAK, allows_fencing
 from .store import fetched, fetched_log, is_address
+from .unpacking import open_bundle
 
 CLOCK_TOLERANCE_MS = 60_000
 

@@ -15,10 +15,10 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from .holdings import Holdings
-from .logs import kept_files, last_index, needed
+from .atomic_files import PART, make_folder, replace_file
+from .history_coverage import Holdings
+from .kept_log import kept_files, last_index, needed
 from .ownership import MARK
-from .whole import PART, make_folder, replace_file
 
 # A file that was not modified for this long may have been abandoned by its writer.
 LEFT_S = 3_600.0

@@ -15,16 +15,16 @@ from typing import BinaryIO
 
 from cluster.history.transfer.gaps import without
 
+from .atomic_files import PART
 from .errors import BackupError
 from .folder import FULL
-from .holdings import held
-from .logs import COPY as LOG
-from .logs import utc
+from .history_coverage import held
+from .kept_log import COPY as LOG
+from .kept_log import utc
 from .manifest import MANIFEST, Manifest, decode_manifest
-from .opening import manifest_of, open_plain
 from .ownership import MARK
 from .store import Store, is_address, reason
-from .whole import PART
+from .unpacking import manifest_of, open_plain
 
 # In a store, only objects with these suffixes are opened.
 ENDINGS = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zip")

@@ -23,10 +23,10 @@ from cluster.step_store import StepStore
 
 from .bundle import Bundle
 from .errors import BackupError
+from .history_part import Past, lacking, read_history, read_steps
+from .kept_log import Target, check_target, utc
 from .log_extent import replay_to_the_end
-from .logs import Target, check_target, utc
 from .manifest import HISTORY, STATE, STEPS
-from .past import Past, lacking, read_history, read_steps
 from .restored_state import detach, is_quiet
 
 HISTORY_FILE = "history.sqlite"

@@ -23,14 +23,14 @@ from typing import Any, BinaryIO
 from cluster.settings import without_credentials
 from quorate.wire.outgoing.pieces import get_file, put_file
 
+from .atomic_files import PART, make_folder, part_name, replace_file, whole_name
 from .bundle import PIECE_BYTES
 from .errors import BackupError
 from .folder import FULL
-from .holdings import Holdings
-from .logs import COPY, last_index
-from .logs import NAME as LOG
+from .history_coverage import Holdings
+from .kept_log import COPY, last_index
+from .kept_log import NAME as LOG
 from .ownership import MARK
-from .whole import PART, make_folder, part_name, replace_file, whole_name
 from .writable import require_folder
 
 NO_LOG = float("inf")

@@ -15,12 +15,12 @@ from cluster.consensus import SnapshotError, SnapshotFileError, read_copy
 from cluster.machine.base.levels import RELAYS
 from cluster.machine.state import State
 
+from .atomic_files import replace_file
 from .bundle import Extent, measure, parts_of, stream
 from .errors import BackupError
+from .history_part import write_history, write_steps
 from .manifest import HISTORY, STATE, STEPS, Manifest, Part
-from .past import write_history, write_steps
 from .source import Source
-from .whole import replace_file
 
 
 @dataclass

@@ -6,8 +6,8 @@ import errno
 import os
 from pathlib import Path
 
+from .atomic_files import make_folder, part_name
 from .errors import BackupError
-from .whole import make_folder, part_name
 
 PROBE = "probe"
 PROBE_BYTES = 4096
@@ -37,7 +37,7 @@ def require_writable(folder: Path) -> None:
         path.unlink()
 
 
-def with_cure(error: OSError) -> str:
+def describe_with_fix(error: OSError) -> str:
     """Describe a folder's I/O error together with a suggested fix."""
     if error.errno in PERMISSION_ERRORS:
         fix = f"let the user that runs this node (uid {os.geteuid()}) write there"
@@ -53,4 +53,6 @@ def require_folder(folder: Path) -> None:
     try:
         require_writable(folder)
     except OSError as error:
-        raise BackupError(f"backups cannot be written to {folder}: {with_cure(error)}") from error
+        raise BackupError(
+            f"backups cannot be written to {folder}: {describe_with_fix(error)}"
+        ) from error

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 
 from cluster.scratch import Scratch, ScratchError
 
-from .checks import check_settings
+from .config_checks import check_settings
 from .core import Core
 from .counters import Counters
 from .guards import Guards
@@ -34,9 +34,9 @@ from .interface import (
     RoleCallback,
     TransferError,
 )
+from .log.archive import open_past
 from .log.folder import DataFolder
 from .log.journal import Journal
-from .log.past import open_past
 from .log.recovery import Recovered, read_journal, settle
 from .log.segments import Batch, SegmentFiles
 from .log.spilling import LogSpiller, ReadAhead
@@ -45,10 +45,10 @@ from .members.identity import Identity, cluster_id_of, cluster_key, new_identity
 from .members.members import NOBODY, MemberList, Standing
 from .members.roster import Roster
 from .network.listener import split_address
-from .replication.announcer import in_a_moment
+from .replication.commit_announcer import call_after_delay
 from .replication.transfer import give_way, transfer_leadership
 from .snapshots.file import SnapshotFile
-from .snapshots.install import Installer, align, choose_snapshot, restore_aside
+from .snapshots.install import Installer, align, choose_snapshot, restore_in_background
 from .snapshots.receive import Arrived, SnapshotReceiver
 from .snapshots.snapshotter import Snapshotter
 from .snapshots.store import SnapshotStore
@@ -145,7 +145,7 @@ class Consensus:
         await self._host.offload(lambda: settle(storage, folder.journal, found, guards))
         if snapshot is not None:
             try:
-                await restore_aside(self._machine, store, snapshot, self._host.offload)
+                await restore_in_background(self._machine, store, snapshot, self._host.offload)
             except FatalError as error:
                 raise ConsensusStartError(f"{error}; use the release that wrote it") from error
         applied = snapshot.index if snapshot is not None else 1
@@ -175,9 +175,9 @@ class Consensus:
             on_role=self._notify_role,
             applied=applied,
             members=members,
-            later=in_a_moment,
+            later=call_after_delay,
         )
-        core.on_parted = folder.part
+        core.on_diverged = folder.part
         self._mesh.vet, self._mesh.note, self._mesh.arrived = core.vet, core.note, self._arrived
         self._note_members(core.roster)
         self._receiver = SnapshotReceiver(store, self._verify, core.snapshot_arrived, guards)
@@ -419,7 +419,7 @@ class Consensus:
     def _arrived(self) -> None:
         core = None if self._is_scheduled or self._stopped else self._core
         # Otherwise a run is already scheduled, or the fast path handled the message.
-        if core is not None and not core.is_moved_on():
+        if core is not None and not core.try_fast_path():
             self._run()
 
     def _run(self) -> None:

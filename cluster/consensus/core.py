@@ -20,7 +20,7 @@ from .guards import Guards
 from .interface import (
     ConsensusConfig,
     FatalError,
-    PartedError,
+    LogDivergedError,
     ProposalCallback,
     ReadCallback,
     ReadFailure,
@@ -28,14 +28,13 @@ from .interface import (
     Role,
     RoleCallback,
 )
-from .library import now, uniform
+from .log.disk_space import Space
 from .log.journal import Journal
 from .log.segments import Batch
-from .log.space import Space
-from .log.watch import DiskWatch
-from .members.doubts import Doubts
+from .log.stall_detector import DiskWatch
 from .members.members import MemberList, first_members
 from .members.membership import Membership
+from .members.peer_rejections import Doubts
 from .members.roster import Roster
 from .network.mesh import Network, Received
 from .network.wire import (
@@ -43,9 +42,10 @@ from .network.wire import (
     AppendReply,
     VoteReply,
 )
+from .pysyncobj_patches import now, uniform
 from .replication.acceptor import Acceptor
-from .replication.announcer import Announcer, Work
 from .replication.applier import COMMAND, Applier
+from .replication.commit_announcer import Announcer, Work
 from .replication.election import Election
 from .replication.proposals import Proposals
 from .replication.reads import Reads
@@ -69,7 +69,7 @@ class Core:
     """Connects the components of one Raft node and drives them.
 
     `wake()` schedules a single `run()`. `later(work)` delays commit announcements; it is
-    `in_a_moment` on asyncio, and runs the work immediately by default.
+    `call_after_delay` on asyncio, and runs the work immediately by default.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class Core:
         self.halted = False
         self.intake_open = True
         self.handing_over = False
-        self.on_parted: Callable[[str], None] = lambda why: None
+        self.on_diverged: Callable[[str], None] = lambda why: None
         self._wake = wake
         self._on_role = on_role
         self._reported_standing: Standing | None = None
@@ -166,9 +166,9 @@ class Core:
         message = event.message
         if type(message) is not AppendReply or self.halted:
             return False
-        return self.replicator.has_noted(event.peer, event.epoch, message)
+        return self.replicator.try_record_ack(event.peer, event.epoch, message)
 
-    def is_moved_on(self) -> bool:
+    def try_fast_path(self) -> bool:
         """Try the fast path, which handles a single append or append reply without a full run.
 
         Return True if the message was handled, and False if the caller must call `run()`.
@@ -232,8 +232,8 @@ class Core:
         except Exception as error:
             if not isinstance(error, FatalError):
                 logger.exception("consensus failed")
-            if isinstance(error, PartedError):
-                self.on_parted(str(error))
+            if isinstance(error, LogDivergedError):
+                self.on_diverged(str(error))
             self.fail(f"consensus: {error!r}")
 
     def _run(self) -> None:
@@ -263,7 +263,7 @@ class Core:
         queued = self.proposals.queued
         more = queued and self.intake_open and not self.membership.is_naming
         applied = engine.applied_index
-        has_more = more or (applied < self.appliable() and journal.is_at_hand(applied + 1))
+        has_more = more or (applied < self.appliable() and journal.is_entry_in_memory(applied + 1))
         if has_more:
             self._wake()
         is_settled = self.roster.index <= applied and not self.roster.is_unsettled
@@ -369,7 +369,7 @@ class Core:
         if self.engine.is_leader:
             self.replicator.members_changed()
         knows_any = bool(self.roster.current.members)
-        self.network.tell_life(self.roster.said_life)
+        self.network.announce_incarnation(self.roster.reported_incarnation)
         self.network.set_peers(self.roster.links if knows_any else self.config.peers)
 
     def vet(self, node_id: str, folder: str, life: str | None = None) -> str:

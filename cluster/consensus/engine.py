@@ -2,7 +2,8 @@
 
 The library still handles roles, votes and the appends that truncate a follower's log. Its private
 methods can be overridden because `self.__x()` inside `SyncObj` means `self._SyncObj__x()`;
-`library.py` checks that the library's source is unchanged. The overrides forward to `Hooks`.
+`pysyncobj_patches.py` checks that the library's source is unchanged. The overrides forward to
+`Hooks`.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from pysyncobj.transport import Transport
 
 from .guards import ALL_ON, Guards
 from .interface import ConsensusConfig, FatalError, Role
-from .library import now, uniform
 from .log.journal import Journal
 from .log.recovery import Entry
 from .members.roster import Roster
+from .pysyncobj_patches import now, uniform
 
 _ROLES = {0: Role.FOLLOWER, 1: Role.CANDIDATE, 2: Role.LEADER}
 NEVER_S = 10**9

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from .log.space import Space
-from .members.doubts import Doubts
+from .log.disk_space import Space
+from .members.peer_rejections import Doubts
 from .network.mesh import Connected, Disconnected, Event, Received, Refused
 from .network.wire import (
     Append,
@@ -29,9 +29,9 @@ from .network.wire import (
 )
 from .replication.acceptor import Acceptor
 from .replication.election import Election
+from .replication.message_checks import implausibility_of
 from .replication.reads import Reads
 from .replication.replicator import Replicator
-from .replication.sanity import absurdity_of
 from .shared import Shared, Side
 from .snapshots.install import Installer
 
@@ -93,7 +93,7 @@ class Events(Side):
         if event.epoch != self._network.epoch(peer) and not self._old_connections:
             self._counters.dropped["old_connection"] += 1
             return
-        if absurdity := absurdity_of(message, len(blob), self._engine.term):
+        if absurdity := implausibility_of(message, len(blob), self._engine.term):
             self._counters.dropped[absurdity] += 1
             return
         handler = self._handlers.get(type(message))

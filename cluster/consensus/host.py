@@ -1,7 +1,8 @@
 """The I/O interfaces of a Raft node, which a simulation can replace.
 
 `RealHost` provides sockets, a disk thread, threads for slow calls and a forked child. The clock and
-random numbers are replaced in `library.py`, because pysyncobj reads them as module globals.
+random numbers are replaced in `pysyncobj_patches.py`, because pysyncobj reads them as module
+globals.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from .log.disk import Disk, DiskThread
 from .log.segments import Batch, SegmentFiles
 from .log.storage import FILES, Storage
 from .network.mesh import Mesh, Network, Received
-from .snapshots.child import AsideWork, ForkedChild
+from .snapshots.child import BackgroundWork, ForkedChild
 
 T = TypeVar("T")
 OnDurable = Callable[[Batch, float, int, int], None]
@@ -55,7 +56,7 @@ class HostDisk(Disk, Protocol):
 class Aside(Protocol):
     """Runs work on a frozen copy of the state, such as a forked child, while the loop continues."""
 
-    async def run(self, work: AsideWork) -> None: ...
+    async def run(self, work: BackgroundWork) -> None: ...
     def kill(self) -> None: ...
 
 

@@ -50,7 +50,7 @@ Adopt = Callable[[], Callable[[], None]]
 
 
 @runtime_checkable
-class LoadsAside(Protocol):
+class LoadsInBackground(Protocol):
     """A state machine that can load a snapshot in a thread, without blocking the event loop."""
 
     def load(self, chunks: Iterator[bytes]) -> Adopt:
@@ -139,7 +139,7 @@ class FatalError(ConsensusError):
     """An invariant was violated or the disk failed, so continuing could lose acknowledged work."""
 
 
-class PartedError(FatalError):
+class LogDivergedError(FatalError):
     """This node's committed log has diverged from the leader's, so one of them has lost data."""
 
 

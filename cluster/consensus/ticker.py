@@ -12,7 +12,7 @@ from collections.abc import Callable
 from .core import Core
 from .host import Host
 from .interface import Role
-from .library import now
+from .pysyncobj_patches import now
 
 # The longest idle sleep. A longer one could look like a stall (see `Core._note_stall`), and one
 # shorter than the heartbeat interval would wake an idle node needlessly.

@@ -24,22 +24,22 @@ from typing import Self
 from cluster.clock import Clock, SystemClock
 from cluster.history import totals
 from cluster.history.buffer import Buffer
-from cluster.history.crews import PastCrews
-from cluster.history.ended import Ended, size_bytes
-from cluster.history.functions import PastFunctions
+from cluster.history.finished_batch import Ended, size_bytes
 from cluster.history.ids import PastIds
+from cluster.history.maintenance import Upkeep
 from cluster.history.readers import Readers
 from cluster.history.record import FinishedJob, HistoryError, PastEvent, Query
 from cluster.history.schedule_runs import index_of
+from cluster.history.step_journals import StepJournalHistory
 from cluster.history.store import Store
 from cluster.history.transfer.exchange import Exchange
 from cluster.history.transfer.gaps import Gap, total_entries
 from cluster.history.transfer.missing import MissingHistory
-from cluster.history.upkeep import Upkeep
+from cluster.history.worker_counts import PastCrews
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.notes import Search
 from cluster.machine.queues import SomeQueues
-from cluster.vitals.pace import AT_ONCE, Pace
+from cluster.vitals.throttling import AT_ONCE, Pace
 
 GATHER_SECONDS = 0.2  # how long the writer waits to batch more rows with the first
 BATCH_ROWS = 8192  # the writer stops waiting at this many rows
@@ -69,7 +69,7 @@ class History:
         self.exchange = Exchange(path, self._writer_store, self._missing, self._notify_gap)
         self._readers = Readers(path, self.exchange.mended)
         self.search = self._readers.search  # runs other modules' queries in the search thread
-        self.functions, self.crews = PastFunctions(self._readers), PastCrews()
+        self.functions, self.crews = StepJournalHistory(self._readers), PastCrews()
         self.ids = PastIds(self._readers)
         self._upkeep = Upkeep(path, self._writer_store, retention_ms, clock)
         self.hurry = self._upkeep.hurry

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from cluster.history.ended import record_of
+from cluster.history.finished_batch import record_of
 from cluster.history.record import FinishedJob, Query
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.lifecycle import STATUS

@@ -10,7 +10,7 @@ import msgspec
 
 from cluster.machine.jobs.notes import Search
 from cluster.machine.queues import SomeQueues
-from cluster.machine.workers.rates import Use
+from cluster.machine.workers.prices import Use
 
 
 class HistoryError(Exception):

@@ -12,8 +12,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from cluster.history import crews, functions, schedule_runs, totals
-from cluster.history.chunks import noted, postings, signatures
+from cluster.history import schedule_runs, totals
+from cluster.history import step_journals as functions
+from cluster.history import worker_counts as crews
+from cluster.history.chunks import notes_index as noted
+from cluster.history.chunks import postings, signatures
 from cluster.history.record import HistoryDamagedError, HistoryError
 from cluster.history.transfer import gaps
 

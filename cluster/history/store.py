@@ -30,19 +30,21 @@ from typing import Any, NamedTuple, Self
 
 import msgspec
 
-from cluster.history import functions, schedule_runs, totals
-from cluster.history.chunks import noted, postings, signatures
+from cluster.history import schedule_runs, totals
+from cluster.history import step_journals as functions
+from cluster.history.chunks import notes_index as noted
+from cluster.history.chunks import postings, signatures
 from cluster.history.chunks.cache import ChunkCache
 from cluster.history.chunks.chunk import Chunk
-from cluster.history.chunks.fresh import FreshChunks
 from cluster.history.chunks.inserts import BAND_BITS, OTHER_STATUS_BIT, STATUS_BITS, Inserts
-from cluster.history.ended import Ended
+from cluster.history.chunks.recent_chunks import FreshChunks
+from cluster.history.finished_batch import Ended
 from cluster.history.listing import Outline, newest
 from cluster.history.record import FinishedJob, HistoryDamagedError, HistoryError, PastEvent, Query
 from cluster.history.schema import check, connect, failure, set_aside, transaction
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import Gap
-from cluster.machine.durable.records import Function
+from cluster.machine.durable.step_journal import Function
 from cluster.machine.queues import SomeQueues
 
 CACHE_BYTES = 32 << 20

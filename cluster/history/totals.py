@@ -22,10 +22,10 @@ import msgspec
 from cluster.history.chunks import signatures
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.chunks.summed import SAID, Ends, Summed
+from cluster.history.chunks.weighted_rows import SAID, Ends, Summed
 from cluster.history.record import HistoryDamagedError
-from cluster.history.tries import Tries, first_due, tries_of
-from cluster.machine.workers.rates import PAID_MAX, Spent
+from cluster.history.retry_totals import Tries, first_due, tries_of
+from cluster.machine.workers.prices import PAID_MAX, Spent
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 HOURS_KEPT = 49

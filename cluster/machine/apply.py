@@ -22,8 +22,8 @@ from cluster.machine.base.registry import REDUCERS, reduces
 from cluster.machine.base.steps import Steps, at_once
 from cluster.machine.commands import Batch, Unreadable
 from cluster.machine.effects import Effects, new_effects
-from cluster.machine.jobs import turn_taking
-from cluster.machine.jobs.ending import stopped
+from cluster.machine.jobs import lock_scheduling as turn_taking
+from cluster.machine.jobs.ending import after_stop as stopped
 from cluster.machine.jobs.links import next_jobs, watchers
 from cluster.machine.levels import BASE_LEVEL, HIGHEST_LEVEL, REPAIRS, SHARING, is_known
 from cluster.machine.locks import new_leader
@@ -32,7 +32,7 @@ from cluster.machine.results import Rejected, Result
 from cluster.machine.schedules.overlap import settle
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.time.firing import fire
-from cluster.machine.time.leaps import LEAP_MS, with_leap
+from cluster.machine.time.time_jumps import LEAP_MS, with_leap
 from cluster.machine.time.wheel import (
     BLOCK_DUE,
     DEADLINE,
@@ -213,7 +213,7 @@ def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
     whose watchers are notified as well."""
     ended, first = effects.jobs_finished, at
     while at < len(ended):
-        if (ids := ended.unmade_at(at)) and not state.tables.watched.has_any(ids):
+        if (ids := ended.lazy_ids_at(at)) and not state.tables.watched.has_any(ids):
             at += len(ids)
             continue
         if at > first and (at - first) % TOLD_AT_ONCE == 0:

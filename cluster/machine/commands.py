@@ -21,6 +21,8 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from cluster.machine.calendars import DeleteCalendar, PutCalendar
+from cluster.machine.cluster_commands import BeginLife, RaiseLevel, SetTimeBack
+from cluster.machine.jobs.change_commands import ChangeJob
 from cluster.machine.jobs.commands import (
     AssignJobs,
     AssignMany,
@@ -38,7 +40,6 @@ from cluster.machine.jobs.commands import (
     ReleaseJobs,
 )
 from cluster.machine.jobs.dead_letters.table import PurgeDead, RetryJobs
-from cluster.machine.jobs.job_changes import ChangeJob
 from cluster.machine.jobs.links.requests import SubmitLinked
 from cluster.machine.jobs.storage.groups import (
     FOLLOWING,
@@ -70,7 +71,6 @@ from cluster.machine.schedules.commands import (
     StopBackfill,
     TriggerSchedule,
 )
-from cluster.machine.whole_cluster import BeginLife, RaiseLevel, SetTimeBack
 from cluster.machine.workers.table import DrainWorker, RegisterWorker, RemoveWorker, UpdateWorker
 from cluster.plan import Count, Ms
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.access.own_tasks import named
+from cluster.machine.access.tenant_task_names import named
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.named import Delete, Name, NamedRows, Put, named_noun
 from cluster.machine.base.ordered import Ordered

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from cluster.machine.base.runs import InRuns
-from cluster.machine.durable.records import Function
+from cluster.machine.base.run_list import RunList
+from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs.keys.table import KeyRow, KeyUsage
 from cluster.machine.jobs.lifecycle import COMPLETED
 from cluster.machine.jobs.links.requests import Needs
@@ -24,7 +24,7 @@ from cluster.machine.limits.table import Limit, Subject
 from cluster.machine.model import ScheduleEvent
 from cluster.machine.queues import Control
 from cluster.machine.tables import Block, Job, JobTable, Slice, SpecRow
-from cluster.machine.workers.rates import Spent, Use
+from cluster.machine.workers.prices import Spent, Use
 
 UNDONE = "undone"  # `error_type` of an ending that was reversed by undo
 
@@ -46,7 +46,7 @@ class Finished(Struct, frozen=True, gc=False):
     is_repeat: bool = False  # this end was reported before, so totals must not count it again
 
 
-class Began(InRuns[Job]):
+class Began(RunList[Job]):
     """The list of jobs that started an attempt in this batch."""
 
     @staticmethod
@@ -54,7 +54,7 @@ class Began(InRuns[Job]):
         return fact.kind, fact.run_at_ms, fact.started_ms
 
 
-class BeganTogether(Struct, frozen=True, gc=False):
+class StartedSlice(Struct, frozen=True, gc=False):
     """A lazy entry of `Began` for jobs of one slice, whose rows are built only on demand."""
 
     jobs: JobTable
@@ -67,7 +67,7 @@ class BeganTogether(Struct, frozen=True, gc=False):
         return [row or self.some.rows((job_id,), COMPLETED)[0] for job_id, row in rows]
 
 
-class Ended(InRuns[Finished]):
+class Ended(RunList[Finished]):
     """The list of jobs that ended in this batch. Neighbours form a run if they have the same spec,
     final state, start time and end time."""
 
@@ -79,8 +79,8 @@ class Ended(InRuns[Finished]):
     def add_all(self, others: list[Finished]) -> None:
         """Append all entries of `others` without materialising lazy ones."""
         for facts, together in others.pieces() if isinstance(others, Ended) else [(others, None)]:
-            if isinstance(together, EndedTogether):
-                self.add_unmade(together.first(), len(together.ids), together)
+            if isinstance(together, EndedSlice):
+                self.add_lazy_run(together.first(), len(together.ids), together)
             else:
                 self += facts
 
@@ -93,7 +93,7 @@ class Ended(InRuns[Finished]):
         return ids
 
 
-class EndedTogether(Struct, frozen=True, gc=False):
+class EndedSlice(Struct, frozen=True, gc=False):
     """A lazy entry of `Ended` for jobs of one slice that ended in the same way. `outputs` and
     `needs` are empty if no job has any."""
 

@@ -16,7 +16,7 @@ from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.named import forget_named
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows
-from cluster.machine.base.shares import Usage, prefix_owner
+from cluster.machine.base.tenant_quotas import Usage, prefix_owner
 from cluster.machine.results import Rejected
 from cluster.plan import Count, Id, Ms
 

@@ -24,7 +24,7 @@ from cluster.machine.time.wheel import (
     TimerGroup,
 )
 from cluster.machine.workers.placement import booked
-from cluster.machine.workflows.keys import stored_key
+from cluster.machine.workflows.workflow_keys import stored_key
 from cluster.timerwheel import Timer
 
 PENDING = (lifecycle.SCHEDULED, lifecycle.READY)

@@ -21,7 +21,7 @@ from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.ordered import Ordered, Search, names_after
 from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.shares import Usage, prefix_owner
+from cluster.machine.base.tenant_quotas import Usage, prefix_owner
 from cluster.machine.results import DONE, Locked, Rejected, Result
 from cluster.plan import Count, Ms, key_bucket
 from quorate.wire.locks import PLACES_MAX

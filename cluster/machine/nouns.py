@@ -31,11 +31,11 @@ MODULES = (
     "queues",
     "rules",
     "schedules.noun",
-    "limits.starts",
+    "limits.rate_limiters",
     "templates",
     "undo.noun",
     "workers.table",
-    "whole_cluster",
+    "cluster_commands",
     "workflows.noun",
 )
 NOUNS: tuple[Noun, ...] = tuple(import_module(f"cluster.machine.{name}").NOUN for name in MODULES)

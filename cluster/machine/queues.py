@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
 from msgspec import Meta, Struct
 
-from cluster.machine.access.own_tasks import (
+from cluster.machine.access.tenant_task_names import (
     OF_TENANT,
     all_tasks,
     audited_name,
@@ -22,7 +22,7 @@ from cluster.machine.base.levels import REPAIRS
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.ordered import Ordered
 from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.shares import Usage, full_text, prefix_owner
+from cluster.machine.base.tenant_quotas import Usage, full_text, prefix_owner
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count
 

@@ -8,15 +8,15 @@ from typing import TypeVar
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import DeadJob
-from cluster.machine.jobs.ending.needs import with_needs
+from cluster.machine.jobs.ending.finished_side_data import with_needs
 from cluster.machine.jobs.ending.stopping import Stopping
 from cluster.machine.jobs.keys.unique import release_unique
 from cluster.machine.jobs.spending import with_spent
 from cluster.machine.levels import BASE_LEVEL, BILLS, CORRECTIONS, HOLDS, ISOLATION, REPAIRS
-from cluster.machine.limits.breakers import stop_trying
+from cluster.machine.limits.breakers import end_probe
 from cluster.machine.results import Result, Submitted
 from cluster.machine.tables import Block, Job, Slice, Tables, Totals, new_row
-from cluster.machine.time.leaps import Leap
+from cluster.machine.time.time_jumps import Leap
 from cluster.machine.time.wheel import DUE, Timers
 
 Rows = TypeVar("Rows", list[Job], Slice, None)
@@ -167,7 +167,7 @@ class State:
         if self.tables.job_keys.jobs:
             self.tables.job_keys.end(job.id, job.worker_id)
         if self.tables.breakers.probes:
-            stop_trying(self, job.id)
+            end_probe(self, job.id)
         worker = self.tables.workers.get(job.worker_id)
         if worker is not None:
             worker.running.pop(job.id, None)

@@ -17,22 +17,22 @@ from msgspec import Struct
 from sortedcontainers import SortedDict
 
 from cluster.machine.access.keys import Keys, Openings
-from cluster.machine.access.own_tasks import own_task
 from cluster.machine.access.payload_keys import PayloadKeys
 from cluster.machine.access.secrets import Secrets
 from cluster.machine.access.sign_ons import SignOns
+from cluster.machine.access.tenant_task_names import own_task
 from cluster.machine.access.tenants import Tenants
 from cluster.machine.alerts.channels import Channels
 from cluster.machine.alerts.table import Alerts, Incidents
-from cluster.machine.audit.definitions import AuditDefinitions
-from cluster.machine.audit.shares import AuditShares
+from cluster.machine.audit.deleted_definitions import AuditDefinitions
+from cluster.machine.audit.tenant_retention import AuditShares
 from cluster.machine.audit.trail import Audit
 from cluster.machine.base.ordered import Ordered
 from cluster.machine.base.registry import AnyTable, counted
 from cluster.machine.calendars import Calendars
 from cluster.machine.checkins import Checkins
-from cluster.machine.durable.backlogs import Backlogs
-from cluster.machine.durable.callers import Callers
+from cluster.machine.durable.call_table import Callers
+from cluster.machine.durable.event_backlogs import Backlogs
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.events import Events
@@ -44,22 +44,22 @@ from cluster.machine.jobs.keys.table import JobKeys
 from cluster.machine.jobs.keys.unique import KeyRecord, UniqueRecord
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
 from cluster.machine.jobs.links.watchers import Watched
+from cluster.machine.jobs.lock_queues import Turns
 from cluster.machine.jobs.notes import JobNotes
 from cluster.machine.jobs.spending import Spending
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, new_row
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.jobs.storage.table import JobTable
-from cluster.machine.jobs.turns import Turns
 from cluster.machine.limits.breakers import Breakers
-from cluster.machine.limits.starts import Starts
+from cluster.machine.limits.rate_limiters import Starts
 from cluster.machine.limits.table import Limits
 from cluster.machine.locks import Locks
 from cluster.machine.mailboxes.table import Mailboxes
 from cluster.machine.model import JobChanges, JobSpec, ScheduleEvent
 from cluster.machine.nouns import NOUNS
 from cluster.machine.queues import Controls
-from cluster.machine.schedules.links import ScheduleLinkTable
+from cluster.machine.schedules.run_links import ScheduleLinkTable
 from cluster.machine.undo.log import UndoLog
 from cluster.machine.workers.table import Workers
 from cluster.machine.workflows.table import WorkflowTable

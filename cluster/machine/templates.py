@@ -23,9 +23,9 @@ from cluster.machine.base.named import (
     named_refusals,
 )
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.records import lists_by_weight
 from cluster.machine.base.registry import reduces
-from cluster.machine.base.shares import Usage, prefix_owner
+from cluster.machine.base.snapshot_records import lists_by_weight
+from cluster.machine.base.tenant_quotas import Usage, prefix_owner
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count, Ms
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from cluster.machine.base.registry import reduces
 from cluster.machine.commands import RaiseLevel
-from cluster.machine.durable import retention
+from cluster.machine.durable import event_retention as retention
 from cluster.machine.effects import Effects
 from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION, LINES, REPAIRS, SHARING
 from cluster.machine.results import DONE, Result
 from cluster.machine.state import State
-from cluster.machine.workflows.keys import give_keys
-from cluster.machine.workflows.waiting import bound_pause
+from cluster.machine.workflows.wait_steps import arm_pause_deadline
+from cluster.machine.workflows.workflow_keys import give_keys
 
 
 @reduces(RaiseLevel)
@@ -25,7 +25,7 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
         for row in state.tables.schedules.values():
             row.last_nominal_ms = min(row.last_nominal_ms, row.accounted_ms)
     if state.level < CORRECTIONS <= command.level:
-        state.tables.job_keys.count_anew(state.tables)  # corrected costs left wrong numbers
+        state.tables.job_keys.recount_running(state.tables)  # corrected costs left wrong numbers
         for flow in state.tables.workflows.by_id.values():
             flow.unjudged = True  # older releases restored members without it
     if state.level < LINES <= command.level:
@@ -33,7 +33,7 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
     was, state.level = state.level, max(state.level, command.level)
     if was < HOLDS <= state.level:
         for flow in state.tables.workflows.by_id.values():
-            bound_pause(state, flow)  # pauses had no timer before
+            arm_pause_deadline(state, flow)  # pauses had no timer before
         give_keys(state)
     if was < ISOLATION <= state.level:
         retention.take_over(state)

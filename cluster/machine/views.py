@@ -42,7 +42,7 @@ from cluster.machine.schedules.views import (
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.placement import Wants
-from cluster.machine.workers.rates import Spent, Use
+from cluster.machine.workers.prices import Spent, Use
 from cluster.machine.workers.table import (
     WorkerView,
     active_workers,

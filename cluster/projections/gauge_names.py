@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from cluster.projections.families import gauge
+from cluster.projections.prometheus import gauge
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from . import descriptors, heap, memory
-from .level import WARN_SHARE, Level
 from .loopwatch import LoopWatch
-from .recent import RecentLines
+from .recent_logs import RecentLines
+from .resource_usage import WARN_SHARE, Level
 
 LOGGERS = "quorate"
 ENOUGH_LEFT_SHARE = 0.8

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Raw
 
-from cluster.api.jobs.calls import refused
-from cluster.api.jobs.mailbox_moves import mailbox_move
-from cluster.machine.durable.records import MailboxMove
+from cluster.api.jobs.child_calls import refused
+from cluster.api.jobs.mailbox_operations import mailbox_move
+from cluster.machine.durable.step_journal import MailboxMove
 from cluster.machine.effects import new_effects
 from cluster.machine.mailboxes import delivery
 

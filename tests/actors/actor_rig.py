@@ -20,7 +20,7 @@ from cluster.actors.proposals.submissions import Submissions
 from cluster.actors.proposals.waiters import Waiters
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.workers.detector import Detector
-from cluster.actors.workers.live_output import LiveBoard
+from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.consensus import ConsensusConfig, PeerStatus, ProposalCallback, ProposalOutcome, Role
 from cluster.consensus.members.members import MemberList, first_members
@@ -175,7 +175,7 @@ class Rig:
         self.raft.on_effects(lambda effects, _: self.ready.feed(effects))
         self.raft.before_restored(self.ready.prepare)
         self.proposer = Proposer(self.raft)
-        self.live = LiveBoard(self.raft)
+        self.live = LiveJobOutput(self.raft)
         self.waiters = Waiters(self.raft)
         self.registry = WorkerRegistry(
             self.raft, self.proposer, self.clock, self.live, GRACE_MS, random.Random(1)

@@ -9,12 +9,12 @@ import pytest
 from forecast_rig import NOW_MS, PAST, RUN_MS, jobs, state_of, stored, tell
 
 from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
-from cluster.insight.forecast import telling
+from cluster.insight.forecast import simulation_results as telling
 from cluster.insight.forecast.arrivals import HOUR
-from cluster.insight.forecast.crowds import KEYS_MAX
 from cluster.insight.forecast.forecasts import Question, forecast
-from cluster.insight.forecast.telling import Told
-from cluster.insight.forecast.usual import Usual
+from cluster.insight.forecast.key_groups import KEYS_MAX
+from cluster.insight.forecast.run_statistics import Usual
+from cluster.insight.forecast.simulation_results import Told
 from cluster.insight.forecast.workforce import Wanted
 from cluster.machine.commands import (
     JobGroup,

@@ -9,14 +9,14 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, stored
 
-from cluster.history.ended import Ended
+from cluster.history.finished_batch import Ended
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
-from cluster.insight.forecast import offspring
-from cluster.insight.forecast.awaiting import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
+from cluster.insight.forecast import child_jobs as offspring
+from cluster.insight.forecast.child_jobs import live_runs, maker_of
+from cluster.insight.forecast.child_waits import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
 from cluster.insight.forecast.forecasts import Question, forecast, read_past
-from cluster.insight.forecast.offspring import live_runs, maker_of
-from cluster.insight.forecast.telling import RunTold
+from cluster.insight.forecast.simulation_results import RunTold
 from cluster.insight.forecast.workforce import ANYBODY, Viewer, Wanted
 from cluster.machine.apply import apply
 from cluster.machine.commands import (

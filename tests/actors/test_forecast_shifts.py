@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 
-from cluster.history import crews
-from cluster.history.crews import Count, PastCrews
+from cluster.history import worker_counts as crews
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS
+from cluster.history.worker_counts import Count, PastCrews
 from cluster.insight.forecast.forecasts import Past, Question, forecast
-from cluster.insight.forecast.shifts import Shifts
+from cluster.insight.forecast.worker_patterns import Shifts
 from cluster.insight.forecast.workforce import Wanted
 from cluster.machine.commands import RemoveWorker
 

@@ -13,7 +13,7 @@ import pytest
 from cluster.history import History
 from cluster.insight.forecast import forecasts
 from cluster.insight.forecast.forecasts import ForecastError, Forecasts, Past, Question
-from cluster.insight.forecast.telling import Told
+from cluster.insight.forecast.simulation_results import Told
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 

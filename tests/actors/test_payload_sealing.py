@@ -15,7 +15,7 @@ from cluster.machine.checkins import HearCheckin, PutCheckin
 from cluster.machine.commands import Command
 from cluster.machine.declarations import PutDeclaration
 from cluster.machine.durable.questions import AnswerQuestion, TellQuestion
-from cluster.machine.durable.records import AdvanceFunctions
+from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.hooks import PutHook
 from cluster.machine.jobs.notes import NoteJobs
 from cluster.machine.rules import PutRule

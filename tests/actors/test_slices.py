@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from cluster.actors.slices import SLICE_MS, Slices
+from cluster.actors.time_slicing import SLICE_MS, Slices
 from cluster.clock.system import ManualClock
 
 

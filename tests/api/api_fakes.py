@@ -21,7 +21,7 @@ from cluster.actors.dispatch.immediate import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.history.archivist import Archivist
 from cluster.actors.history.fetcher import Fetcher
-from cluster.actors.history.holders import Holders
+from cluster.actors.history.removal_check import Holders
 from cluster.actors.maintenance.upgrader import Upgrader
 from cluster.actors.payloads.sealing import Sealer
 from cluster.actors.proposals.proposer import Proposer
@@ -33,7 +33,7 @@ from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_watch import AskError, ClockWatch
 from cluster.actors.time.peer_clocks import ClockAnswer
 from cluster.actors.time.time_corrector import TimeCorrector
-from cluster.actors.workers.live_output import LiveBoard
+from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api import build_app
@@ -57,8 +57,8 @@ from cluster.machine.levels import HIGHEST_LEVEL, OWN
 from cluster.machine.model import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.upgrade import raise_level
-from cluster.projections.closures import Closures
 from cluster.projections.metrics import Metrics
+from cluster.projections.pause_intervals import Closures
 from cluster.projections.time_series import TimeSeries
 from cluster.raft_state import MemberLevels
 from cluster.settings import Settings
@@ -260,7 +260,7 @@ class FakeNode:
         self.history = History.open(folder / "history.sqlite", 0, self.clock)
         self.archivist = Archivist(raft, self.history)
         self.proposer = Proposer(raft, sealer=Sealer(raft, self.settings))
-        self.live = LiveBoard(raft)
+        self.live = LiveJobOutput(raft)
         self.waiters = Waiters(raft)
         self.registry = WorkerRegistry(raft, self.proposer, self.clock, self.live, 2_000)
         self.polls = PollingWorkers(raft, self.registry, self.clock, 10_000)

@@ -7,7 +7,7 @@ PYTHONPATH=. python tests/api/make_places.py        # after a change of a path o
 from pathlib import Path
 
 from cluster import api
-from cluster.api.table import TABLE
+from cluster.api.route_table import TABLE
 
 TARGET = Path(api.__file__).with_name("places.txt")
 

@@ -11,7 +11,8 @@ from api_fakes import Api, serving
 from tenants_rig import Tenants
 
 from cluster.actors.services import AttemptError
-from cluster.api.templates import following, resource
+from cluster.api.templates import job_migration as following
+from cluster.api.templates import resource
 
 ACTIVATE = "/v1/templates/report/activate"
 PARAMETERS = {"day": {"type": "date"}, "pages": {"type": "integer", "default": 3}}

@@ -23,7 +23,7 @@ async def test_others_are_served_between_its_parts(
         await api.submit()
 
     for module in (submission, resource):
-        monkeypatch.setattr(module, "make_way", rest)
+        monkeypatch.setattr(module, "throttle_bulk", rest)
     many = [{"name": "t", "queue": "bulk"}] * 2_500
     await api("POST", "/v1/jobs/batch", {"jobs": many})
     purged = (await api("POST", "/v1/queues/bulk/purge", {})).json
@@ -44,7 +44,7 @@ async def test_what_begins_meanwhile_goes_on_where_only_pending_jobs_are_meant(
             worker = await api.worker(slots=3)
             begun.extend(str(each.job_id) for each in await worker.take())
 
-    monkeypatch.setattr(submission, "make_way", rest)
+    monkeypatch.setattr(submission, "throttle_bulk", rest)
     await api("POST", "/v1/jobs/batch", {"jobs": [{"name": "t"}] * 1_500})
     if by == "queue":
         told = (await api("POST", "/v1/queues/default/purge", {})).json
@@ -60,11 +60,11 @@ async def test_what_begins_meanwhile_goes_on_where_only_pending_jobs_are_meant(
 async def test_it_rests_only_while_others_are_at_work(api: Api) -> None:
     proposer = api.node.services.proposer
     never: Any = None  # such a rest would raise
-    await submission.make_way(api.node.services, never, 0)
+    await submission.throttle_bulk(api.node.services, never, 0)
     waiting = asyncio.ensure_future(proposer.propose(SubmitJobs([])))
     await asyncio.sleep(0)
     with pytest.raises(TypeError):
-        await submission.make_way(api.node.services, never, 0)
+        await submission.throttle_bulk(api.node.services, never, 0)
     await waiting
 
 
@@ -84,8 +84,8 @@ async def test_it_rests_for_longer_after_jobs_that_cost_more(
     async def rest(_: object, seconds: float, began_ms: int) -> None:
         rests_s.append(seconds)
 
-    monkeypatch.setattr(submission, "make_way", rest)
-    monkeypatch.setattr(resource, "make_way", rest)
+    monkeypatch.setattr(submission, "throttle_bulk", rest)
+    monkeypatch.setattr(resource, "throttle_bulk", rest)
     job = {"name": "t"} | more
     await api("POST", "/v1/jobs/batch", {"jobs": [job] * 2_000})
     told = (await api("POST", "/v1/queues/default/purge", {})).json

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from msgspec import defstruct
 
-from cluster.api.components import schemas_of
 from cluster.api.openapi import build_document
-from cluster.api.table import TABLE
+from cluster.api.openapi_schemas import schemas_of
+from cluster.api.route_table import TABLE
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ import pytest
 from backup_rig import NODE_A, NODE_B, batches, keep, replayed
 
 from cluster.backup import BackupError, replay_check
-from cluster.backup.logs import Target, replay
+from cluster.backup.kept_log import Target, replay
 from cluster.backup.replay_check import follows
 from cluster.machine.commands import Batch, encode_batch
 from cluster.machine.state import State

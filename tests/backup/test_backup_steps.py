@@ -13,7 +13,7 @@ from backup_rig import FLAGS, write_backup
 
 from cluster.backup import open_bundle
 from cluster.backup.__main__ import main
-from cluster.backup.logs import KeptLog
+from cluster.backup.kept_log import KeptLog
 from cluster.backup.manifest import STATE
 from cluster.backup.source import Source
 from cluster.backup.take import take, write_file
@@ -22,7 +22,7 @@ from cluster.history import History
 from cluster.history.store import Store
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
-from cluster.machine.durable.records import AdvanceFunctions, Record, Save
+from cluster.machine.durable.step_journal import AdvanceFunctions, Record, Save
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -38,7 +38,7 @@ def completion(*job_ids: int) -> c.Batch:
 async def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Jobs 1 and 2 complete before the snapshot, job 3 while the backup is taken, and job 4 after
     it. The kept log has the last two."""
-    monkeypatch.setattr("cluster.history.functions.PAGE_ROWS", 1)
+    monkeypatch.setattr("cluster.history.step_journals.PAGE_ROWS", 1)
     state, history = State(), History.open(tmp_path / "h.sqlite", 0, ManualClock(2_000))
     commands = [
         c.RaiseLevel(HIGHEST_LEVEL),

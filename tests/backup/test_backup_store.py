@@ -17,11 +17,11 @@ from fsspec.implementations.memory import MemoryFileSystem
 from cluster.backup import BackupError
 from cluster.backup import store as store_module
 from cluster.backup.__main__ import main
+from cluster.backup.atomic_files import part_name, replace_file
 from cluster.backup.folder import BackupFolder
-from cluster.backup.logs import KeptLog, read_entries
+from cluster.backup.kept_log import KeptLog, read_entries
 from cluster.backup.ownership import MARK
 from cluster.backup.store import Copies, Store, fetched, fetched_log
-from cluster.backup.whole import part_name, replace_file
 
 ADDRESS = "memory://bucket/c1"
 

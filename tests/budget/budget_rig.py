@@ -26,9 +26,9 @@ from steps import Steps
 from bench.harness import varied_body
 from bench.tasks import app
 from cluster import Node, Settings
-from cluster.consensus import library
+from cluster.consensus import pysyncobj_patches as library
 from cluster.consensus.core import Core
-from cluster.consensus.replication.announcer import ANNOUNCE_AFTER_S
+from cluster.consensus.replication.commit_announcer import ANNOUNCE_AFTER_S
 from cluster.machine.effects import Effects
 from quorate.testing import free_port
 from quorate.worker import Worker
@@ -77,7 +77,7 @@ class StepsOf(Steps):
         return super()._enter(frame, event, argument) if AT_WORK.get() is self._node else None
 
 
-class StillClock(library.RealSurroundings):
+class StillClock(library.RealTimeAndRandomness):
     """The loop and consensus see no time pass but by `forward`: what it brings would count, too."""
 
     def __init__(self) -> None:

@@ -14,7 +14,7 @@ LAZY = ("croniter", "cryptography", "dateutil", "holidays", "smtplib")
 LAZY_IN_NODES = {
     *(*LAZY, "fsspec", "http.server", "joserfc", "prometheus_client"),
     *("importlib.metadata", "statistics", "tarfile", "tomllib", "zipfile", "zoneinfo"),
-    *("cluster.insight.forecast", "cluster.api.table", "cluster.backup.bundle"),
+    *("cluster.insight.forecast", "cluster.api.route_table", "cluster.backup.bundle"),
     "quorate.wire.outgoing.mail",
 }
 LAZY_IN_WORKERS = {
@@ -102,6 +102,6 @@ def test_the_watchdog_of_a_worker_loads_next_to_nothing() -> None:
 
 def test_what_a_node_loads_late_needs_no_package_that_could_be_missing() -> None:
     """Or the first request would tell of it, in the night, and not the start."""
-    at_start, later = loaded_by("import cluster.main"), loaded_by("import cluster.api.table")
+    at_start, later = loaded_by("import cluster.main"), loaded_by("import cluster.api.route_table")
     packages = {name.partition(".")[0] for name in later - at_start}
     assert packages - {*sys.stdlib_module_names, "cluster", "quorate"} == set()

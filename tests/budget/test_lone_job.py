@@ -16,7 +16,7 @@ from steps import Steps
 from test_budgets import cheapest, overruns
 
 from cluster.consensus.log import disk
-from cluster.consensus.replication import announcer
+from cluster.consensus.replication import commit_announcer as announcer
 from quorate import Client
 from quorate.testing import local_node
 

@@ -17,7 +17,7 @@ from route_bodies import BODIES
 from cluster.api.access.principals import Principal
 from cluster.api.access.rights import ROLES
 from cluster.api.openapi import build_document
-from cluster.api.table import TABLE
+from cluster.api.route_table import TABLE
 
 Names = dict[str, Any]  # values for the `{placeholders}` of a path and of a body
 Subject = Callable[[Caller], Awaitable[Names]]

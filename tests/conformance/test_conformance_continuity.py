@@ -17,8 +17,8 @@ import pytest
 from conformance_examples import FAR, HOOK_SECRET
 from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 
-from cluster.backup.opening import open_bundle
 from cluster.backup.restore import restore
+from cluster.backup.unpacking import open_bundle
 from cluster.machine.nouns import NOUNS
 from cluster.machine.rules import Rules
 from quorate import Context, Scheduler, Worker

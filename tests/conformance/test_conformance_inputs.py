@@ -35,12 +35,12 @@ from input_sweep import (
 )
 from input_values import DEEP, QUICK, Size
 
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api import checkins
 from cluster.api.access import guard, usage
 from cluster.api.jobs.submission import propose
 from cluster.api.openapi import build_document
-from cluster.api.table import TABLE
+from cluster.api.route_table import TABLE
 from cluster.machine.checkins import PutCheckin
 
 DOCUMENT = build_document(TABLE, "1")

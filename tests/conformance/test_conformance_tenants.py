@@ -21,7 +21,7 @@ from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 from cluster.machine import invariants
 from cluster.machine.access import tenant_deletion, tenants
 from cluster.machine.base.named import NamedRows
-from cluster.machine.base.shares import Usage
+from cluster.machine.base.tenant_quotas import Usage
 from cluster.machine.nouns import NOUNS
 
 TABLES = {table.section: table for noun in NOUNS for table in noun.tables}

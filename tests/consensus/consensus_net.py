@@ -144,7 +144,7 @@ class NetNode:
     def life_of(self, peer: str) -> str | None:
         return None
 
-    def tell_life(self, life: str) -> None: ...
+    def announce_incarnation(self, life: str) -> None: ...
 
     def set_peers(self, peers: tuple[str, ...]) -> None: ...
 
@@ -154,7 +154,7 @@ class NetNode:
         """As the real network hands on what comes alone."""
         if self.inbox or not self.core.note(event):
             self.inbox.append(event)
-            if not self.core.is_moved_on():
+            if not self.core.try_fast_path():
                 self.core.run()
 
     @property

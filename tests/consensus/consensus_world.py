@@ -69,7 +69,7 @@ class ScriptedNetwork:
     def life_of(self, peer: str) -> str | None:
         return self.lives.get(peer)
 
-    def tell_life(self, life: str) -> None:
+    def announce_incarnation(self, life: str) -> None:
         self.told_life = life
 
     def set_peers(self, peers: tuple[str, ...]) -> None:

@@ -34,7 +34,7 @@ class LivesNode(NetNode):
     def life_of(self, peer: str) -> str | None:
         return self.net.heard[self.id, peer] if self.epoch(peer) else None
 
-    def tell_life(self, life: str) -> None:
+    def announce_incarnation(self, life: str) -> None:
         if life != self.life:
             self.life = life
             for peer in self.config.peers:

@@ -48,7 +48,7 @@ from cluster.consensus.network.wire import (
     encode_entries,
     encode_frame,
 )
-from cluster.consensus.replication.sanity import TERM_LEAP_MAX, absurdity_of
+from cluster.consensus.replication.message_checks import TERM_LEAP_MAX, implausibility_of
 
 KEY = b"k" * 32
 REASONS = {"oversize", "bad_crc", "bad_message", "bad_entries"}
@@ -360,7 +360,7 @@ def test_a_commit_index_out_of_the_air_is_forgotten_with_its_leader(tmp_path: Pa
     ],
 )
 def test_d4_a_message_that_contradicts_itself_is_dropped(message: Message, blob_bytes: int) -> None:
-    assert absurdity_of(message, blob_bytes, 3) == "absurd_message"
+    assert implausibility_of(message, blob_bytes, 3) == "absurd_message"
 
 
 @pytest.mark.parametrize(
@@ -377,4 +377,4 @@ def test_d4_a_message_that_contradicts_itself_is_dropped(message: Message, blob_
     ],
 )
 def test_what_can_be_meant_is_not(message: Message, blob_bytes: int) -> None:
-    assert absurdity_of(message, blob_bytes, 3) == ""
+    assert implausibility_of(message, blob_bytes, 3) == ""

@@ -16,7 +16,8 @@ from consensus_helpers import ListMachine, free_addresses, until
 from consensus_net import Net, appends_in
 from consensus_world import World
 
-from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role, library
+from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
+from cluster.consensus import pysyncobj_patches as library
 from cluster.consensus.engine import Engine
 from cluster.consensus.network.wire import ENTRY_HEAD, Append, encode_entries
 
@@ -162,7 +163,7 @@ def test_e3_each_entry_is_sent_once_whatever_the_round_trip(
 
 def test_e4_the_clock_is_the_slewed_one() -> None:
     """The library prefers CLOCK_MONOTONIC_RAW through a lambda."""
-    assert library.RealSurroundings.monotonic is time.monotonic
+    assert library.RealTimeAndRandomness.monotonic is time.monotonic
 
 
 def test_e4_the_engine_has_no_property_and_replicates_no_method(make: MakeWorld) -> None:

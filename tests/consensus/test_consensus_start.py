@@ -10,9 +10,9 @@ import pytest
 from consensus_helpers import TestNode, free_addresses, running, until
 
 from cluster.consensus import ConsensusConfig, ConsensusStartError
-from cluster.consensus.library import SHA256, check_sources
 from cluster.consensus.log.folder import DataFolder
 from cluster.consensus.log.storage import FILES
+from cluster.consensus.pysyncobj_patches import SHA256, check_sources
 
 ENTRIES = [b"entry %d" % number for number in range(40)]
 

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild
 from cluster.backup import open_bundle
-from cluster.consensus.log.mark import COMMITTED, read_mark
+from cluster.consensus.log.durable_mark import COMMITTED, read_mark
 from cluster.consensus.log.storage import FILES
 from quorate import Client, JobRequest
 from tests.e2e.conftest import STEADY
@@ -25,7 +25,7 @@ async def submit(cluster: LocalCluster, count: int) -> None:
         await client.submit_many([JobRequest(name="later", delay_seconds=9e6)] * count)
 
 
-async def has_noted(cluster: LocalCluster, node: NodeChild) -> bool:
+async def try_record_ack(cluster: LocalCluster, node: NodeChild) -> bool:
     told = await cluster.get("/v1/cluster", node)
     return read_mark(FILES, node.data / "journal", COMMITTED) >= told["commit_index"]
 
@@ -44,7 +44,7 @@ async def test_who_still_has_what_the_others_lost_keeps_it(tmp_path: Path) -> No
         await cluster.ready()
         await away.kill()
         await submit(cluster, JOBS)
-        await cluster.until(lambda: has_noted(cluster, good), "a moment without work")
+        await cluster.until(lambda: try_record_ack(cluster, good), "a moment without work")
         for node in (good, old):
             await node.kill()
         shutil.rmtree(old.data)

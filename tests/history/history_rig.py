@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cluster.history import FinishedJob, History
-from cluster.history.ended import Ended, spec_bytes, spent_of
+from cluster.history.finished_batch import Ended, spec_bytes, spent_of
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.model import Attempt, JobSpec

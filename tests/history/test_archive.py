@@ -10,9 +10,10 @@ import pytest
 from history_rig import job, lot
 
 from cluster.clock import ManualClock
-from cluster.history import FinishedJob, History, HistoryError, PastAttempt, archive, upkeep
+from cluster.history import FinishedJob, History, HistoryError, PastAttempt, archive
+from cluster.history import maintenance as upkeep
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.ended import Ended
+from cluster.history.finished_batch import Ended
 from cluster.history.store import Store
 from cluster.machine.queues import SomeQueues
 

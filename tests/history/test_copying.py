@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 from history_rig import ended, job
 
-from cluster.backup.past import Past, read_history, write_history
+from cluster.backup.history_part import Past, read_history, write_history
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History
 from cluster.history.chunks import merging

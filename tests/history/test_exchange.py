@@ -18,7 +18,7 @@ from cluster.history.transfer import exchange as exchanging
 from cluster.history.transfer.exchange import LackingError
 from cluster.history.transfer.gaps import Gap, LogPlace
 from cluster.history.transfer.piece import ROWS_MAX, Piece, PieceError, Seal
-from cluster.machine.durable.records import Function, Record
+from cluster.machine.durable.step_journal import Function, Record
 from cluster.machine.effects import UNDONE
 
 DAY_MS = 86_400_000

@@ -17,11 +17,11 @@ from cluster.history.chunks import merging
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import BAND_BITS, Inserts
 from cluster.history.chunks.merging import Merger
+from cluster.history.maintenance import Upkeep
 from cluster.history.record import HistoryError, Query
 from cluster.history.store import Store
-from cluster.history.transfer import cutting
+from cluster.history.transfer import piece_builder as cutting
 from cluster.history.transfer.piece import Seal
-from cluster.history.upkeep import Upkeep
 
 HOUR_MS = 3_600_000
 NOW_MS = 1_700_000_000_000

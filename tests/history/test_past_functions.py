@@ -9,8 +9,8 @@ from history_rig import job, lot, tidy
 
 from cluster.clock import ManualClock
 from cluster.history import History
-from cluster.history.functions import KEPT_MS
-from cluster.machine.durable.records import Function, Record
+from cluster.history.step_journals import KEPT_MS
+from cluster.machine.durable.step_journal import Function, Record
 
 NOW_MS = 1_700_000_000_000
 
@@ -49,7 +49,7 @@ async def test_it_goes_after_its_time_or_with_its_tenant(tmp_path: Path) -> None
 async def test_what_there_is_no_room_for_is_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.history.functions.WAITING_BYTES_MAX", 10)
+    monkeypatch.setattr("cluster.history.step_journals.WAITING_BYTES_MAX", 10)
     history = History.open(tmp_path / "history.sqlite", 0, ManualClock(NOW_MS))
     rows = lot([job(1), job(2)])
     history.functions.add([(each.job, saved(each.job.id)) for each in rows], NOW_MS)

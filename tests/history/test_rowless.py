@@ -7,7 +7,7 @@ import random
 import pytest
 
 from cluster.history.chunks import chunk
-from cluster.history.ended import Ended, EndedInParts
+from cluster.history.finished_batch import Ended, EndedInParts
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,

@@ -11,7 +11,8 @@ from history_rig import STATUSES, ended, finished, job
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.history import FinishedJob, PastAttempt, booking
+from cluster.history import FinishedJob, PastAttempt
+from cluster.history import totals_writer as booking
 from cluster.history.buffer import Buffer
 from cluster.history.chunks import postings
 from cluster.history.chunks.inserts import BAND_BITS

@@ -14,7 +14,7 @@ from cluster.history import FinishedJob, totals
 from cluster.history.chunks.merging import Merger
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, Key, Total
-from cluster.machine.workers.rates import rate_of
+from cluster.machine.workers.prices import rate_of
 from quorate.wire.report import By
 
 TENANTS = ("red", "blue")

@@ -10,14 +10,15 @@ from history_rig import ended, job, tidy
 from msgspec.structs import replace
 
 from cluster.clock import ManualClock
-from cluster.history import FinishedJob, History, PastAttempt, booking, totals
+from cluster.history import FinishedJob, History, PastAttempt, totals
+from cluster.history import totals_writer as booking
 from cluster.history.chunks import merging
 from cluster.history.chunks.merging import Merger
+from cluster.history.maintenance import HURRIED_REST, MERGE_REST, PRUNE_REST, Upkeep
 from cluster.history.record import Query
+from cluster.history.retry_totals import DUE_STEP_MS, Tries
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total, Totals
-from cluster.history.tries import DUE_STEP_MS, Tries
-from cluster.history.upkeep import HURRIED_REST, MERGE_REST, PRUNE_REST, Upkeep
 from cluster.machine.effects import UNDONE
 
 NOW_MS = 40 * DAY_MS

@@ -6,7 +6,7 @@ from machine_values import Move, later, spec_of
 
 from cluster.machine import commands as c
 from cluster.machine import levels
-from cluster.machine.durable.records import AdvanceFunctions, Call, Function, Wait
+from cluster.machine.durable.step_journal import AdvanceFunctions, Call, Function, Wait
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.table import JobKey, KeySet
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup, Needs

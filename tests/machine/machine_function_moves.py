@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cluster.machine import commands as c
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
-from cluster.machine.durable.records import (
+from cluster.machine.durable.step_journal import (
     CLEAN_UP,
     OWN,
     AdvanceFunctions,

@@ -40,25 +40,25 @@ from cluster.machine.alerts.table import Alert, MoveIncident, NoteSuccess, SetAl
 from cluster.machine.audit import trail
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin, Signal
+from cluster.machine.cluster_commands import BeginFencedLife
 from cluster.machine.declarations import Declaration, DeleteDeclaration, PutDeclaration, row_name
-from cluster.machine.durable.records import AdvanceFunctions
+from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
+from cluster.machine.jobs.change_commands import CorrectCost
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
-from cluster.machine.jobs.job_changes import CorrectCost
 from cluster.machine.jobs.keys.relays import counted_key
 from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyCommand, KeyJobs, KeySet
 from cluster.machine.jobs.links.requests import AssignNext, Callback, Dependency, LinkedGroup
-from cluster.machine.jobs.measures import MeasureJobs
 from cluster.machine.jobs.notes import NoteJobs, Notes
+from cluster.machine.jobs.resource_use import MeasureJobs
 from cluster.machine.levels import CORRECTIONS
 from cluster.machine.limits.breakers import SetBreaker
 from cluster.machine.limits.table import NO_RATE, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.rules import DeleteRule, PutRule, Rule
 from cluster.machine.state import State
-from cluster.machine.whole_cluster import BeginFencedLife
 from cluster.machine.workers.placement import Wants
 from cluster.plan import Plan, Trigger
 from quorate.wire.parsing.releases import RELEASE

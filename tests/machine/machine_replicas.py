@@ -10,7 +10,7 @@ from machine_values import Move
 
 from cluster.history.chunks import chunk
 from cluster.history.chunks.chunk import Chunk
-from cluster.history.ended import Ended
+from cluster.history.finished_batch import Ended
 from cluster.history.record import FinishedJob
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply

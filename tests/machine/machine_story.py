@@ -33,7 +33,7 @@ from cluster.machine.results import (
     Settled,
     Submitted,
 )
-from cluster.machine.schedules.chronicle import LAUNCHES
+from cluster.machine.schedules.recent_history import LAUNCHES
 from cluster.machine.state import State
 
 SEPARATOR = "----"

@@ -8,7 +8,7 @@ from machine_story import Args, Story, verb
 from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.job_changes import CorrectCost
+from cluster.machine.jobs.change_commands import CorrectCost
 from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.requests import Callback, Dependency, LinkedGroup
 from cluster.machine.levels import HIGHEST_LEVEL

@@ -21,7 +21,7 @@ from cluster.machine.jobs.storage.groups import MixedGroup
 from cluster.machine.model import JobSpec
 from cluster.machine.results import PerJob, Rejected
 from cluster.machine.state import State
-from cluster.machine.undo import returning
+from cluster.machine.undo import restoring as returning
 from cluster.machine.undo.log import BeginUndo, Undo
 
 BY_CUSTOMER = c.SubmitMixed([MixedGroup(JobSpec("call"), [b"c"] * 30, priorities=b"\1\2\3" * 10)])
@@ -71,7 +71,7 @@ def test_many_at_a_time_are_as_one_by_one(
 
 def _one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(submission, "cancel_in_blocks", lambda *_: False)
-    monkeypatch.setattr(submission, "cancel_alike", lambda *_: ())
+    monkeypatch.setattr(submission, "cancel_in_bulk", lambda *_: ())
     monkeypatch.setattr(returning, "return_blocks", lambda *_: [])
     monkeypatch.setattr(returning, "live_again", lambda *_: False)
 

@@ -11,7 +11,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.jobs import checkpoints, lifecycle
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.jobs.ending import unfinished
+from cluster.machine.jobs.ending import failed_attempts as unfinished
 from cluster.machine.levels import COMMAND_LEVELS
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import Settled

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from machine_replicas import dump
 
-from cluster.history.ended import record_of
+from cluster.history.finished_batch import record_of
 from cluster.history.record import FinishedJob
 from cluster.machine import commands as c
 from cluster.machine import invariants
@@ -66,5 +66,5 @@ def book(*commands: c.Command) -> tuple[list[Result], list[FinishedJob], bytes]:
 def test_columns_say_the_same_as_single_jobs(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     together = book(COMMANDS[name])
     assert together[1]
-    monkeypatch.setattr(assignments, "ALIKE_MIN", 1_000)
+    monkeypatch.setattr(assignments, "BULK_JOBS_MIN", 1_000)
     assert together == book(COMMANDS[name])

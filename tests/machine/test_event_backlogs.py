@@ -12,9 +12,9 @@ from cluster.machine import commands as c
 from cluster.machine import events, invariants, snapshot
 from cluster.machine.access.keys import AddKey, Key, OpenAccess
 from cluster.machine.access.tenants import DropTenant
-from cluster.machine.durable import retention
-from cluster.machine.durable.backlogs import Backlogs
-from cluster.machine.durable.records import AdvanceFunctions, Await, Close, Wait
+from cluster.machine.durable import event_retention as retention
+from cluster.machine.durable.event_backlogs import Backlogs
+from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Close, Wait
 from cluster.machine.events import PublishEvent, SendEvent
 from cluster.machine.levels import BILLS, ISOLATION
 from cluster.machine.model import JobSpec, WorkerSpec

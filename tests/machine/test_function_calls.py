@@ -10,7 +10,8 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.durable.records import (
+from cluster.machine.durable.retrying_steps import KEEP, REPEAT
+from cluster.machine.durable.step_journal import (
     BROKEN,
     COMPLETED,
     ENDED,
@@ -24,12 +25,11 @@ from cluster.machine.durable.records import (
     Save,
     Wait,
 )
-from cluster.machine.durable.repeating import KEEP, REPEAT
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.change_commands import Remade, RemakeJobs
 from cluster.machine.jobs.changing import version_of
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
-from cluster.machine.jobs.job_changes import Remade, RemakeJobs
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup
 from cluster.machine.levels import BILLS, HIGHEST_LEVEL
 from cluster.machine.model import JobSpec, WorkerSpec

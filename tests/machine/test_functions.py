@@ -16,8 +16,9 @@ from machine_replicas import dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.durable import records, table
-from cluster.machine.durable.records import (
+from cluster.machine.durable import step_journal as records
+from cluster.machine.durable import table
+from cluster.machine.durable.step_journal import (
     AdvanceFunctions,
     Await,
     Function,

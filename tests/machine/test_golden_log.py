@@ -27,10 +27,11 @@ from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
 from cluster.machine.alerts.table import Alert, MoveIncident, NoteSuccess, SetAlert
 from cluster.machine.audit import trail
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin
+from cluster.machine.cluster_commands import BeginFencedLife
 from cluster.machine.commands import Command
 from cluster.machine.declarations import Declaration, DeleteDeclaration, PutDeclaration
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion
-from cluster.machine.durable.records import (
+from cluster.machine.durable.step_journal import (
     AdvanceFunctions,
     Await,
     Begin,
@@ -44,14 +45,14 @@ from cluster.machine.durable.records import (
 )
 from cluster.machine.events import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
+from cluster.machine.jobs.change_commands import CorrectCost, HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
-from cluster.machine.jobs.job_changes import CorrectCost, HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.requests import AssignNext, Callback, Dependency, LinkedGroup, Needs
-from cluster.machine.jobs.measures import MeasureJobs
 from cluster.machine.jobs.notes import NoteJobs, Notes
+from cluster.machine.jobs.resource_use import MeasureJobs
 from cluster.machine.limits.breakers import SetBreaker
 from cluster.machine.limits.table import Rate
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
@@ -69,7 +70,6 @@ from cluster.machine.templates import (
     TagTemplate,
 )
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.machine.whole_cluster import BeginFencedLife
 from cluster.machine.workers.placement import Wants
 from cluster.machine.workflows.commands import (
     CancelWorkflow,

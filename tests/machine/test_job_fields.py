@@ -11,7 +11,7 @@ import msgspec
 from machine_replicas import book, dump
 
 from cluster.backup.restored_state import detach
-from cluster.history.ended import finished_of, record_of
+from cluster.history.finished_batch import finished_of, record_of
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply

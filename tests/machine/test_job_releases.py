@@ -7,7 +7,7 @@ import pytest
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
-from cluster.machine.durable.records import AdvanceFunctions, Await, Leave, Record, Save, Wait
+from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Record, Save, Wait
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
 from cluster.machine.levels import HIGHEST_LEVEL

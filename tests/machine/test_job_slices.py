@@ -26,7 +26,7 @@ from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import NONE_REFUSED, Settled
 from cluster.machine.state import State
 from cluster.machine.tables import Job, Slice
-from cluster.machine.workers.rates import PRICE
+from cluster.machine.workers.prices import PRICE
 
 EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", "150"))
 NEVER = 1 << 40
@@ -61,7 +61,7 @@ def test_any_commands_do_the_same_to_jobs_that_nobody_looked_at(
     monkeypatch: pytest.MonkeyPatch, script: Script
 ) -> None:
     monkeypatch.setattr(blocks, "BLOCK_JOBS_MIN", 1)
-    monkeypatch.setattr(assignments, "ALIKE_MIN", 1)
+    monkeypatch.setattr(assignments, "BULK_JOBS_MIN", 1)
     state, model = State(), State()
     tell = _both(monkeypatch, 1, state, model)
     for step, moves in script:

@@ -17,7 +17,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.job_changes import ChangeJob
+from cluster.machine.jobs.change_commands import ChangeJob
 from cluster.machine.jobs.links.requests import Dependency, LinkedGroup
 from cluster.machine.jobs.storage.groups import (
     FOLLOWING,

@@ -11,8 +11,9 @@ from machine_replicas import book, dump
 from cluster.backup.restored_state import detach
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.cluster_commands import BeginFencedLife
 from cluster.machine.durable.questions import AnswerQuestion, Question
-from cluster.machine.durable.records import (
+from cluster.machine.durable.step_journal import (
     MISSED,
     AdvanceFunctions,
     Await,
@@ -37,7 +38,6 @@ from cluster.machine.results import (
     Versioned,
 )
 from cluster.machine.state import State
-from cluster.machine.whole_cluster import BeginFencedLife
 
 WORKER = WorkerSpec("w", 9, ("*",), ("work",))
 SPEC = JobSpec("work")

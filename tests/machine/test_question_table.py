@@ -14,7 +14,7 @@ from cluster.machine.audit.trail import Signed
 from cluster.machine.durable import questions as table
 from cluster.machine.durable import table as functions
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
-from cluster.machine.durable.records import (
+from cluster.machine.durable.step_journal import (
     ANSWER,
     SILENCE,
     AdvanceFunctions,

@@ -8,7 +8,7 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, queues, snapshot
-from cluster.machine.access.own_tasks import named
+from cluster.machine.access.tenant_task_names import named
 from cluster.machine.levels import HOLDS, REPAIRS
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import Control

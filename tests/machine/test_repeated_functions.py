@@ -9,7 +9,7 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.durable.records import (
+from cluster.machine.durable.step_journal import (
     COMPLETED,
     FAILED,
     HEARD,
@@ -26,7 +26,7 @@ from cluster.machine.durable.records import (
 from cluster.machine.effects import Effects
 from cluster.machine.events import SendEvent
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.job_changes import ChangeJob
+from cluster.machine.jobs.change_commands import ChangeJob
 from cluster.machine.levels import RELAYS
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.state import State

@@ -18,7 +18,7 @@ from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.machine.state import State
 from cluster.machine.tables import Job, ScheduleRow
-from cluster.machine.time.schedules import without_those_that_ran
+from cluster.machine.time.schedules import split_off_early_runs
 from cluster.machine.time.wheel import OVERDUE_GRACE_MS
 from cluster.plan import Missed, Plan, Trigger
 
@@ -241,7 +241,7 @@ def test_what_ran_ahead_is_known_when_time_runs_ahead_once_more() -> None:
         replan = c.ReplanSchedule("n", row.version, row.next_fire_ms, NIGHT_MS, NIGHT_MS, "clock")
         cluster.does(replan)
     assert row.run_count == 1
-    assert without_those_that_ran(row, [NIGHT_MS, first_ms]) == ([NIGHT_MS], [first_ms])
+    assert split_off_early_runs(row, [NIGHT_MS, first_ms]) == ([NIGHT_MS], [first_ms])
 
 
 def test_an_occurrence_that_was_due_by_the_leap_alone_waits_again() -> None:
@@ -273,7 +273,7 @@ def test_a_busy_schedule_repeats_nothing_of_a_long_wrong_time() -> None:
             "n", row.version, row.next_fire_ms, NIGHT_MS + DAY_MS, NIGHT_MS + DAY_MS, "clock"
         )
     )
-    left, ran = without_those_that_ran(
+    left, ran = split_off_early_runs(
         row, [NIGHT_MS + DAY_MS, *(NIGHT_MS + 3 * DAY_MS + n * 60_000 for n in range(39))]
     )
     assert (left, len(ran)) == ([NIGHT_MS + DAY_MS], 39)
@@ -297,7 +297,7 @@ def test_what_still_waited_for_its_turn_has_not_run() -> None:
     assert waiting == [first_ms + n * 60_000 for n in (37, 38)]
     cluster.comes_back(0)
     ran = first_ms + 36 * 60_000
-    assert without_those_that_ran(row, [ran, *waiting]) == (waiting, [ran])
+    assert split_off_early_runs(row, [ran, *waiting]) == (waiting, [ran])
 
 
 def test_an_interval_that_was_defined_meanwhile_began_when_it_was() -> None:

@@ -16,8 +16,8 @@ from machine_values import NUMBER_MAX, Move
 from msgspec.structs import astuple, replace
 
 from cluster.history import totals
-from cluster.history.ended import Ended
 from cluster.history.entry_rows import Lot, rows_of_entry
+from cluster.history.finished_batch import Ended
 from cluster.history.record import Query
 from cluster.history.store import Store
 from cluster.machine import commands as c

@@ -17,10 +17,10 @@ from machine_values import NUMBER_MAX, Move
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.audit.definitions import AuditDefinitions, Definition
-from cluster.machine.audit.shares import AuditShares
+from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
+from cluster.machine.audit.tenant_retention import AuditShares
 from cluster.machine.audit.trail import Entry
-from cluster.machine.base.records import RECORD_BYTES_TARGET
+from cluster.machine.base.snapshot_records import RECORD_BYTES_TARGET
 from cluster.machine.commands import encode_batch
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.snapshot.format import FORMAT, SECTIONS, JobColumns

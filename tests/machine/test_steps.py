@@ -17,8 +17,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import LETTERS_AT_ONCE
 from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.requests import Dependency, LinkedGroup
+from cluster.machine.jobs.lock_scheduling import LINED_UP_AT_ONCE
 from cluster.machine.jobs.submission import CANCELLED_AT_ONCE, CREATED_AT_ONCE
-from cluster.machine.jobs.turn_taking import LINED_UP_AT_ONCE
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.locks import EXTENDED_AT_ONCE, AcquireLock
 from cluster.machine.model import JobSpec, WorkerSpec

@@ -14,10 +14,10 @@ from machine_replicas import live
 from machine_undo import begun, opened, tell, undo_all
 from machine_values import NUMBER_MAX, Move
 
-from cluster.history.ended import record_of
+from cluster.history.finished_batch import record_of
 from cluster.machine import commands as c
 from cluster.machine import views
-from cluster.machine.durable.records import TRIED
+from cluster.machine.durable.step_journal import TRIED
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.requests import Callback, Dependency, LinkedGroup

@@ -6,7 +6,7 @@ import pytest
 from machine_undo import begun, opened, tell, undo_all
 
 from cluster.machine import commands as c
-from cluster.machine.durable.records import (
+from cluster.machine.durable.step_journal import (
     SLEPT,
     AdvanceFunctions,
     Await,

@@ -20,7 +20,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import CORRECTIONS
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows import events, judging, running
+from cluster.machine.workflows import events, running
+from cluster.machine.workflows import step_readiness as judging
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     Edge,
@@ -31,7 +32,7 @@ from cluster.machine.workflows.commands import (
     Wait,
 )
 from cluster.machine.workflows.graph import Graph
-from cluster.machine.workflows.judging import Verdict
+from cluster.machine.workflows.step_readiness import Verdict
 from cluster.machine.workflows.table import Workflow
 
 advance = running.advance
@@ -103,7 +104,7 @@ def test_a_long_chain_is_not_looked_through_at_each_step(monkeypatch: pytest.Mon
 
     def judge(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
         looked_at.append(flow.plans[place].id)
-        return judging.judge_whole(level, flow, graph, place)
+        return judging.judge_with_nesting(level, flow, graph, place)
 
     state, steps = raised(), 100
     chain = [
@@ -111,7 +112,7 @@ def test_a_long_chain_is_not_looked_through_at_each_step(monkeypatch: pytest.Mon
         for n in range(steps)
     ]
     tell(state, SubmitWorkflow("flow", tuple(chain)))
-    monkeypatch.setattr(running, "judge_whole", judge)
+    monkeypatch.setattr(running, "judge_with_nesting", judge)
     while live := list(state.tables.jobs):
         tell(state, c.AssignJobs(1, live), c.CompleteJobs(1, live, [1]))
     assert looked_at == [plan.id for plan in chain[1:]]

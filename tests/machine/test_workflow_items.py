@@ -16,7 +16,7 @@ from cluster.machine.jobs.storage.groups import JobGroup, SubmitJobs
 from cluster.machine.levels import CORRECTIONS
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows import items
+from cluster.machine.workflows import map_items as items
 from cluster.machine.workflows.commands import (
     ITEM,
     CancelWorkflow,

@@ -11,7 +11,7 @@ from past_rig import START_MS, keep, limited, signed, submitted
 
 from cluster.insight.replay.__main__ import main
 from cluster.insight.replay.bisect import SUSPECTS
-from cluster.machine.access.own_tasks import named
+from cluster.machine.access.tenant_task_names import named
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.commands import CancelJobs
 from cluster.machine.jobs.keys.table import KeyColumns

@@ -16,9 +16,9 @@ import pytest
 from msgspec.structs import replace
 from past_rig import keep, limited, submitted
 
-from cluster.backup.logs import read_entries
+from cluster.backup.kept_log import read_entries
 from cluster.insight.replay.__main__ import main
-from cluster.insight.replay.record import open_record
+from cluster.insight.replay.recorded_log import open_record
 from cluster.insight.replay.rehearsal import rehearse
 from cluster.machine.apply import Strictness
 from cluster.machine.base.registry import REDUCERS

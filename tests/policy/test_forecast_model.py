@@ -23,7 +23,7 @@ from cluster.policy.forecast import (
     Share,
     run,
 )
-from cluster.policy.forecast.longest import Begun, last_end
+from cluster.policy.forecast.completion_time import Begun, last_end
 
 MINUTE_MS, HOUR_MS = 60_000.0, 3_600_000.0
 

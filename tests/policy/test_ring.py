@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from cluster.policy.dispatch.ring import Ring
+from cluster.policy.dispatch.hash_ring import Ring
 
 KEYS = [f"c{n}" for n in range(2_000)]
 

@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from cluster.policy.dispatch.stakes import (
+from cluster.policy.dispatch.preemption import (
     PATIENCE_MS_MAX,
     SHORT_S,
     Stake,

@@ -90,7 +90,8 @@ async def interrupted(module: str, call: str) -> tuple[bytes, bytes, int | None]
     Ctrl-C comes."""
     code = (
         "import sys, runpy, quorate.cli\n"
-        "assert [m for m in sys.modules if m.startswith('quorate.')] == ['quorate.cli']\n"
+        "loaded = {m for m in sys.modules if m.startswith('quorate.')}\n"
+        "assert loaded == {'quorate.aliases', 'quorate.cli'}\n"
         "class Interrupt:\n"
         "    def find_spec(self, name, *_):\n"
         f"        if name == {module!r}: raise KeyboardInterrupt\n"

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from cluster.actors.workers import standstill
+from cluster.actors.workers import deadlock_detector as standstill
 from quorate import (
     Conflict,
     Context,

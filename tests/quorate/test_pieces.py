@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import pytest
 
-from cluster.actors.workers import pieces
+from cluster.actors.workers import stream_chunks as pieces
 from quorate import Context, JobFailed, Restart, Scheduler, SyncContext, Worker
 from quorate.application.durable import sending
 from quorate.testing import local_node

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from cluster.vitals import Vitals, descriptors, heap, memory
-from cluster.vitals.level import Level
 from cluster.vitals.memory import Bound, bound_of, rss_bytes, used_bytes
+from cluster.vitals.resource_usage import Level
 
 GIB = 1 << 30
 

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster.vitals import loopwatch, pace
+from cluster.vitals import loopwatch
+from cluster.vitals import throttling as pace
 from cluster.vitals.loopwatch import CHORES_S, LoopWatch
 
 WARN_MS = 500

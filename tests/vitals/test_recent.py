@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from cluster.vitals import Vitals
-from cluster.vitals.recent import LINE_CHARACTERS_MAX, RecentLines
+from cluster.vitals.recent_logs import LINE_CHARACTERS_MAX, RecentLines
 from cluster.vitals.stacks import task_stacks, thread_stacks
 
 

@@ -19,7 +19,7 @@ from cluster.consensus.interface import ConsensusConfig, SnapshotError
 from cluster.consensus.log.disk import GroupCommit, is_small
 from cluster.consensus.log.folder import JOURNAL_FOLDER
 from cluster.consensus.log.segments import Batch, SegmentFiles
-from cluster.consensus.snapshots.child import AsideWork
+from cluster.consensus.snapshots.child import BackgroundWork
 from cluster.consensus.snapshots.receive import Arrived
 
 if TYPE_CHECKING:
@@ -214,7 +214,7 @@ class SimAside:
     def __init__(self, life: Life) -> None:
         self._life = life
 
-    async def run(self, work: AsideWork) -> None:
+    async def run(self, work: BackgroundWork) -> None:
         pace = self._life.node.pace
         try:
             work(lambda: True)

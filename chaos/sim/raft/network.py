@@ -187,7 +187,7 @@ class End:
         link = self._links.get(peer)
         return link.lives[peer] if link is not None else None
 
-    def tell_life(self, life: str) -> None:
+    def announce_incarnation(self, life: str) -> None:
         """Everybody it is connected with hears of it in order with all that it says."""
         if life == self.own_life:
             return

@@ -2,6 +2,6 @@
 
 `AlertWatch` compares measurements with each alert's threshold. It proposes an incident's transition
 together with the jobs that notify people, so a failover neither loses nor recreates a notification.
-`Notifier` runs those jobs, and delivers at least once. `QuestionTeller` uses the same channels for
-the questions that durable functions ask people.
+`Notifier` runs those jobs, and delivers at least once. `QuestionNotifier` uses the same channels
+for the questions that durable functions ask people.
 """

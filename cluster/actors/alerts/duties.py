@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.asking import QuestionTeller
 from cluster.actors.alerts.notifier import Notifier
+from cluster.actors.alerts.question_reminders import QuestionNotifier
 from cluster.actors.alerts.sender import MAIL_SECONDS, Sender
 from cluster.actors.alerts.watch import AlertWatch
 from cluster.actors.dispatch.queues.ready import ReadyQueues
@@ -46,6 +46,6 @@ def alert_duties(
     sender = sender_of(settings, raft, clock, proposer.sealer.data_keys)
     return [
         AlertWatch(raft, proposer, clock, ready, ended),
-        QuestionTeller(raft, proposer, clock),
+        QuestionNotifier(raft, proposer, clock),
         Notifier(raft, proposer, registry, polls, sender, settings.dashboard_url),
     ]

@@ -12,7 +12,7 @@ from cluster.machine.alerts.table import Alert
 from cluster.machine.checkins import WRONG, Checkin, checkins
 from cluster.machine.jobs import lifecycle
 from cluster.machine.queues import MESSAGES
-from cluster.machine.schedules.chronicle import outcomes
+from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow
 from cluster.projections.outcomes import Outcomes

@@ -18,10 +18,10 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.asked import EVENT, message_of
-from cluster.actors.alerts.lanes import Lanes
+from cluster.actors.alerts.channel_queues import Lanes
 from cluster.actors.alerts.measures import NOTIFY, QUEUE
 from cluster.actors.alerts.messages import Message, Told
+from cluster.actors.alerts.question_messages import EVENT, message_of
 from cluster.actors.alerts.rules import told_scope
 from cluster.actors.alerts.sender import NotSent, Sender
 from cluster.actors.payloads.data_keys import KeyMissing

@@ -9,7 +9,7 @@ from itertools import islice, takewhile
 
 from cluster.actors.alerts.measures import Measures
 from cluster.actors.alerts.rules import EACH
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.machine.alerts.table import Alert
 
 

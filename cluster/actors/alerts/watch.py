@@ -13,18 +13,18 @@ from itertools import islice
 from typing import Any
 
 from cluster.actors.actor import Actor
+from cluster.actors.alerts.incident_commands import Turn, moves
 from cluster.actors.alerts.measures import Measures, note_step_ms
+from cluster.actors.alerts.missed_checkins import expect_unheard
 from cluster.actors.alerts.rankings import Rankings
 from cluster.actors.alerts.rules import EACH, WATCHES, is_about, is_for_each, is_reached, next_move
-from cluster.actors.alerts.telling import Turn, moves
-from cluster.actors.alerts.unheard import expect_unheard
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine.alerts.table import Alert, NoteSuccess
-from cluster.machine.base.shares import prefix_owner
+from cluster.machine.base.tenant_quotas import prefix_owner
 from cluster.machine.levels import ISOLATION
 from cluster.machine.queues import MESSAGES
 from cluster.projections.outcomes import Outcomes

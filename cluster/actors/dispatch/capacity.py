@@ -16,14 +16,14 @@ from heapq import heappop, heappush
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from cluster.actors.dispatch.many_pools import MANY, Group, ManyPools, most_free
+from cluster.actors.dispatch.pool_index import MANY, Group, PoolIndex, most_free
 from cluster.actors.dispatch.preemptible import Stakes
 from cluster.actors.dispatch.queues.lane_heaps import AnyLane, LaneHeaps
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.workers.session import Session
 from cluster.machine.model import WorkerSpec
 from cluster.machine.tables import Job
-from cluster.policy.dispatch.ring import Ring
+from cluster.policy.dispatch.hash_ring import Ring
 from quorate.wire.parsing.prices import PREEMPTIBLE
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ class Pool:
         self._by_credit: dict[int, OrderedDict[Session, None]] = {}
         self._credits: list[int] = []  # a heap of the keys, negated
         self.names, self.any_queue = frozenset(tasks), "*" in queues
-        self.many: ManyPools | None = None  # The index that lists this pool, in `groups`.
+        self.many: PoolIndex | None = None  # The index that lists this pool, in `groups`.
         self.groups: list[Group] = []
         self._served: LaneHeaps | None = None
         self._served_version = -1
@@ -132,7 +132,7 @@ class Capacity:
     def __init__(self, state: Callable[[], State] | None = None) -> None:
         self._pools: dict[Offer, Pool] = {}
         self._serving: dict[tuple[str, str], list[Pool]] = {}
-        self.many: ManyPools | None = None  # Created once there are many pools.
+        self.many: PoolIndex | None = None  # Created once there are many pools.
         self._last = self._preemptible = 0  # Numbers of pools.
         self.has_last = False  # Whether any pool is deprioritised.
         self.is_mixed = False  # whether some workers are preemptible and others are not
@@ -176,7 +176,7 @@ class Capacity:
         """Update the indexes after a pool was added (`more` is 1) or removed (-1)."""
         self._serving.clear()
         if self.many is None and len(self._pools) > MANY:
-            self.many = ManyPools(self._pools.values())
+            self.many = PoolIndex(self._pools.values())
         elif self.many is not None:
             (self.many.add if more > 0 else self.many.remove)(changed)
         self._last += more * changed.is_last

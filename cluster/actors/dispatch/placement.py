@@ -17,7 +17,8 @@ from operator import itemgetter
 
 from cluster.actors.dispatch.affinity import sticky_value
 from cluster.actors.dispatch.capacity import Share
-from cluster.actors.dispatch.kept_workers import KeptWorkers
+from cluster.actors.dispatch.parked_lanes import ParkedLanes
+from cluster.actors.dispatch.parked_lanes import Resting as RestingLane
 from cluster.actors.dispatch.queues.keyed import KeyedLane
 from cluster.actors.dispatch.queues.lane_heaps import (
     ALL,
@@ -29,8 +30,7 @@ from cluster.actors.dispatch.queues.lane_heaps import (
 )
 from cluster.actors.dispatch.queues.lanes import HeadKey
 from cluster.actors.dispatch.queues.ready import ReadyQueues
-from cluster.actors.dispatch.resting import Resting as RestingLane
-from cluster.actors.dispatch.resting import RestingLanes
+from cluster.actors.dispatch.reserved_workers import ReservedWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.tables import Job, Tables
@@ -45,7 +45,7 @@ from cluster.machine.workers.placement import (
     suits,
 )
 from cluster.plan import COUNT_MAX
-from cluster.policy.dispatch.ring import WHOLE, Ring
+from cluster.policy.dispatch.hash_ring import WHOLE, Ring
 from cluster.raft_state import RaftState
 
 LANES_AT_ONCE = 2_000  # Lanes that one pass sorts by their first jobs.
@@ -73,9 +73,9 @@ class Placement:
         self._ready = ready
         self._given: dict[int, tuple[int, Wants]] = {}  # Assignments in flight, by job id.
         self._in_flight = Bookings()
-        self._kept = KeptWorkers(raft, registry, self._may_start)
+        self._kept = ReservedWorkers(raft, registry, self._may_start)
         self._awake: dict[LaneKey, dict[KeyedLane, Among]] = {}  # Lanes to examine.
-        self._resting = RestingLanes()
+        self._resting = ParkedLanes()
         self._numbers = count()  # Rotates the order of equally good workers.
         # Workers to check against parked lanes, each with the lane after which to resume.
         self._news: dict[Session, RestingLane | None] = {}
@@ -151,7 +151,7 @@ class Placement:
         self._ready.placed_news, capacity.news, bookings.freed = {}, {}, set()
         self._kept.review()
         if lanes is None or news is None or freed is None:  # Tracking was off, so start over.
-            self._awake, self._resting = {}, RestingLanes()
+            self._awake, self._resting = {}, ParkedLanes()
             self._kept.forget()
             lanes, news, freed = dict.fromkeys(self._ready.all_placed()), {}, set()
         for lane in lanes:

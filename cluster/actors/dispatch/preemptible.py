@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.tables import Job
 from cluster.machine.workers.placement import Wants
-from cluster.policy.dispatch.stakes import Stake, patience_ms, prefers_preemptible
+from cluster.policy.dispatch.preemption import Stake, patience_ms, prefers_preemptible
 from quorate.wire.parsing.prices import PREEMPTIBLE
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class Stakes:
         return bool(self._state().tables.dependents.behind(job_id))
 
 
-class ChangeOfPlaces:
+class PreemptibleRebalancer:
     """One pass that rearranges shares between preemptible and stable workers."""
 
     def __init__(self, capacity: Capacity, sticky: Container[str]) -> None:

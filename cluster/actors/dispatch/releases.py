@@ -16,15 +16,15 @@ from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.levels import is_known
 from cluster.machine.results import PerJob
 from cluster.machine.tables import Job
-from cluster.machine.workers.offers import Places
 from cluster.machine.workers.placement import release_of, with_release
+from cluster.machine.workers.requirement_checks import Places
 from cluster.raft_state import RaftState
 
 LOOKS = 60  # Checks per waiting period.

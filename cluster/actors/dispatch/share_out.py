@@ -7,7 +7,7 @@ from heapq import heapify, heappop, heappush
 from operator import attrgetter
 
 from cluster.actors.dispatch.capacity import Capacity, Pool, Share, Taker
-from cluster.actors.dispatch.preemptible import ChangeOfPlaces
+from cluster.actors.dispatch.preemptible import PreemptibleRebalancer
 from cluster.actors.dispatch.queues.lane_heaps import AnyLane
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.workers.session import Session
@@ -28,7 +28,7 @@ class _Pass:
         self._ready = ready
         self._is_last = is_last
         if capacity.many is not None:
-            kept = capacity.many.worth_a_look(ready, shares_max, is_last=is_last)
+            kept = capacity.many.candidate_pools(ready, shares_max, is_last=is_last)
         else:
             kept = [(each, each.served(ready)) for each in capacity.pools(is_last=is_last)]
         self._pools = [(pool, served) for pool, served in kept if served.look()]
@@ -144,6 +144,6 @@ def share_out(
         shares = _Pass(capacity, ready, shares_max, is_last=True).shares(jobs_max)
     if shares and capacity.is_mixed:
         capacity.stakes.look()
-        dealt = ChangeOfPlaces(capacity, ready.sticky).deal(shares)
+        dealt = PreemptibleRebalancer(capacity, ready.sticky).deal(shares)
         return shares if dealt is None else [Share(*each) for each in dealt.items()]
     return shares

@@ -19,7 +19,7 @@ from cluster.history.schedule_runs import SEQ_BITS
 from cluster.machine import views
 from cluster.machine.effects import Effects
 from cluster.machine.model import ScheduleEvent
-from cluster.machine.schedules.chronicle import LAUNCHES
+from cluster.machine.schedules.recent_history import LAUNCHES
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 

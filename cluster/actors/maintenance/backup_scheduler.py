@@ -19,16 +19,16 @@ from typing import Any, Self
 from cluster.actors.actor import Actor
 from cluster.actors.daemon_threads import apart
 from cluster.actors.maintenance.backup_claim import Claim
-from cluster.actors.troubles import Troubles
+from cluster.actors.ongoing_problems import Troubles
 from cluster.backup import BackupError
 from cluster.backup.folder import BackupFolder
-from cluster.backup.holdings import Stretches
-from cluster.backup.logs import KeptLog, last_kept
+from cluster.backup.history_coverage import Stretches
+from cluster.backup.kept_log import KeptLog, last_kept
 from cluster.backup.ownership import MarkedFolder
 from cluster.backup.source import Source
 from cluster.backup.store import Copies, Store, reason
 from cluster.backup.take import take, write_file
-from cluster.backup.writable import with_cure
+from cluster.backup.writable import describe_with_fix
 from cluster.clock import Clock
 from cluster.history.transfer.gaps import between, without
 from cluster.machine.state import State
@@ -261,7 +261,7 @@ class BackupScheduler(Actor):
 
     def _why(self, error: BackupError | OSError) -> str:
         if isinstance(error, OSError):
-            return f"{self._habits.folder}: {with_cure(error)}"
+            return f"{self._habits.folder}: {describe_with_fix(error)}"
         return str(error)
 
     async def _claim(self, what: str, place: MarkedFolder) -> bool:

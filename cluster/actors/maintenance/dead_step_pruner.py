@@ -16,9 +16,9 @@ from typing import Any
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.step_room import NEW_FUNCTIONS_MARK, StepRoom
+from cluster.actors.step_backpressure import NEW_FUNCTIONS_MARK, StepRoom
 from cluster.machine.commands import PurgeDead
-from cluster.machine.durable.records import Function
+from cluster.machine.durable.step_journal import Function
 from cluster.machine.effects import Effects
 from cluster.raft_state import RaftState
 

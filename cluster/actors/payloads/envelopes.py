@@ -111,7 +111,7 @@ class Envelopes:
             return None
 
 
-class NoEnvelopes(Envelopes):
+class DiscardingEnvelopes(Envelopes):
     """Discards data instead of encrypting it. It is used for jobs that have ended, whose tenant is
     no longer known, and whose reports the state machine ignores anyway."""
 

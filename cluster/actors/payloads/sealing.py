@@ -15,13 +15,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.actors.payloads.data_keys import DataKeys, TenantsMixed, tenant_of
-from cluster.actors.payloads.envelopes import MARK, Envelopes, NoEnvelopes, literal
+from cluster.actors.payloads.envelopes import MARK, DiscardingEnvelopes, Envelopes, literal
 from cluster.encryption import TenantKeys
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.durable.questions import AnswerQuestion, Question
-from cluster.machine.durable.records import (
+from cluster.machine.durable.step_journal import (
     AdvanceFunctions,
     Await,
     Begin,
@@ -36,9 +36,9 @@ from cluster.machine.durable.records import (
     Says,
 )
 from cluster.machine.hooks import Hook
+from cluster.machine.jobs.change_commands import ChangeJob, RemakeJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
-from cluster.machine.jobs.job_changes import ChangeJob, RemakeJobs
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup, SubmitLinked
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.mailboxes.noun import SendMessage
@@ -48,7 +48,7 @@ from cluster.machine.rules import Rule
 from cluster.machine.schedules.commands import PutOpenSchedule
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
 from cluster.machine.workflows.conditions import Condition
-from cluster.machine.workflows.views import is_gone_through
+from cluster.machine.workflows.views import is_mapped_over
 from quorate.wire.parsing.references import quoted
 from quorate.wire.parsing.searching import any_has
 
@@ -63,7 +63,7 @@ AWAITS_KEY = "the leader lacks the key of its tenant: see its log"
 Failures = TypeVar("Failures", c.FailJobs, c.FailByOutage)
 Group = TypeVar("Group", bound=JobGroup)
 Row = TypeVar("Row", bound=Struct)
-NOBODYS = NoEnvelopes()
+NOBODYS = DiscardingEnvelopes()
 DECLARED = {command: fields for noun in NOUNS for command, fields in noun.sealed.items()}
 DECLARED_SINCE = {command: noun.sealed_since for noun in NOUNS for command in noun.sealed}
 ROW_FIELDS = ("row", "channel")  # The field in which a command carries a row.
@@ -339,7 +339,7 @@ class Sealer:
         output = quoted(output)  # Below level ISOLATION, the machine passes it on unmarked.
         return (
             envelopes.items(output)
-            if is_gone_through(self._raft.state, job_id)
+            if is_mapped_over(self._raft.state, job_id)
             else envelopes.value(output)
         )
 

@@ -22,7 +22,7 @@ ID_BYTES = 32
 END = b"."
 
 
-class LookFailedError(Exception):
+class StateScanError(Exception):
     """The scan failed, so it is unknown which files are in use."""
 
 
@@ -30,7 +30,7 @@ async def used_files(
     raft: RaftState, opened: Callable[[bytes], bytes] | None, files: Collection[str]
 ) -> set[str]:
     """Return those of `files` (ids of 32 hex digits) that the state refers to. `opened` decrypts
-    envelopes. Raises LookFailedError."""
+    envelopes. Raises StateScanError."""
     await raft.before_fork()
     reader, writer = os.pipe()
     try:
@@ -47,9 +47,7 @@ async def used_files(
     output, status = await asyncio.to_thread(partial(_read_result, reader, child))
     if status or not output.endswith(END):
         why = output[-ERROR_BYTES:].decode(errors="replace") or f"it ended with status {status}"
-        raise LookFailedError(
-            f"the cluster's state could not be scanned for file references: {why}"
-        )
+        raise StateScanError(f"the cluster's state could not be scanned for file references: {why}")
     text = output[: -len(END)].decode()
     return {text[start : start + ID_BYTES] for start in range(0, len(text), ID_BYTES)}
 

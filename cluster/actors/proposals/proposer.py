@@ -17,13 +17,13 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from cluster.actors.payloads.sealing import Sealer
+from cluster.actors.proposals.audit_context import SIGNER, signed
 from cluster.actors.proposals.commit_delay import DELAY_S, CommitDelay
 from cluster.actors.proposals.request_marks import REQUEST_MARK
-from cluster.actors.proposals.signing import SIGNER, signed
 from cluster.actors.services import DiskFull, LevelTooLow, NotLeader, OutcomeUnknown, Overloaded
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
 from cluster.machine.commands import Command
-from cluster.machine.later_fields import level_needed
+from cluster.machine.field_levels import level_needed
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.results import Rejected, Result
 from cluster.policy.overload import STAGES, Overload

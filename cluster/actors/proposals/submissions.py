@@ -17,7 +17,7 @@ from cluster.actors.proposals.proposer import Awaited, LateCommands, Part, Propo
 from cluster.actors.proposals.request_marks import REQUEST_MARK
 from cluster.actors.services import NotLeader, Overloaded
 from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed
-from cluster.machine.durable.records import AdvanceFunctions
+from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.jobs.keys.table import KeyCommand
 from cluster.machine.jobs.notes import NoteJobs
 from cluster.machine.results import Rejected, Result, Submitted

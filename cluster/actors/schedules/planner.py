@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from cluster.actors.services import NotLeader
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.plan import Plan

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.access import views as access_views

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Literal
 
 from cluster.actors.actor import Actor
-from cluster.actors.maintenance.agreement import Agreement
+from cluster.actors.maintenance.divergence_check import Agreement
 from cluster.actors.time.peer_clocks import RETRY_MS, SAMPLE_MS, ClockAnswer, PeerClocks
 from cluster.clock import Change, GuardedClock, Reading, Trust
 from cluster.consensus import PeerStatus

@@ -14,15 +14,15 @@ from typing import Any, NamedTuple
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.slices import Slices
 from cluster.actors.time.clock_watch import ClockWatch
+from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.levels import REPAIRS
 from cluster.machine.results import DONE
-from cluster.machine.time.leaps import across
 from cluster.machine.time.setback import jobs_in, judge
 from cluster.machine.time.shift import Shift
+from cluster.machine.time.time_jumps import across
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.resources.clock")

@@ -15,8 +15,8 @@ from typing import Any
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.slices import Slices
-from cluster.actors.workers.deadlines import Watch
+from cluster.actors.time_slicing import Slices
+from cluster.actors.workers.liveness_timers import Watch
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock

@@ -22,8 +22,8 @@ from cluster.machine.commands import (
     PostponeJobs,
     RemoveWorker,
 )
-from cluster.machine.durable.cancelling import has_clean_up
-from cluster.machine.jobs.ending.unfinished import DEADLINE_TEXT
+from cluster.machine.durable.cancel_cleanup import has_clean_up
+from cluster.machine.jobs.ending.failed_attempts import DEADLINE_TEXT
 from cluster.machine.jobs.ending.worker_gone import could_explain, loss, was_lost_before
 from cluster.machine.levels import COMMAND_LEVELS, CORRECTIONS, HOLDS
 from cluster.machine.tables import Job

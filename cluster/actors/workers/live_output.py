@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from cluster.actors.workers.pieces import PieceBoard
-from cluster.actors.workers.takers import Waiting
+from cluster.actors.workers.stream_chunks import StreamBuffers
+from cluster.actors.workers.waiting_holders import Waiting
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -33,7 +33,7 @@ def _end_of(text: str) -> str:
     return f"{DROPPED}\n{text[len(DROPPED) + 1 - LOG_CHARS_MAX :]}"
 
 
-class LiveBoard:
+class LiveJobOutput:
     """The progress, log lines and waits of running jobs.
 
     `awaited` maps a job to what it has been waiting for, and to the owner names of the locks that
@@ -49,7 +49,7 @@ class LiveBoard:
         self.awaited: dict[int, dict[Awaited, Sequence[str]]] = {}
         self.keeping = set[int]()
         self.waiting = Waiting(self.awaited)
-        self.pieces = PieceBoard(raft)
+        self.pieces = StreamBuffers(raft)
         raft.on_effects(self._on_effects, "jobs_finished", "jobs_ready")
         raft.on_effects(lambda effects, index: self.waiting.forget(), "limits_changed")
         raft.on_restored(self._on_restored)

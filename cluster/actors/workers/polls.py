@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from cluster.actors.dispatch.assigned import Assigned
 from cluster.actors.services import NotLeader
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.actors.workers.registry import Attempts, WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.actors.workers.stopping import asked_to_stop

@@ -16,12 +16,12 @@ from cluster.actors.proposals.leadership_proof import LeadershipProof
 from cluster.actors.proposals.proposer import Awaited, Proposer
 from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Overloaded, Sink
 from cluster.actors.workers.completions import Completions, Report
+from cluster.actors.workers.deprioritisation import Troubles
 from cluster.actors.workers.failures import Verdicts
-from cluster.actors.workers.live_output import LiveBoard
+from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.outages import Outages
 from cluster.actors.workers.session import Session
 from cluster.actors.workers.stopping import asked_to_stop, held_by
-from cluster.actors.workers.troubles import Troubles
 from cluster.clock import Clock
 from cluster.consensus import ReadError
 from cluster.machine.commands import (
@@ -61,7 +61,7 @@ class WorkerRegistry:
         raft: RaftState,
         proposer: Proposer,
         clock: Clock,
-        live: LiveBoard,
+        live: LiveJobOutput,
         reconnect_grace_ms: int,
         rng: random.Random | None = None,
     ) -> None:

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from cluster.raft_state import RaftState
 
 
-def telling_woken(raft: RaftState, registry: WorkerRegistry) -> WorkerRegistry:
+def send_wakeups_to_workers(raft: RaftState, registry: WorkerRegistry) -> WorkerRegistry:
     """Start sending wake-ups to workers, and return `registry`. Only the leader has sessions. A
     worker that misses a wake-up finds out by polling."""
     raft.on_effects(partial(_send_wakeups, registry), "functions_told")

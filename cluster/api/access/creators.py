@@ -9,22 +9,22 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cluster.api.access.principals import WHO
-from cluster.machine.jobs.makers import MARK, split_tags
+from cluster.machine.jobs.creator_tags import MARK, split_tags
 from cluster.machine.model import JobSpec
 
 
-def maker_tag() -> tuple[str, ...]:
+def creator_tag() -> tuple[str, ...]:
     """Returns the creator tag of the current caller, or no tag if the caller is anonymous."""
     label = WHO.get().label
     return (MARK + label,) if label else ()
 
 
-def made_now(spec: JobSpec) -> JobSpec:
+def with_current_creator(spec: JobSpec) -> JobSpec:
     """Returns the spec with the current caller as its creator."""
-    return replace(spec, tags=split_tags(spec)[0] + maker_tag())
+    return replace(spec, tags=split_tags(spec)[0] + creator_tag())
 
 
-def made_as(spec: JobSpec, before: JobSpec) -> JobSpec:
+def with_creator_of(spec: JobSpec, before: JobSpec) -> JobSpec:
     """Returns the spec with the creator of `before`, the definition that it replaces."""
     maker = split_tags(before)[1]
     return replace(spec, tags=split_tags(spec)[0] + (() if maker is None else (MARK + maker,)))

@@ -8,9 +8,9 @@ from secrets import token_bytes
 
 from cluster.actors.payloads.data_keys import NO_TENANT, place_of, tenant_of
 from cluster.actors.payloads.envelopes import KEY_BYTES
-from cluster.actors.proposals.signing import SIGNER
+from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import prefix_of
 from cluster.api.access.rights import ADMIN
 from cluster.api.access.usage import pending, scheduled

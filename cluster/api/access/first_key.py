@@ -9,7 +9,7 @@ import re
 import secrets
 from pathlib import Path
 
-from cluster.actors.proposals.signing import SIGNER
+from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.api.access.principals import KEY_PREFIX, SECRET_BYTES, digest_of
 from cluster.machine import views

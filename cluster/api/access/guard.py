@@ -14,11 +14,11 @@ from collections.abc import Iterable
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from cluster.actors.proposals.signing import SIGNER
+from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services import Services
-from cluster.api.access.key_expiry import ended_with_key, may_stay_long
+from cluster.api.access.key_expiry import close_when_key_ends, is_long_lived
 from cluster.api.access.principals import ANYBODY, STRANGER, WHO, Keyring, Principal, credential_in
-from cluster.api.access.queues import require_schedule
+from cluster.api.access.queue_scope import require_schedule
 from cluster.api.access.redaction import without_payloads
 from cluster.api.access.rights import Need
 from cluster.api.access.tenants import own
@@ -119,10 +119,10 @@ class Guard:
             await propose(self._services, NoteAct(who.signature, need.noted, target))
         if need.is_open:
             answer = await self._open(request, handler)
-        elif not may_stay_long(served.endpoint):
+        elif not is_long_lived(served.endpoint):
             answer = await handler(request)
         else:
-            with ended_with_key(self._keyring, credential_in(request.headers), need, request):
+            with close_when_key_ends(self._keyring, credential_in(request.headers), need, request):
                 answer = await handler(request)
         if not who.sees_payloads and not need.is_open:
             return await without_payloads(answer)

@@ -16,14 +16,14 @@ from cluster.api.routing import Endpoint
 LOOK_S = 0.5
 
 
-def may_stay_long(endpoint: Endpoint) -> bool:
+def is_long_lived(endpoint: Endpoint) -> bool:
     """Whether requests to this endpoint must be closed when their key ends. Writes run to
     completion. Worker streams check their key themselves, because running jobs outlive the key."""
     return endpoint.for_client or (endpoint.method == "GET" and not endpoint.upgrade)
 
 
 @contextmanager
-def ended_with_key(
+def close_when_key_ends(
     keyring: Keyring, credential: str, need: Need, request: web.Request
 ) -> Iterator[None]:
     """Closes the request's connection as soon as its key no longer permits the request. The client

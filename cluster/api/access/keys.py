@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from datetime import UTC, datetime
 
-from cluster.actors.proposals.signing import SIGNER
+from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services import Services
 from cluster.api.access.principals import (
     SECRET_BYTES,
@@ -19,7 +19,7 @@ from cluster.api.access.rights import ADMIN, ADMIN_TENANT, OPEN, SEES_PAYLOADS
 from cluster.api.access.tenants import require_tenant
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.intake import ms
-from cluster.api.jobs.labels import check_label, refuse
+from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.pagination import in_slices
 from cluster.api.render import time_field

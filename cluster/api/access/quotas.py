@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from cluster.actors.payloads.data_keys import NO_TENANT
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import ADMIN, OPERATE_TENANT
 from cluster.api.access.usage import UNLIMITED, scheduled, submissions_max
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.pagination import in_slices
 from cluster.api.routing import Call, Query, Routes

@@ -20,8 +20,8 @@ from cluster.api.access.rights import ADMIN_TENANT, FINISH
 from cluster.api.access.tenants import own, shown
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.origins import scheme_of
-from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.lookup import parse_job_id
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.pagination import in_slices
 from cluster.api.render import time_field

@@ -17,7 +17,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from cluster.actors.proposals.signing import SIGNER
+from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services import Services
 from cluster.api.access.issuers import Issuers, granted, refused, require_private
 from cluster.api.access.keys import new_key_answer, require_on
@@ -28,7 +28,7 @@ from cluster.api.access.tenants import require_tenant
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.origins import scheme_of
 from cluster.api.jobs.intake import ms
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.routing import Call, Query, Routes
 from cluster.machine.access import views

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from cluster.actors.payloads.data_keys import NO_TENANT
 from cluster.api.access.principals import WHO
-from cluster.api.jobs.labels import refuse
-from cluster.machine.access.own_tasks import OF_TENANT, named, told
+from cluster.api.jobs.name_validation import refuse
+from cluster.machine.access.tenant_task_names import OF_TENANT, named, told
 
 
 def require_tenant(name: str, pointer: str) -> None:

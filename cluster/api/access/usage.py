@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from aiohttp import web
 
 from cluster.actors.payloads.data_keys import NO_TENANT
-from cluster.actors.proposals.under_way import Quota
+from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO, Principal, prefix_of
 from cluster.api.errors import ProblemError
@@ -73,7 +73,9 @@ async def room_for_schedule(services: Services) -> AsyncIterator[None]:
         yield
 
 
-def require_few(what: str, name: str, names: Iterable[str], most: int = SHARED_MAX) -> None:
+def require_below_count_limit(
+    what: str, name: str, names: Iterable[str], most: int = SHARED_MAX
+) -> None:
     """Raises ProblemError if adding `name` would give the tenant more than `most` of these
     resources."""
     who = WHO.get()

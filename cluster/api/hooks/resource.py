@@ -20,17 +20,17 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.secrets import secret_value
 from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import ADDRESSES_MAX, require_few
+from cluster.api.access.usage import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.hooks.bodies import decompressed, repaired_text
 from cluster.api.hooks.senders import Delivery, Received, Refused, body_id, documented_headers, read
-from cluster.api.hooks.started import definition_of, request_of, start, starter
-from cluster.api.hooks.stored import Options, decrypted, read_stored, shown_job, stored_form
+from cluster.api.hooks.stored_jobs import Options, decrypted, read_stored, shown_job, stored_form
+from cluster.api.hooks.triggered_jobs import definition_of, request_of, start, starter
 from cluster.api.http.codec import encode_json
 from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.intake import group_alone
-from cluster.api.jobs.labels import refuse
-from cluster.api.jobs.notes import said_of
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.notes import extras_of
 from cluster.api.jobs.submission import RequestKey, ids_of, propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.api.render import time_field
@@ -111,7 +111,7 @@ async def get_hook(call: Call[None, ReadQuery]) -> HookView:
 async def put_hook(call: Call[HookRequest, Query]) -> HookView:
     wanted, name, services = call.body, own(call.path("name")), call.services
     table = hooks(services.raft.state)
-    require_few("hooks", name, table.by_name, ADDRESSES_MAX)
+    require_below_count_limit("hooks", name, table.by_name, ADDRESSES_MAX)
     given = [each for each in (wanted.secret, wanted.old_secret) if each is not None]
     definition = definition_of(services, wanted.job, f"hook:{shown(name)}")
     options = Options(wanted.deduplicate_by, wanted.headers)
@@ -229,7 +229,7 @@ async def _start(
     key = _legacy_key(services, row, delivery) or _key_of(row, delivery_id)
     request = with_defaults(services, request)
     group = group_alone(request, services.clock.now_ms(), services.settings)
-    result = await start(services, [group], key, [said_of(request)])
+    result = await start(services, [group], key, [extras_of(request)])
     job_id = ids_of(result)[0]
     if not job_id:
         return _ignored(counts, "Another job has the same key, and on_conflict is 'reject'.")

@@ -15,25 +15,25 @@ from cluster.actors.services import Services
 from cluster.api.access.decryption import plain
 from cluster.api.access.follow_ups import follow_up_queues
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import keys_apart, require_queue
+from cluster.api.access.queue_scope import queue_scoped_key, require_queue
 from cluster.api.access.rights import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import ADDRESSES_MAX, require_few
+from cluster.api.access.usage import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.errors import ProblemError
 from cluster.api.hooks.bodies import lenient_json
-from cluster.api.hooks.started import definition_of, request_of, start, starter
-from cluster.api.hooks.stored import Options, decrypted, read_stored, shown_job, stored_form
+from cluster.api.hooks.stored_jobs import Options, decrypted, read_stored, shown_job, stored_form
+from cluster.api.hooks.triggered_jobs import definition_of, request_of, start, starter
 from cluster.api.http.codec import encode_json
 from cluster.api.jobs.defaults import confining_queues, with_defaults, with_defaults_within
 from cluster.api.jobs.intake import group_alone
-from cluster.api.jobs.labels import check_label
-from cluster.api.jobs.notes import said_of
+from cluster.api.jobs.name_validation import check_label
+from cluster.api.jobs.notes import extras_of
 from cluster.api.jobs.submission import RequestKey, ids_of, propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.machine.access import views as access_views
-from cluster.machine.base.shares import prefix_owner
+from cluster.machine.base.tenant_quotas import prefix_owner
 from cluster.machine.events import Event
 from cluster.machine.rules import DeleteRule, PutRule, Rule, rules
 from cluster.machine.workflows.conditions import Condition, unmet
@@ -91,7 +91,7 @@ async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
     require_queue(own(wanted.job.queue or "default"))
     if not who.may(OPERATE_TENANT):
         _require_own_rule(services, name, old)
-    require_few("rules", name, table.by_name, ADDRESSES_MAX)
+    require_below_count_limit("rules", name, table.by_name, ADDRESSES_MAX)
     definition = definition_of(services, wanted.job, f"rule:{shown(name)}")
     # The jobs of a tenant's rule always have their unique keys per queue.
     is_confined = bool(who.queues) and not who.tenant
@@ -183,7 +183,9 @@ async def start_jobs(
             request = request_of(definition, shown(event), body, f"rule:{shown(row.name)}")
             request = with_defaults_within(services, request, options.queues)
             if options.keys_per_queue and request.unique_key is not None:
-                request.unique_key = keys_apart(request.queue or "default", request.unique_key)
+                request.unique_key = queue_scoped_key(
+                    request.queue or "default", request.unique_key
+                )
             groups.append(group_alone(request, services.clock.now_ms(), services.settings))
             if not all(map(who.sees, (groups[-1].spec.queue, *follow_up_queues(groups[-1])))):
                 raise ProblemError(
@@ -192,7 +194,7 @@ async def start_jobs(
                     "this key is not for. Nothing was sent. Use a key that includes the "
                     "rule's queues.",
                 )
-            keys.append(said_of(request))
+            keys.append(extras_of(request))
         return [*map(str, ids_of(await start(services, groups, key, keys)))]
     finally:
         WHO.set(who)

@@ -15,11 +15,11 @@ from typing import Any
 
 from aiohttp import web
 
-from cluster.actors.proposals.under_way import Quota
+from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services import NotLeader, Services
 from cluster.api.access.decryption import plain as opened
 from cluster.api.access.principals import WHO, Keyring, Principal
-from cluster.api.access.queues import request_key_of
+from cluster.api.access.queue_scope import request_key_of
 from cluster.api.access.usage import Submissions
 from cluster.api.errors import ProblemError, outcome_unknown, problem_of, refusal
 from cluster.api.http.codec import encode_json
@@ -27,8 +27,7 @@ from cluster.api.http.connection import Connection, Malformed
 from cluster.api.http.connection_limit import NewConnection
 from cluster.api.http.fast_connection import FastConnection, FastConnections
 from cluster.api.http.job_waits import JobWaits
-from cluster.api.http.origins import Origins
-from cluster.api.http.plain import (
+from cluster.api.http.minimal_http import (
     BACKLOG,
     BATCH,
     HEAD_BYTES_MAX,
@@ -41,15 +40,21 @@ from cluster.api.http.plain import (
     plain_wait,
     signature,
 )
-from cluster.api.http.plain import answer as plain
+from cluster.api.http.minimal_http import answer as plain
+from cluster.api.http.origins import Origins
 from cluster.api.http.tls import ServerCertificate
 from cluster.api.jobs.admission import problem_with
-from cluster.api.jobs.archives import NotHereError
+from cluster.api.jobs.cached_plans import Plans
 from cluster.api.jobs.defaults import has_declarations
-from cluster.api.jobs.few import FewJobs, fill_defaults, read_few, submit_few
+from cluster.api.jobs.fast_path import (
+    FastSubmission,
+    fill_defaults,
+    read_fast_submission,
+    submit_fast,
+)
 from cluster.api.jobs.lookup import answer_of, plain_answer
 from cluster.api.jobs.many.batch import accepted
-from cluster.api.jobs.one import Plans
+from cluster.api.jobs.peer_lookup import NotInLocalHistoryError
 from cluster.api.jobs.submission import fingerprint_of
 from cluster.api.routing import JSON_HEADERS
 from cluster.history import HistoryError
@@ -164,7 +169,7 @@ class Acceptor:
             if head.request_key and (one := self._plans.read(who, head, body)) is not None:
                 return self._submit_one(who, head, body, one, reply)
             now_ms, declared = services.clock.now_ms(), has_declarations(services)
-            few = read_few(head, body, now_ms, services.settings, needs_given=declared)
+            few = read_fast_submission(head, body, now_ms, services.settings, needs_given=declared)
         except Exception:
             return False  # The ordinary server hits the same error and reports it.
         return few is not None and self._submit(who, few, reply)
@@ -221,14 +226,14 @@ class Acceptor:
         fields = signature(raft.applied_index, raft.leader_http)
         reply(json_answer(b"201 Created", fields, b'{"ids":["%d"],"errors":[]}' % result.first))
 
-    def _submit(self, who: Principal, few: FewJobs, reply: Reply) -> bool:
+    def _submit(self, who: Principal, few: FastSubmission, reply: Reply) -> bool:
         if not self._origins.answers_to(few.head.host):
             return False
         try:
             self._submissions.require(self._services, who, few.size)
             if few.given is not None and not fill_defaults(self._services, few):
                 return False
-            future = submit_few(self._services, few)
+            future = submit_fast(self._services, few)
         except Exception:
             # Nothing was submitted. The ordinary server rejects it or waits for quota.
             return False
@@ -279,7 +284,10 @@ class Acceptor:
         """Responds for a job that has already ended and must be read from the history."""
         try:
             reply(self._render(job_id, encode_json(await answer_of(self._services, job_id))))
-        except (NotHereError, HistoryError):  # The job was accepted, even if it cannot be shown.
+        except (
+            NotInLocalHistoryError,
+            HistoryError,
+        ):  # The job was accepted, even if it cannot be shown.
             reply(self._failed(outcome_unknown()))
         except Exception as error:
             reply(self._failed(error))

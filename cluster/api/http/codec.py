@@ -16,17 +16,17 @@ from typing import Any, Generic, TypeVar
 import msgspec
 from msgspec import Raw
 
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.errors import ProblemError, require_rules
-from cluster.api.http.expected_values import (
+from cluster.api.http.item_count import FIELDS_MAX, crowded_field
+from cluster.api.http.validation_hints import (
     choices,
     most_items,
-    only_answered,
     parts_of,
+    response_only_fields,
     rule,
     similar_field,
 )
-from cluster.api.http.item_count import FIELDS_MAX, crowded_field
 from cluster.api.msgpack_json import PIECE_BYTES, to_json
 from cluster.clock import Clock
 from cluster.machine.base.steps import Steps, at_once
@@ -109,7 +109,9 @@ def _shortened(text: str) -> str:
     return f"{text[:TOLD_CHARACTERS]}...{text[-TOLD_CHARACTERS:]}"
 
 
-def decode_whole(decode: Callable[[bytes], T], raw: bytes, error: msgspec.ValidationError) -> T:
+def decode_with_integral_floats(
+    decode: Callable[[bytes], T], raw: bytes, error: msgspec.ValidationError
+) -> T:
     """Retries a decode that failed with `error`, with numbers such as `3.0` rewritten as `3`.
 
     Some languages write every number with a decimal point, which msgspec rejects for an integer
@@ -169,13 +171,15 @@ def invalid(error: msgspec.ValidationError, kind: Any = None) -> ProblemError:
     return ProblemError("validation", text, pointer=pointer)
 
 
-def sent_back(problem: ProblemError, raw: bytes, kind: Any, answer: Any) -> ProblemError:
+def explain_read_only_fields(
+    problem: ProblemError, raw: bytes, kind: Any, answer: Any
+) -> ProblemError:
     """Improves the error for a client that sent a GET response back as an update. The new error
     lists all read-only fields at once, instead of one per attempt."""
     if "there is no field" not in problem.detail or len(raw) > PIECE_BYTES:
         return problem
     with suppress(msgspec.DecodeError, ProblemError):
-        names = only_answered(kind, answer, _fields_of(as_utf8(raw, None)))
+        names = response_only_fields(kind, answer, _fields_of(as_utf8(raw, None)))
         if problem.pointer in [_pointer([name]) for name in names]:
             message = f"leave out these read-only fields: {', '.join(names)}"
             return ProblemError(problem.code, message, pointer=problem.pointer)
@@ -281,7 +285,7 @@ class BodyDecoder(Generic[T]):
             try:
                 return self._decode(raw)
             except msgspec.ValidationError as error:
-                return decode_whole(self._decode, raw, error)
+                return decode_with_integral_floats(self._decode, raw, error)
         except msgspec.ValidationError as final:
             raise self._with_hint(invalid(final, self._kind), raw) from None
         except msgspec.DecodeError as error:

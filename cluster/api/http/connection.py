@@ -12,8 +12,8 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from cluster.api.errors import ProblemError
-from cluster.api.http.client_left import tell_left
-from cluster.api.http.plain import HEAD_BYTES_MAX, HEAD_END, body_length
+from cluster.api.http.client_disconnect import notify_disconnect
+from cluster.api.http.minimal_http import HEAD_BYTES_MAX, HEAD_END, body_length
 
 log = logging.getLogger("quorate.api")
 
@@ -135,7 +135,7 @@ class Connection(web.RequestHandler):
         request = self._current_request
         super().connection_lost(exc)
         if request is not None:
-            tell_left(request)
+            notify_disconnect(request)
 
     def pause_writing(self) -> None:
         """Starts the timeout for a client that reads too slowly, so its buffer is freed."""

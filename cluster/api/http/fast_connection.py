@@ -14,7 +14,14 @@ from collections.abc import Callable
 from typing import Protocol, cast
 
 from cluster.api.http.connection import KEEP_ALIVE_S, SILENT_S
-from cluster.api.http.plain import HEAD_BYTES_MAX, HEAD_END, Head, Wait, plain_head, plain_wait
+from cluster.api.http.minimal_http import (
+    HEAD_BYTES_MAX,
+    HEAD_END,
+    Head,
+    Wait,
+    plain_head,
+    plain_wait,
+)
 
 LOOK_S = 15.0
 _GET = ord("G")

@@ -20,11 +20,11 @@ from yarl import URL
 
 from cluster.actors.services import NotLeader, Services
 from cluster.api.errors import ProblemError, no_leader, outcome_unknown
-from cluster.api.http.client_left import ClientLeftError, while_connected
+from cluster.api.http.client_disconnect import ClientLeftError, while_connected
 from cluster.api.http.consistency import LEVELS, confirm
 from cluster.api.http.relay import ASKED, relay
 from cluster.api.http.tls import peer_context
-from cluster.api.jobs.archives import SAFE_METHODS, NotHereError, from_others
+from cluster.api.jobs.peer_lookup import SAFE_METHODS, NotInLocalHistoryError, answer_from_peers
 from cluster.api.routing import DROPPED_BYTES_HEADER, SERVICES, Endpoint, ReadQuery, Served
 from cluster.history import HistoryError
 
@@ -168,13 +168,13 @@ class Forwarding:
         """Runs the handler, and asks other nodes if the job is missing from the local history."""
         try:
             return await handler(request)
-        except NotHereError as error:
+        except NotInLocalHistoryError as error:
             missing = error
         except HistoryError as error:
             if request.method not in SAFE_METHODS:
                 raise
-            missing = NotHereError("history_unavailable", str(error))
-        return await from_others(request, self._services, request.app[SESSION], missing)
+            missing = NotInLocalHistoryError("history_unavailable", str(error))
+        return await answer_from_peers(request, self._services, request.app[SESSION], missing)
 
     async def _forward(
         self, request: web.Request, handler: Handler, endpoint: Endpoint, dropped_bytes: int = 0

@@ -17,7 +17,7 @@ from cluster.api.access.key_expiry import LOOK_S
 from cluster.api.access.principals import WHO, Keyring, Principal
 from cluster.api.access.rights import READ_QUEUE
 from cluster.api.http.codec import encode_json
-from cluster.api.http.plain import Wait, json_answer, signature
+from cluster.api.http.minimal_http import Wait, json_answer, signature
 from cluster.api.jobs.lookup import answer, find_in_memory
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.views import JobView

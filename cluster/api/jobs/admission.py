@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 
-from cluster.actors.proposals.under_way import Quota
+from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import queue_problem
+from cluster.api.access.queue_scope import queue_problem
 from cluster.api.access.tenants import shown
 from cluster.api.access.usage import jobs_quota
 from cluster.api.errors import ProblemError

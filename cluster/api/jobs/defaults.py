@@ -26,12 +26,12 @@ from msgspec.structs import asdict, replace
 from cluster.actors.payloads.data_keys import NO_TENANT
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO, prefix_of
-from cluster.api.access.queues import ANY, keys_apart
+from cluster.api.access.queue_scope import ANY, queue_scoped_key
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.intake import ms, priority_of, retry_of
-from cluster.api.jobs.key_texts import stored_key
-from cluster.api.jobs.many.alike import SentAlike, take_payloads
+from cluster.api.jobs.many.homogeneous_batch import CompactBatch, take_payloads
 from cluster.api.jobs.placement import are_plain
+from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
 from cluster.machine.base.steps import Steps
 from cluster.machine.declarations import Declaration, declarations, row_name
@@ -170,7 +170,7 @@ def _queue_with_key(services: Services, task: str, variants: Variants, key: str 
     if key is None or not who.queues or not variants:
         return ""
     for queue in (DEFAULT_QUEUE, *(queue for variant in variants for queue in variant.queues)):
-        stored = stored_key(keys_apart(who.prefix + queue, key), task)
+        stored = stored_key(queue_scoped_key(who.prefix + queue, key), task)
         if views.key_holder(services.raft.state, stored) and who.sees(who.prefix + queue):
             return queue
     return ""
@@ -338,8 +338,8 @@ def _reconcile(services: Services, request: Any, missing: dict[str, Any]) -> Non
 
 
 def batch_with_defaults(
-    services: Services, items: list[JobRequest | ProblemError] | SentAlike
-) -> Steps[list[JobRequest | ProblemError] | SentAlike]:
+    services: Services, items: list[JobRequest | ProblemError] | CompactBatch
+) -> Steps[list[JobRequest | ProblemError] | CompactBatch]:
     """`with_defaults` for a batch. Jobs that differ only in their payloads are filled in once."""
     if isinstance(items, list) and are_plain(items):
         jobs = cast(list[Any], items)
@@ -347,8 +347,8 @@ def batch_with_defaults(
             return items
         payloads = [job.payload for job in jobs]
         if take_payloads(jobs, NO_LIMIT) is not None:
-            items = SentAlike(jobs[0], payloads)
-    if isinstance(items, SentAlike):
+            items = CompactBatch(jobs[0], payloads)
+    if isinstance(items, CompactBatch):
         if items.head.unique_key is None:
             items.head = with_defaults(services, items.head)
             return items

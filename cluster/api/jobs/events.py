@@ -17,13 +17,13 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.services import Services
-from cluster.actors.workers.pieces import KEPT_S, START, Place, Sent
+from cluster.actors.workers.stream_chunks import KEPT_S, START, Place, Sent
 from cluster.api.access.decryption import plain
 from cluster.api.access.rights import CONTENTS
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import encode_json
+from cluster.api.jobs.job_routes import log_texts
 from cluster.api.jobs.lookup import answer, find_job, parse_job_id
-from cluster.api.jobs.single import log_texts
 from cluster.api.routing import Call, Header, ReadQuery, Routes
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView

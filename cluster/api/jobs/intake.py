@@ -12,16 +12,21 @@ from datetime import datetime
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from cluster.api.access.creators import maker_tag
-from cluster.api.access.queues import require_queue
+from cluster.api.access.creators import creator_tag
+from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError, require_rules
 from cluster.api.http.codec import BodyDecoder, encode_json
-from cluster.api.jobs.labels import check_label, refuse
+from cluster.api.jobs.locks_and_keys import locks_of, needs_of
 from cluster.api.jobs.lookup import parse_job_id
-from cluster.api.jobs.many.alike import Grouped, SentAlike, known_from_last, take_alike
-from cluster.api.jobs.needs import locks_of, needs_of
-from cluster.api.jobs.notes import said_of
+from cluster.api.jobs.many.homogeneous_batch import (
+    CompactBatch,
+    Grouped,
+    cache_last_spec,
+    take_homogeneous,
+)
+from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.notes import extras_of
 from cluster.api.jobs.placement import (
     are_labels,
     is_keyed,
@@ -178,7 +183,7 @@ def spec_of(request: Definition, settings: Settings) -> JobSpec:
         DEFAULT_RETRIES if retries is UNSET else retries,
         DEFAULT_RETRY if request.retry is None else retry_of(request.retry),
         ms(timeout_seconds),
-        (tags_of(request) if request.tags or request.command is not None else ()) + maker_tag(),
+        (tags_of(request) if request.tags or request.command is not None else ()) + creator_tag(),
     )
 
 
@@ -329,7 +334,7 @@ def _deadline_ms(request: JobRequest, now_ms: int, starts_ms: int) -> int:
 
 
 def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
-    requests: Sequence[JobRequest | ProblemError] | SentAlike, now_ms: int, settings: Settings
+    requests: Sequence[JobRequest | ProblemError] | CompactBatch, now_ms: int, settings: Settings
 ) -> Generator[None, None, Grouped]:
     """Groups consecutive jobs that have the same options, apart from priority. An invalid job gets
     its own error and does not affect the others. Yields so that other tasks can run.
@@ -339,9 +344,9 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
     """
     grouped = Grouped()
     errors, unchecked_max = grouped.errors, min(settings.payload_max_bytes, SHALLOW_BYTES)
-    if (alike := (yield from take_alike(grouped, requests, unchecked_max))) is not None:
+    if (alike := (yield from take_homogeneous(grouped, requests, unchecked_max))) is not None:
         return _group_homogeneous(grouped, *alike, now_ms, settings)
-    requests = requests.apart() if isinstance(requests, SentAlike) else requests
+    requests = requests.apart() if isinstance(requests, CompactBatch) else requests
     head: JobRequest | None = None
     payloads: list[bytes] = []
     keys: list[str] | None = None
@@ -373,7 +378,7 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
                 request.keys = job_keys
                 try:
                     work_bytes += GROUP_COSTS_BYTES
-                    grouped.keys[position] = only_keys(request) or said_of(request)
+                    grouped.keys[position] = only_keys(request) or extras_of(request)
                 except ProblemError as error:
                     errors[position] = error
                     continue
@@ -427,7 +432,7 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
     return grouped
 
 
-@known_from_last
+@cache_last_spec
 def _group_of_plain(head: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
     require_rules(head)
     return group_of(head, now_ms, settings)

@@ -15,19 +15,19 @@ from typing import TypeVar
 import msgspec
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import only_own
+from cluster.api.access.queue_scope import only_own
 from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import encode_json
-from cluster.api.jobs.archives import NotHereError
 from cluster.api.jobs.notes import search_of
+from cluster.api.jobs.peer_lookup import NotInLocalHistoryError
 from cluster.api.render import job_answer
 from cluster.api.routing import HISTORY_HEADER
 from cluster.history import FinishedJob
-from cluster.history.ended import read_needs, spent_of
+from cluster.history.finished_batch import read_needs, spent_of
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.model import Attempt, JobSpec
@@ -98,9 +98,9 @@ def unknown_job(
     if not is_known:
         return ProblemError("unknown_job", text)
     if is_complete:
-        return NotHereError("unknown_job", text)
+        return NotInLocalHistoryError("unknown_job", text)
     text += ", as far as this node knows: its history is incomplete"
-    return NotHereError("unknown_job", text, headers={HISTORY_HEADER: "incomplete"})
+    return NotInLocalHistoryError("unknown_job", text, headers={HISTORY_HEADER: "incomplete"})
 
 
 def job_id_of(text: str | int) -> int | None:

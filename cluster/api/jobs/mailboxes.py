@@ -12,31 +12,31 @@ from aiohttp import web
 from msgspec import Meta, Raw
 from msgspec.structs import asdict, replace
 
-from cluster.actors.proposals.under_way import Quota
+from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import apart, require_queue
+from cluster.api.access.queue_scope import apart, require_queue
 from cluster.api.access.rights import CONTENTS, READ_QUEUE, SUBMIT_JOBS
 from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError, refusal, require_level
-from cluster.api.http.client_left import while_connected
+from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
 from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.intake import group_alone, payload_of
-from cluster.api.jobs.labels import refuse
-from cluster.api.jobs.links import with_known_jobs
+from cluster.api.jobs.job_dependencies import with_known_jobs
 from cluster.api.jobs.lookup import cursor_of, find_job, job_id_of, parse_job_id, place_in
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.notes import notes_of
 from cluster.api.jobs.placement import keys_of
 from cluster.api.jobs.submission import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
-from cluster.api.jobs.unique_keys import give_to_tasks, holders
+from cluster.api.jobs.unique_keys import holders, scope_keys_to_tasks
 from cluster.api.models import PageQuery, WaitQuery
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes, respond
 from cluster.machine import views
-from cluster.machine.base.shares import full_text
+from cluster.machine.base.tenant_quotas import full_text
 from cluster.machine.commands import ON_CONFLICT_REPLACE, SubmitJobs
 from cluster.machine.jobs.keys.unique import find_request
 from cluster.machine.jobs.links.requests import LinkedGroup
@@ -204,7 +204,7 @@ async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
     require_queue(group.spec.queue)
     if not job.unique_ttl_seconds:  # A finished job keeps its key only with an explicit TTL.
         group = replace(group, on_conflict=ON_CONFLICT_REPLACE)
-    await give_to_tasks(services, [group])
+    await scope_keys_to_tasks(services, [group])
     return await with_known_jobs(services, group, {})
 
 

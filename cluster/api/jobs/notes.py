@@ -11,7 +11,7 @@ from typing import Any, cast
 from msgspec import Struct
 
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.placement import are_plain, keys_of, needs_of_copy, needs_something
 from cluster.machine.base.steps import Steps
 from cluster.machine.jobs.keys.table import KeySet
@@ -85,12 +85,12 @@ def with_notes(keys: KeySet | None, notes: bytes) -> KeySet | Noted | None:
     return Noted(keys, notes) if notes else keys
 
 
-def said_of(request: JobRequest) -> KeySet | Noted | None:
+def extras_of(request: JobRequest) -> KeySet | Noted | None:
     """Returns the keys, worker requirements and notes of a request. Raises ProblemError."""
     return with_notes(keys_of(request) if needs_something(request) else None, notes_of(request))
 
 
-def said_again(view: JobView, changes: JobChangesRequest) -> KeySet | Noted | None:
+def extras_of_clone(view: JobView, changes: JobChangesRequest) -> KeySet | Noted | None:
     """Returns the keys, worker requirements and notes for a clone of this job."""
     return with_notes(needs_of_copy(view, changes), view.notes)
 

@@ -8,9 +8,9 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.rights import FINISH
 from cluster.api.jobs.lookup import parse_job_id, unknown_job
 from cluster.api.routing import Call, Query, Routes
-from cluster.api.store_marks import marks_of
+from cluster.api.store_prefixes import marks_of
 from cluster.machine import views
-from cluster.machine.workflows.views import is_looked_into, is_passed_on
+from cluster.machine.workflows.views import is_output_consumed, is_output_inspected
 from cluster.raft_state import RaftState
 from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep_if_json
 from quorate.wire.workers import OutputLimitAnswer
@@ -54,15 +54,15 @@ class Outputs(NamedTuple):
         fault = fault_of(output, self.bytes_max)
         if fault is None or fault.code != TOO_LARGE:
             return fault
-        if not is_passed_on(self.raft.state, job_id):
+        if not is_output_consumed(self.raft.state, job_id):
             return fault
         return fault_of(output, max(self.bytes_max, PASSED_ON_BYTES_MAX))
 
     def wanted_max(self, job_id: int) -> int:
         """Returns the size above which the worker should store the output externally."""
-        if is_looked_into(self.raft.state, job_id):
+        if is_output_inspected(self.raft.state, job_id):
             return PASSED_ON_BYTES_MAX
-        if is_passed_on(self.raft.state, job_id):
+        if is_output_consumed(self.raft.state, job_id):
             return REFERENCE_FROM_BYTES
         return min(self.bytes_max, REFERENCE_FROM_BYTES)
 

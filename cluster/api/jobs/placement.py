@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.labels import check_label, refuse
+from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.machine.base.steps import Steps
 from cluster.machine.jobs.keys.table import KEYS_MAX, JobKey, KeySet
 from cluster.machine.views import JobView

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from cluster.actors.payloads.data_keys import NO_TENANT
 from cluster.actors.payloads.envelopes import GONE
-from cluster.actors.proposals.signing import SIGNER
+from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPEN, OPERATE_QUEUE

@@ -13,25 +13,25 @@ from typing import Annotated
 from msgspec import UNSET, DecodeError, Meta, Raw, json
 from msgspec.structs import replace
 
-from cluster.actors.proposals.under_way import Quota
+from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import CONTENTS, REPORT
 from cluster.api.access.tenants import own, shown
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs import questions
-from cluster.api.jobs.calls import as_job, call_again, call_of, refused
-from cluster.api.jobs.function_data import with_data_quoted
+from cluster.api.jobs.child_calls import as_job, call_again, call_of, refused
 from cluster.api.jobs.intake import ms, payload_of
 from cluster.api.jobs.lookup import find_job, parse_job_id, parse_worker_id
-from cluster.api.jobs.mailbox_moves import MAILBOX_KINDS, mailbox_move
-from cluster.api.jobs.past_steps import first_again, function_of
+from cluster.api.jobs.mailbox_operations import MAILBOX_KINDS, mailbox_move
+from cluster.api.jobs.saved_steps import function_of, records_before_step
+from cluster.api.jobs.secret_quoting import with_data_quoted
 from cluster.api.jobs.submission import NO_ROOM, propose
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.machine.base.levels import ISOLATION
-from cluster.machine.durable import records
-from cluster.machine.durable.records import (
+from cluster.machine.durable import step_journal as records
+from cluster.machine.durable.step_journal import (
     OWN,
     AdvanceFunctions,
     Await,
@@ -300,7 +300,7 @@ async def get_steps(call: Call[None, StepsQuery]) -> wire.StepsAnswer:
     row = await function_of(services, view) or Function(view.id)
     after = call.query.after
     if call.query.from_step:
-        after = max(after, first_again(services, row, call.query.from_step))
+        after = max(after, records_before_step(services, row, call.query.from_step))
     row, query = replace(row), replace(call.query, after=after)  # The row may change meanwhile.
     page = await with_values(_page(row, query))
     with as_job(services, view.spec.queue, view.id):  # shows event names without the tenant

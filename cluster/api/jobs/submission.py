@@ -11,20 +11,20 @@ from typing import Annotated, Any, NamedTuple, cast
 from aiohttp import web
 from msgspec import Meta
 
-from cluster.actors.proposals.signing import one_entry
+from cluster.actors.proposals.audit_context import one_entry
 from cluster.actors.proposals.submissions import may_gather
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded, Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.follow_ups import require_follow_ups
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import apart, request_key_of
+from cluster.api.access.queue_scope import apart, request_key_of
 from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.idempotency import idempotency_key
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
-from cluster.api.jobs.keys import Said, beside_jobs
-from cluster.api.jobs.links import submit_linked
-from cluster.api.jobs.unique_keys import give_to_tasks
+from cluster.api.jobs.job_dependencies import submit_linked
+from cluster.api.jobs.key_and_note_commands import Said, beside_jobs
+from cluster.api.jobs.unique_keys import scope_keys_to_tasks
 from cluster.api.routing import Header
 from cluster.machine.commands import (
     CancelJobs,
@@ -34,8 +34,8 @@ from cluster.machine.commands import (
     SubmitJobs,
     SubmitMixed,
 )
-from cluster.machine.durable.records import AdvanceFunctions
-from cluster.machine.jobs.ending.in_blocks import runs_of
+from cluster.machine.durable.step_journal import AdvanceFunctions
+from cluster.machine.jobs.ending.block_cancellation import runs_of
 from cluster.machine.jobs.keys.relays import COUNTED, counted_key
 from cluster.machine.jobs.keys.unique import find_request
 from cluster.machine.jobs.links.requests import LinkedGroup
@@ -74,7 +74,7 @@ class RequestKey(NamedTuple):
     ttl_ms: int = 0
 
 
-class WholeKey(RequestKey):
+class AtomicBatchKey(RequestKey):
     """The idempotency key of an atomic batch."""
 
     __slots__ = ()
@@ -112,17 +112,17 @@ def fingerprint_of(place: str, raw: bytes) -> int:
     return zlib.crc32(raw, zlib.crc32(f"{place} ".encode()))
 
 
-def _numbered(key: str, number: str, ttl_ms: int, services: Services) -> WholeKey:
+def _numbered(key: str, number: str, ttl_ms: int, services: Services) -> AtomicBatchKey:
     """Parses a numbered key. It has no fingerprint, because a repeat may be encoded differently."""
     found = _NUMBERED.fullmatch(key)
     if found is None or found[2] != number:
         raise ProblemError(
             "validation", f"Idempotency-Key must end in .{number}, after letters and digits"
         )
-    ordinary = WholeKey(request_key_of(key), 0, ttl_ms)
+    ordinary = AtomicBatchKey(request_key_of(key), 0, ttl_ms)
     if services.raft.feature_level < RELAYS or answered_before(services, ordinary) is not None:
         return ordinary  # The batch may predate the raise of the feature level.
-    return WholeKey(counted_key(own(found[1]), int(number)))
+    return AtomicBatchKey(counted_key(own(found[1]), int(number)))
 
 
 def _ttl_ms(request: web.Request, services: Services) -> int:
@@ -168,7 +168,7 @@ async def propose_in_parts(
             record_audit(result.codes)
             codes += result.codes
             if asked:
-                await make_way(services, seconds or len(result.codes) / ROWS_PER_S, began_ms)
+                await throttle_bulk(services, seconds or len(result.codes) / ROWS_PER_S, began_ms)
     return codes
 
 
@@ -182,7 +182,7 @@ def _turn_s(services: Services, part: Command) -> float:
     return (len(part.job_ids) + keyed) / IN_BLOCKS_PER_S
 
 
-async def make_way(services: Services, seconds: float, began_ms: int) -> None:
+async def throttle_bulk(services: Services, seconds: float, began_ms: int) -> None:
     """Throttles a bulk request while the proposer is busy. Sleeps until `seconds`, scaled by the
     event loop's load, have passed since `began_ms`."""
     if services.proposer.is_busy:
@@ -240,7 +240,7 @@ async def _create(
         await asyncio.sleep(0)  # Encoding the keys takes as long again, so yield.
     result: Result
     if any(group.unique_keys is not None for group in groups):
-        await give_to_tasks(services, groups)
+        await scope_keys_to_tasks(services, groups)
     kinds = set(map(type, groups))
     if LinkedGroup in kinds or services.raft.feature_level < COMMAND_LEVELS[SubmitMixed]:
         groups = _by_priority(groups)
@@ -279,7 +279,7 @@ async def recall(services: Services, key: RequestKey) -> Submitted | None:
     """
     if not key.key:
         return None
-    if isinstance(key, WholeKey):  # An empty submission would use up this key.
+    if isinstance(key, AtomicBatchKey):  # An empty submission would use up this key.
         return answered_before(services, key)
     probe = SubmitJobs([], key.key, key.fingerprint, 0)
     result: Result = await services.proposer.propose(probe)
@@ -288,7 +288,7 @@ async def recall(services: Services, key: RequestKey) -> Submitted | None:
     return None
 
 
-def answered_before(services: Services, key: WholeKey) -> Submitted | None:
+def answered_before(services: Services, key: AtomicBatchKey) -> Submitted | None:
     """Returns the earlier result for this key from the local state, without a proposal. This is
     safe for clients that repeat the request until they get a response."""
     found = find_request(services.raft.state, SubmitJobs([], key.key, key.fingerprint))

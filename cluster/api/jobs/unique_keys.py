@@ -10,16 +10,16 @@ from collections.abc import Iterator
 
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import keys_apart
+from cluster.api.access.queue_scope import queue_scoped_key
 from cluster.api.errors import require_level
-from cluster.api.jobs.key_texts import stored_key
 from cluster.api.jobs.lookup import finished_view
+from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
 from cluster.machine.commands import FOLLOWING, JobGroup
 from cluster.machine.levels import RELAYS, SHARING
 
 
-async def give_to_tasks(services: Services, groups: list[JobGroup]) -> None:
+async def scope_keys_to_tasks(services: Services, groups: list[JobGroup]) -> None:
     """Rewrites the groups' unique keys in place to their stored form, with the task name."""
     level = services.raft.feature_level
     if level < SHARING:
@@ -56,7 +56,7 @@ def holders(services: Services, key: str, name: str, in_queue: str = "") -> Iter
     if WHO.get().queues and not in_queue:
         queues = [*filter(WHO.get().sees, state.tables.queues)]
     for queue in queues:
-        given = keys_apart(queue, key) if queue else key
+        given = queue_scoped_key(queue, key) if queue else key
         for stored in (stored_key(given, name), given):
             if holder := views.key_holder(state, stored):
                 yield holder

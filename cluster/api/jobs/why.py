@@ -11,16 +11,16 @@ from typing import Literal
 
 from cluster.actors.services import Services
 from cluster.api.access.decryption import plain_text
-from cluster.api.access.error_texts import shown_error
+from cluster.api.access.error_redaction import shown_error
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import READ_QUEUE
 from cluster.api.access.tenants import shown, shown_task
 from cluster.api.jobs.lookup import find_job, parse_job_id
-from cluster.api.jobs.past_steps import NO_ROOM, has_left_for_room, waits_of
+from cluster.api.jobs.saved_steps import NO_ROOM, has_left_for_room, waits_of
 from cluster.api.render import time_field, time_text, worker_text
 from cluster.api.routing import Call, Query, Routes
 from cluster.machine import views
-from cluster.machine.access.own_tasks import own_task
+from cluster.machine.access.tenant_task_names import own_task
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.admission import Demand
 from cluster.machine.limits.breakers import breaker_of
@@ -29,8 +29,8 @@ from cluster.machine.locks import Lock
 from cluster.machine.queues import EVERY
 from cluster.machine.views import JobView
 from cluster.machine.workers import table
-from cluster.machine.workers.offers import NO_RELEASE
 from cluster.machine.workers.placement import PARTS, Wants, amount_text, release_of
+from cluster.machine.workers.requirement_checks import NO_RELEASE
 from cluster.policy.dispatch import shut
 from cluster.policy.overload import HELD_FROM
 from cluster.projections.job_facts import facts_of

@@ -13,11 +13,11 @@ from cluster.actors.services import Services
 from cluster.api.access.rights import ADMIN
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import confirm
-from cluster.api.http.extents import send
+from cluster.api.http.file_streaming import send
 from cluster.api.routing import HISTORY_HEADER, Call, Consistency, Query, Routes
 from cluster.backup import BackupError
 from cluster.backup.bundle import size_of
-from cluster.backup.node_log import NodeLog
+from cluster.backup.log_export import NodeLog
 from cluster.backup.take import Taken, take
 from quorate.wire.parsing.job_fields import Instant
 

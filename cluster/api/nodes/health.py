@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.actors.services import Services
-from cluster.api.access.open_access import access_warnings
+from cluster.api.access.access_warning import access_warnings
 from cluster.api.access.principals import STRANGER, WHO
 from cluster.api.access.rights import OPEN
 from cluster.api.access.secrets import secret_warnings

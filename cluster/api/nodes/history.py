@@ -13,9 +13,9 @@ from cluster.api.errors import ProblemError
 from cluster.api.nodes.peer_history import HISTORY_PATH, PIECE_PATH
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
+from cluster.history.transfer.durability import holding
 from cluster.history.transfer.exchange import BusyError, LackingError
 from cluster.history.transfer.gaps import LogPlace
-from cluster.history.transfer.holding import holding
 from quorate.wire.base import Time
 
 routes = Routes("cluster")

@@ -14,11 +14,11 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from cluster.actors.history.holders import Risk
+from cluster.actors.history.removal_check import Risk
 from cluster.actors.services import NotLeader, Services
 from cluster.api.access.rights import READ_QUEUE, Need
 from cluster.api.errors import ProblemError, outcome_unknown
-from cluster.api.http.client_left import while_connected
+from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.forwarding import HANDED_OVER
 from cluster.api.nodes.member_changes import MEMBER_CHANGES
 from cluster.api.routing import Call, Query, ReadQuery, Routes, respond

@@ -25,9 +25,9 @@ from cluster.api.render import time_field, time_text
 from cluster.api.routing import Call, Routes
 from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total, uncounted_ms
 from cluster.machine.access import views
-from cluster.machine.jobs.makers import MARK_START
-from cluster.machine.workers.rates import PER_MICRO, Spent, micros
-from cluster.vitals.pace import Pace
+from cluster.machine.jobs.creator_tags import MARK_START
+from cluster.machine.workers.prices import PER_MICRO, Spent, micros
+from cluster.vitals.throttling import Pace
 from quorate.wire.report import By, Order, ReportAnswer, ReportRow, Span
 
 routes = Routes("stats")

@@ -13,7 +13,7 @@ from cluster.api.http.codec import encode_json
 from cluster.api.routing import Call, Query, Routes
 from cluster.consensus import ReadError
 from cluster.machine import views
-from cluster.projections.families import content_type
+from cluster.projections.prometheus import content_type
 from quorate.wire.stats import QueueCounts, StatsAnswer
 
 routes = Routes("stats")

@@ -1,6 +1,6 @@
 """/v1/schedules and /v1/calendars: the routes for schedules and for the calendars that they use.
 
 `intake` turns a request into a `Plan`, `storing` proposes it, and `render` turns a stored schedule
-back into a response that is also a valid request. `forecast` shows future runs, and `past` shows
-earlier runs and skipped occurrences. `policy.timing` computes all fire times.
+back into a response that is also a valid request. `forecast` shows future runs, and `run_history`
+shows earlier runs and skipped occurrences. `policy.timing` computes all fire times.
 """

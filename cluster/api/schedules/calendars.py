@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from cluster.actors.proposals.signing import replacing
+from cluster.actors.proposals.audit_context import replacing
 from cluster.actors.services import Services
 from cluster.api.access.rights import OPERATE, READ
 from cluster.api.errors import ProblemError, refusal, require_rules

@@ -13,7 +13,7 @@ from typing import Any
 from cluster.actors.actor import Actor
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.machine.declarations import declarations
-from cluster.machine.schedules.omissions import ScheduleOmissionTable
+from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
 
 POLL_S = 2.0
 
@@ -23,7 +23,7 @@ async def _follow(
 ) -> bool:
     """Calls `follow_declarations`, imported lazily so that a node without schedules never loads
     it."""
-    from cluster.api.schedules.omissions import follow_declarations
+    from cluster.api.schedules.inherited_options import follow_declarations
 
     return await follow_declarations(services, checked, only)
 

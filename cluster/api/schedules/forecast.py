@@ -14,7 +14,7 @@ from cluster.api.access.rights import CONTENTS, READ_QUEUE
 from cluster.api.access.tenants import shown
 from cluster.api.http.codec import BodyDecoder
 from cluster.api.jobs.intake import callback_of, instant_ms, spec_of
-from cluster.api.jobs.needs import needs_of
+from cluster.api.jobs.locks_and_keys import needs_of
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
 from cluster.api.schedules.intake import plan_of, timing_problem

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.intake import INSTANT_MS_END, instant_ms, ms
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.name_validation import refuse
 from cluster.plan import Plan, Span, Trigger, Window
 from cluster.policy.timing import TimingError
 from quorate.wire import schedules as wire

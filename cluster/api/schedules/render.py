@@ -7,19 +7,24 @@ from typing import Any, Literal
 
 import msgspec
 
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.access.redaction import HIDDEN_FIELDS, hidden
 from cluster.api.access.tenants import shown
 from cluster.api.http.codec import encode_json
 from cluster.api.http.numbers import decode_any_numbers
 from cluster.api.render import NULL, retry_answer, seconds_or_none, time_field, time_text
+from cluster.api.schedules.follow_up_jobs import (
+    NEEDS_NOTHING,
+    callback_answer,
+    links_of,
+    needs_answer,
+)
 from cluster.api.schedules.intake import WEEKDAYS, is_drawn
-from cluster.api.schedules.links import NEEDS_NOTHING, callback_answer, links_of, needs_answer
 from cluster.clock import Clock
 from cluster.machine.commands import PutSchedule
+from cluster.machine.jobs.creator_tags import split_tags
 from cluster.machine.jobs.lifecycle import STATUS
-from cluster.machine.jobs.makers import split_tags
 from cluster.machine.views import ScheduleView
 from cluster.plan import Missed, Plan, Span, Trigger, Window
 from cluster.policy.timing.explain import explain

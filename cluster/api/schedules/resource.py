@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from aiohttp import web
 from msgspec import Raw
 
-from cluster.actors.proposals.signing import replacing
+from cluster.actors.proposals.audit_context import replacing
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenants import own, shown
@@ -20,12 +20,12 @@ from cluster.api.errors import refusal
 from cluster.api.http.codec import BodyDecoder
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.defaults import declared_since, with_defaults
-from cluster.api.jobs.labels import refuse
 from cluster.api.jobs.lookup import beginning, fitting_answers
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import IDEMPOTENCY_KEY, RequestKey, propose, request_key
 from cluster.api.routing import Also, Call, Empty, Header, Query, Routes, respond
+from cluster.api.schedules.follow_up_jobs import opened
 from cluster.api.schedules.intake import needs_final_id, plan_of, schedule_request
-from cluster.api.schedules.links import opened
 from cluster.api.schedules.queries import SchedulesQuery
 from cluster.api.schedules.render import (
     changed_answer,
@@ -52,7 +52,7 @@ from cluster.api.schedules.storing import (
     version_asked,
     whole,
 )
-from cluster.api.undo.opening import UNDO, open_undo
+from cluster.api.undo.undo_records import UNDO, open_undo
 from cluster.machine import views
 from cluster.machine.commands import DeleteSchedule, PauseSchedule
 from cluster.machine.results import Rejected

@@ -18,28 +18,28 @@ from aiohttp import web
 from msgspec import Meta, Raw
 
 from cluster.actors.payloads.envelopes import literal
-from cluster.actors.proposals.signing import replacing
+from cluster.actors.proposals.audit_context import replacing
 from cluster.actors.services import NotLeader, OutcomeUnknown, Services
-from cluster.api.access.creators import made_as
-from cluster.api.access.queues import require_queue
+from cluster.api.access.creators import with_creator_of
+from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.tenants import own, shown
 from cluster.api.access.usage import room_for_schedule
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.codec import BodyDecoder, encode_json
 from cluster.api.jobs.defaults import FOLLOW_UPS, OPTIONS, given_options, with_defaults
 from cluster.api.jobs.intake import BY_ADDRESS, definition_payload, instant_ms, ms, spec_of
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.routing import Header
-from cluster.api.schedules.intake import adopt_anchors, plan_of, refuse_past_times, timing_problem
-from cluster.api.schedules.links import linked, links_of, opened
-from cluster.api.schedules.omissions import (
+from cluster.api.schedules.follow_up_jobs import linked, links_of, opened
+from cluster.api.schedules.inherited_options import (
     after_change,
     filled,
     omissions_of,
     with_current_defaults,
     with_omissions,
 )
+from cluster.api.schedules.intake import adopt_anchors, plan_of, refuse_past_times, timing_problem
 from cluster.api.schedules.render import definition_of, render_times, whole_definition
 from cluster.machine import views
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
@@ -190,7 +190,7 @@ async def draft(
     payload = definition_payload(request, services.settings, BY_ADDRESS)
     put = PutSchedule(
         schedule_id,
-        spec if stored is None else made_as(spec, stored.spec),
+        spec if stored is None else with_creator_of(spec, stored.spec),
         payload if stored is None else respelled(payload, stored.payload),
         "",
         0,

@@ -9,7 +9,7 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPERATE_TENANT
 from cluster.api.access.tenants import require_tenant
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.labels import check_label
+from cluster.api.jobs.name_validation import check_label
 from cluster.api.routing import Call, Query, Routes
 from cluster.api.templates.content import check, content_in
 from cluster.api.templates.finding import (
@@ -17,10 +17,10 @@ from cluster.api.templates.finding import (
     find,
     find_own,
     is_mine,
-    not_yours,
+    shared_template_error,
     version_of,
 )
-from cluster.api.templates.following import Chosen, Following
+from cluster.api.templates.job_migration import Chosen, Following
 from cluster.api.templates.resource import NAMES, ONE, change, view_of
 from cluster.machine.templates import ActivateTemplate, ShareTemplate, Template, TemplateVersion
 from quorate.wire import templates as wire
@@ -47,7 +47,7 @@ async def activate(call: Call[wire.ActivateRequest, Query]) -> wire.ActivatedTem
     if is_mine(row):
         await _use(services, row, version, options)
     elif version.number != row.active or not follows:
-        raise not_yours(services, row)
+        raise shared_template_error(services, row)
     following = Following(services, Chosen(find(services, name), version, name))
     if options.pending:
         await following.pending()

@@ -11,17 +11,17 @@ from typing import Any, TypeVar
 import msgspec
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import BodyDecoder, encode_json, escape
 from cluster.api.jobs.intake import group_alone
-from cluster.api.jobs.notes import said_of
+from cluster.api.jobs.notes import extras_of
 from cluster.api.routing import BODY_BYTES_MAX
 from cluster.api.schedules.intake import schedule_request
 from cluster.api.schedules.storing import draft
 from cluster.api.templates.secret_references import with_references
 from cluster.api.workflows.intake import plans_of
-from cluster.api.workflows.resource import require_judged
+from cluster.api.workflows.resource import require_supported_features
 from cluster.machine.templates import Template, TemplateVersion
 from cluster.settings import Settings
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, TAGS_MAX
@@ -200,7 +200,7 @@ async def try_request(services: Services, kind: str, request: Any) -> None:
     """Runs all checks of a submission on the request, without submitting it."""
     if kind == "workflow":
         plans = await Slices(services.clock).run(plans_of(request, services.settings))
-        require_judged(services, request, plans)
+        require_supported_features(services, request, plans)
         return
     if kind == "schedule" or request.schedule is not None:
         asked = request if kind == "schedule" else schedule_request(request)
@@ -209,7 +209,7 @@ async def try_request(services: Services, kind: str, request: Any) -> None:
     if len(request.tags or ()) > TAGS_MAX:
         raise ProblemError("validation", f"{TAGS_MAX - 1} tags are allowed", pointer="/tags")
     group_alone(request, services.clock.now_ms(), services.settings)
-    said_of(request)
+    extras_of(request)
 
 
 def _placed(

@@ -49,7 +49,7 @@ def find_own(services: Services, name: str) -> Template:
     """Returns a template that the caller may change. Raises ProblemError."""
     row = find(services, name)
     if not is_mine(row):
-        raise not_yours(services, row)
+        raise shared_template_error(services, row)
     return row
 
 
@@ -61,10 +61,10 @@ def require_free(services: Services, name: str) -> None:
     if row is None or is_mine(row) or not _is_shared(row):
         return
     if owner_of(services, row) != NO_TENANT:
-        raise not_yours(services, row)
+        raise shared_template_error(services, row)
 
 
-def not_yours(services: Services, row: Template) -> ProblemError:
+def shared_template_error(services: Services, row: Template) -> ProblemError:
     owner = owner_of(services, row)
     whose = "the operators of this cluster" if owner == NO_TENANT else f"tenant {owner}"
     detail = f"{row.name} is shared by {whose}: only they can change it or choose its version"

@@ -17,11 +17,11 @@ from cluster.api.access.rights import (
     SUBMIT_JOBS,
 )
 from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import ADDRESSES_MAX, require_few
+from cluster.api.access.usage import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.codec import escape
-from cluster.api.jobs import single
-from cluster.api.jobs.labels import check_label, refuse
+from cluster.api.jobs import job_routes as single
+from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.jobs.submission import IDEMPOTENCY_KEY, KEY_TTL, propose
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.render import time_field
@@ -196,7 +196,7 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
     wanted, services, name = call.body, call.services, own(call.path("name"))
     table = templates(services.raft.state)
     require_free(services, call.path("name"))
-    require_few("templates", name, table.by_name, ADDRESSES_MAX)
+    require_below_count_limit("templates", name, table.by_name, ADDRESSES_MAX)
     if table.find(name) is None:  # Earlier releases accepted any name.
         check_label(call.path("name"), "/name")
     if wanted.source is not None and (fault := wire.tag_fault(wanted.source)):

@@ -7,29 +7,29 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from cluster.actors.proposals.signing import one_entry
+from cluster.actors.proposals.audit_context import one_entry
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import room_for_jobs
-from cluster.api.jobs.archives import NotHereError, statuses
 from cluster.api.jobs.lookup import find_job
+from cluster.api.jobs.peer_lookup import NotInLocalHistoryError, statuses
 from cluster.api.jobs.submission import (
     IN_BLOCKS_PER_S,
     MANY_PATIENCE_S,
     ROWS_PER_S,
-    make_way,
     propose,
+    throttle_bulk,
 )
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
-from cluster.api.undo.opening import NEEDS, is_own
+from cluster.api.undo.undo_records import NEEDS, is_own
 from cluster.machine.jobs import lifecycle
 from cluster.machine.results import Rejected
+from cluster.machine.undo.before_image import Former, ids_in
 from cluster.machine.undo.blocks import runs_of
-from cluster.machine.undo.former import Former, ids_in
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
 from cluster.machine.undo.refusals import can_foresee, foreseen
 from quorate.wire.base import Items
@@ -123,7 +123,7 @@ async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
             turns_s = await asyncio.gather(*(_take_back(call, page) for page in some))
             tell((0,))
             if entry.jobs > PART_JOBS:
-                await make_way(services, sum(turns_s), began_ms)
+                await throttle_bulk(services, sum(turns_s), began_ms)
     undone = log.entries[entry.id].undone if entry.id in log.entries else 0
     pages = log.open_pages(entry.id)
     # Some jobs depend on jobs that were just restored.
@@ -227,7 +227,7 @@ async def _completed(call: Call[TakeBackRequest, Query], former: Former) -> list
     for job_id in sorted({i for row in former.waits for i in row.open if i not in live}):
         try:
             view = await find_job(services, job_id)
-        except NotHereError:
+        except NotInLocalHistoryError:
             missing.append(str(job_id))
         except ProblemError:
             continue

@@ -10,7 +10,7 @@ from cluster.api.jobs.lookup import unknown_job
 from cluster.api.routing import Call, Query, Routes
 from cluster.api.workers.polling import report_of
 from cluster.machine import views
-from cluster.machine.jobs.job_changes import CorrectCost
+from cluster.machine.jobs.change_commands import CorrectCost
 from cluster.machine.jobs.keys.costs import loses_places
 from cluster.machine.levels import SHARING
 from cluster.machine.results import Rejected

@@ -14,21 +14,21 @@ from aiohttp import web
 from msgspec import UNSET, DecodeError, Raw, UnsetType, json
 
 from cluster.actors.services import AttemptError, Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import offered
+from cluster.api.access.queue_scope import offered
 from cluster.api.access.rights import REPORT, WORK
 from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError
-from cluster.api.http.client_left import when_left
+from cluster.api.http.client_disconnect import when_left
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.lookup import parse_job_id, parse_worker_id, unknown_job
 from cluster.api.jobs.outputs import TOO_LARGE, Outputs
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes, respond
 from cluster.api.workers.frames import MESSAGE_CHARACTERS_MAX, cut_log
-from cluster.api.workers.measures import measure_end
 from cluster.api.workers.resource import parse_own, unknown_worker
+from cluster.api.workers.resource_usage import measure_end
 from cluster.machine import views
 from cluster.machine.durable.stopping_calls import may_finish
 from cluster.machine.jobs import lifecycle

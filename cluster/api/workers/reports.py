@@ -15,7 +15,7 @@ from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api.jobs.outputs import Fault, Outputs, fault_of
 from cluster.api.workers import frames
 from cluster.api.workers.frames import Results
-from cluster.api.workers.measures import StreamMeasures
+from cluster.api.workers.resource_usage import StreamMeasures
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Ack
 from quorate.wire.frames.from_worker import Completed, Failed, Held, Released

@@ -6,7 +6,7 @@ from typing import Any
 
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import sees_worker
+from cluster.api.access.queue_scope import sees_worker
 from cluster.api.access.rights import LEAVE, READ_QUEUE
 from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import LEAVE, READ_QUEUE
 from cluster.api.access.tenants import shown

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from cluster.actors.services import LevelTooLow, NotLeader, Overloaded, Services
 from cluster.api.jobs.steps import AFTER_ALL, has_holds, last_own
 from cluster.machine import views
-from cluster.machine.durable.records import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
 from cluster.machine.jobs.ending.outcomes import as_json
 from cluster.machine.levels import RELAYS
 from cluster.machine.results import PerJob, Result

@@ -21,7 +21,7 @@ from cluster.actors.dispatch.assigned import Assigned
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.workers.registry import SEND_AWAY_S
 from cluster.api.access.principals import WHO, Keyring, credential_in
-from cluster.api.access.queues import offered, sees_worker
+from cluster.api.access.queue_scope import offered, sees_worker
 from cluster.api.access.rights import WORK
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup import parse_worker_id
@@ -31,8 +31,8 @@ from cluster.api.routing import Call, Query, Routes
 from cluster.api.workers import frames
 from cluster.api.workers.frame_queue import FrameQueue
 from cluster.api.workers.frames import BadFrame, Results
-from cluster.api.workers.measures import StreamMeasures
 from cluster.api.workers.reports import ReportIntake
+from cluster.api.workers.resource_usage import StreamMeasures
 from cluster.machine.durable.stopping_calls import may_finish
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.levels import COMMAND_LEVELS

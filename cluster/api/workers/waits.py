@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from cluster.actors.services import Services
+from cluster.actors.workers.deadlock_detector import Places, Standstills, StepJobs, Thing
 from cluster.actors.workers.live_output import Awaited
-from cluster.actors.workers.standstill import Places, Standstills, StepJobs, Thing
 from cluster.api.access.rights import REPORT
 from cluster.api.access.tenants import own, shown
 from cluster.api.errors import ProblemError

@@ -15,8 +15,8 @@ from cluster.api.errors import ProblemError, refusal
 from cluster.api.hooks.rules import matching, rules_for, start_jobs, start_late
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.intake import ms, payload_of
-from cluster.api.jobs.labels import check_label
-from cluster.api.jobs.links import require_links
+from cluster.api.jobs.job_dependencies import require_links
+from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.submission import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
@@ -27,9 +27,9 @@ from cluster.api.jobs.submission import (
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes, respond
 from cluster.machine import events
-from cluster.machine.base.shares import full_text
-from cluster.machine.durable import retention
-from cluster.machine.durable.backlogs import Backlogs
+from cluster.machine.base.tenant_quotas import full_text
+from cluster.machine.durable import event_retention as retention
+from cluster.machine.durable.event_backlogs import Backlogs
 from cluster.machine.events import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.levels import ISOLATION
 from cluster.machine.results import Delivered, DeliveredBefore, Rejected, Result

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from cluster.api.access.queues import require_queue
+from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.tenants import own
 from cluster.api.errors import ProblemError, require_fit, require_rules
 from cluster.api.jobs.intake import (
@@ -21,8 +21,8 @@ from cluster.api.jobs.intake import (
     ms,
     spec_of,
 )
-from cluster.api.jobs.labels import check_label, refuse
-from cluster.api.jobs.needs import needs_of
+from cluster.api.jobs.locks_and_keys import needs_of
+from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.workflows.nested import Fill, Laid, lay_out
 from cluster.machine.base.steps import Steps
 from cluster.machine.model import PRIORITY_MAX, JobSpec

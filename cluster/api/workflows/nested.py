@@ -15,7 +15,7 @@ from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
 from cluster.api.errors import require_rules
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.name_validation import refuse
 from cluster.machine.base.steps import Steps
 from quorate.wire.parsing.limits import STEPS_MAX
 from quorate.wire.parsing.nesting import NESTED_MAX

@@ -11,20 +11,20 @@ import msgspec
 from aiohttp import web
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
-from cluster.api.access.error_texts import shown_cause
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.error_redaction import shown_cause
 from cluster.api.access.follow_ups import require_follow_ups
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import key_as_given, key_known_as
+from cluster.api.access.queue_scope import key_as_given, stored_workflow_key
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError, refusal, require_level
-from cluster.api.http.client_left import while_connected
+from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.intake import ms
-from cluster.api.jobs.links import require_links
+from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.lookup import decode_cursor, encode_cursor, find_job
 from cluster.api.jobs.submission import (
     IDEMPOTENCY_KEY,
@@ -81,9 +81,9 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
     quote_event_data(services, request)
     fill = partial(with_defaults, services)
     plans = await Slices(services.clock).run(plans_of(request, services.settings, fill))
-    require_judged(services, request, plans)
+    require_supported_features(services, request, plans)
     command = SubmitWorkflow(
-        request.name, plans, key_known_as(request.key or ""), *key,
+        request.name, plans, stored_workflow_key(request.key or ""), *key,
         timeout_ms=ms(request.timeout_seconds or 0), key_ttl_ms=_key_ttl_ms(services, request),
     )  # fmt: skip
     result: Submitted
@@ -138,7 +138,7 @@ async def _forgotten(
     return wire.WorkflowView(*head, created_at=None, deadline=None, finished_at=None, steps=steps)
 
 
-def require_judged(
+def require_supported_features(
     services: Services, request: wire.WorkflowRequest, plans: Sequence[StepPlan]
 ) -> None:
     """Raises ProblemError if the workflow needs a higher feature level, or has a condition on an

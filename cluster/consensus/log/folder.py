@@ -111,7 +111,7 @@ class DataFolder:
                 raise ConsensusStartError(
                     f"journal {self.journal} is empty, but {self.root} was in use; {FIX}"
                 )
-        elif snapshot is not None or not found.is_virgin:
+        elif snapshot is not None or not found.is_pristine:
             raise ConsensusStartError(
                 f"{self.root / IDENTITY_FILE} is missing although {self.root} holds data; restore "
                 "it from a backup or choose an empty folder"

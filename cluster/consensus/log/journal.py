@@ -40,7 +40,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     `_log[0]` is a sentinel before the first entry; only its index and term are used. The command of
     an old entry may be a `Spilled` (see `spilling.py`). `entry_at` and `entries` read it back, so
-    check `is_at_hand` first. The engine uses only an entry's index and term.
+    check `is_entry_in_memory` first. The engine uses only an entry's index and term.
     """
 
     def __init__(self, found: Recovered, applied_index: int, guards: Guards = ALL_ON) -> None:
@@ -82,8 +82,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             if index <= self._applied_at_open:
                 continue
             if command[:1] != CONFIG:
-                if roster.is_life_open and command != NO_OP:
-                    roster.life_is_committed()
+                if roster.is_incarnation_uncommitted and command != NO_OP:
+                    roster.mark_incarnation_committed()
                 continue
             try:
                 roster.appended(index, decode_members(command[1:]))
@@ -143,8 +143,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             return
         if command[:1] == CONFIG:
             self._roster.appended(idx, decode_members(command[1:]))
-        elif self._roster.is_life_open and command != NO_OP:
-            self._roster.life_is_committed()
+        elif self._roster.is_incarnation_uncommitted and command != NO_OP:
+            self._roster.mark_incarnation_committed()
 
     def _note_first(self, command: bytes, index: int) -> None:
         if not self._first_command and command != NO_OP and command[:1] != CONFIG:
@@ -237,7 +237,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         held = self.held_entries(first, bytes_max, count_max)
         for place, entry in enumerate(held):
             if type(entry[0]) is not bytes:
-                if place and not self.is_at_hand(entry[1]):
+                if place and not self.is_entry_in_memory(entry[1]):
                     return held[:place]
                 held[place] = self._read(entry)
         return held
@@ -264,7 +264,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     # Spilling ------------------------------------------------------------------------------
 
-    def is_at_hand(self, index: int) -> bool:
+    def is_entry_in_memory(self, index: int) -> bool:
         """Return whether the entry is readable without waiting for the disk. If it is not, start
         reading it in a thread, which wakes consensus afterwards."""
         command = self._log[index - self._log[0][1]][0]

@@ -17,7 +17,7 @@ from cluster.consensus.guards import ALL_ON, Guards
 from cluster.consensus.interface import ConsensusStartError
 
 from . import records
-from .mark import COMMITTED, read_mark
+from .durable_mark import COMMITTED, read_mark
 from .storage import Open, Storage
 
 SUFFIX = ".seg"
@@ -66,7 +66,7 @@ class Recovered:
         return self.entries[-1][2] if self.entries else self.base_term
 
     @property
-    def is_virgin(self) -> bool:
+    def is_pristine(self) -> bool:
         """True if the journal has no entry, term or vote."""
         return (self.base_index, self.last_index, self.term, self.vote) == (1, 1, 0, None)
 

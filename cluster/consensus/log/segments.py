@@ -13,11 +13,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cluster.consensus.library import token
+from cluster.consensus.pysyncobj_patches import token
 
 from . import records
-from .mark import DurableMark
-from .past import KeptPast
+from .archive import LogArchive
+from .durable_mark import DurableMark
 from .recovery import SPARE, SUFFIX, Recovered, Segment
 from .storage import Open, Storage, is_full
 
@@ -69,7 +69,7 @@ class SegmentFiles:
         self._is_synced = True
         # Returns the commit index for the durability mark; must be thread-safe.
         self.committed: Callable[[], int] = lambda: 0
-        self.past: KeptPast | None = None
+        self.past: LogArchive | None = None
         self.fsyncs = 0
         self.bytes_written = 0
 
@@ -120,7 +120,7 @@ class SegmentFiles:
     # What can wait -------------------------------------------------------------------------
 
     def note_durable(self) -> None:
-        """Update the durability mark (see `mark.py`) and prune the archive."""
+        """Update the durability mark (see `durable_mark.py`) and prune the archive."""
         if self._is_synced and self._fsync:
             self._mark.note(self._next_batch - 1, self.committed())
         if self.past is not None:

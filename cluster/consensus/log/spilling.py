@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from cluster.consensus.interface import SpillsToDisk
-from cluster.consensus.library import now
+from cluster.consensus.pysyncobj_patches import now
 from cluster.scratch import Scratch, Spilled
 
 if TYPE_CHECKING:

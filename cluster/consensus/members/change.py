@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from cluster.consensus.core import Core
 from cluster.consensus.interface import MembershipError, ProposalCallback, ProposalOutcome
-from cluster.consensus.library import now
+from cluster.consensus.pysyncobj_patches import now
 
 from .members import MemberList
 

@@ -12,7 +12,7 @@ import hashlib
 import msgspec
 
 from cluster.consensus.interface import ConsensusStartError
-from cluster.consensus.library import token
+from cluster.consensus.pysyncobj_patches import token
 
 from .members import MemberList, first_members
 

@@ -16,14 +16,14 @@ incarnation. A node without one discards whatever its leader's log lacks (see
 
 from __future__ import annotations
 
-from cluster.consensus.library import token
+from cluster.consensus.pysyncobj_patches import token
 
 LIFE_BYTES = 8
 UNNAMED = "-"  # Reported by a folder whose leaders ran an earlier release without incarnation ids.
 OTHER_LIFE = "other_life"
 
 
-def new_life() -> str:
+def new_incarnation_id() -> str:
     return token(LIFE_BYTES).hex()
 
 
@@ -31,7 +31,7 @@ def is_named(life: str | None) -> bool:
     return life not in (None, "", UNNAMED)
 
 
-def are_apart(own: str, theirs: str | None, *, is_bound: bool) -> bool:
+def are_different_incarnations(own: str, theirs: str | None, *, is_bound: bool) -> bool:
     """Return whether two data folders belong to different incarnations.
 
     `theirs` is None if the peer runs an earlier release. An UNNAMED folder belongs to this

@@ -17,12 +17,12 @@ from cluster.consensus.interface import (
     ProposalCallback,
     ProposalOutcome,
 )
-from cluster.consensus.library import now
+from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.proposals import Proposals
 from cluster.consensus.replication.replicator import Replicator
 from cluster.consensus.shared import Shared, Side
 
-from .incarnation import UNNAMED, is_named, new_life
+from .incarnation import UNNAMED, is_named, new_incarnation_id
 from .members import (
     MemberList,
     Standing,
@@ -111,10 +111,10 @@ class Membership(Side):
         if known or not self.is_naming:
             return known
         if self._roster.life_of_log != UNNAMED:
-            return new_life()
+            return new_incarnation_id()
         reported = (self._network.life_of(peer) for peer in self._roster.others)
         found = next((life for life in reported if life and is_named(life)), None)
-        return found or self._roster.current.life_of_folders or new_life()
+        return found or self._roster.current.life_of_folders or new_incarnation_id()
 
     def _unbound(self) -> dict[str, str]:
         """Return the folder ids of unbound members that have acknowledged entries. A silent

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from cluster.consensus.guards import majority
 
-from .incarnation import OTHER_LIFE, UNNAMED, are_apart
+from .incarnation import OTHER_LIFE, UNNAMED, are_different_incarnations
 from .members import MemberList
 from .refusals import IN_DOUBT
 
@@ -31,7 +31,7 @@ class Roster:
         self.index, self.current = self._log[-1]
         self.life = self.life or self._log[0][1].life
         # The incarnation id is in the log but may still be reverted.
-        self.is_life_open = bool(self.current.life) and not self.life
+        self.is_incarnation_uncommitted = bool(self.current.life) and not self.life
         self.life_of_log = self.current.life_of_log
         voters = self.current.voters
         self.voters = tuple(peer for peer in voters if peer != self._node_id)
@@ -58,7 +58,7 @@ class Roster:
         return next(members for at, members in reversed(self._log) if at <= index)
 
     @property
-    def said_life(self) -> str:
+    def reported_incarnation(self) -> str:
         """The incarnation id that this node reports to its peers."""
         return self.life or (UNNAMED if self._is_unnamed else "")
 
@@ -70,7 +70,9 @@ class Roster:
         applied binding gives a final rejection; otherwise the result is IN_DOUBT and the peer
         retries.
         """
-        if are_apart(self.life, life, is_bound=self.current.has_bound(node_id, folder)):
+        if are_different_incarnations(
+            self.life, life, is_bound=self.current.has_bound(node_id, folder)
+        ):
             return OTHER_LIFE
         settled = self.at(applied).refusal(node_id, folder)
         if settled == "removed":
@@ -95,7 +97,9 @@ class Roster:
         not count.
         """
         own = self.current.find(self._node_id)
-        return joins or (own is not None and own.folder == folder and not self.is_life_open)
+        return joins or (
+            own is not None and own.folder == folder and not self.is_incarnation_uncommitted
+        )
 
     # The log moves --------------------------------------------------------------------------
 
@@ -104,12 +108,12 @@ class Roster:
         self._is_unnamed = any(members.epoch and not members.life for _, members in self._log)
 
     def appended(self, index: int, members: MemberList) -> None:
-        if self.is_life_open:
+        if self.is_incarnation_uncommitted:
             self.life = self.current.life
         self._log.append((index, members.following(self.current)))
         self._changed()
 
-    def life_is_committed(self) -> None:
+    def mark_incarnation_committed(self) -> None:
         """Mark the incarnation id as committed, as shown by a later entry or the leader's commit
         index."""
         self.life = self.current.life

@@ -196,7 +196,7 @@ class Link(asyncio.Protocol):
         self.hello = msgspec.structs.replace(self.hello, life=hello.life)
         self._mesh.look_again()
 
-    def tell_life(self, life: str) -> None:
+    def announce_incarnation(self, life: str) -> None:
         """Resend `Hello` if this node's incarnation id changed and the peer's release supports
         it."""
         if self.said != life and self.hello is not None and self.hello.life is not None:

@@ -19,8 +19,8 @@ import msgspec
 
 from cluster.consensus.counters import Counters
 from cluster.consensus.interface import ConsensusConfig
-from cluster.consensus.library import now, token, uniform
 from cluster.consensus.members.refusals import TOLD, report
+from cluster.consensus.pysyncobj_patches import now, token, uniform
 
 from .link import Link, LinkState
 from .listener import Listener, split_address
@@ -86,7 +86,7 @@ class Network(Protocol):
     def life_of(self, peer: str) -> str | None:
         """Return the incarnation id that a connected peer last reported."""
 
-    def tell_life(self, life: str) -> None:
+    def announce_incarnation(self, life: str) -> None:
         """Set this node's incarnation id, and send it to connected peers."""
 
     def set_peers(self, peers: tuple[str, ...]) -> None:
@@ -213,10 +213,10 @@ class Mesh:
         link = self._links.get(peer)
         return link.hello.life if link is not None and link.hello is not None else None
 
-    def tell_life(self, life: str) -> None:
+    def announce_incarnation(self, life: str) -> None:
         self._life = life
         for link in list(self._links.values()):
-            link.tell_life(life)
+            link.announce_incarnation(life)
 
     def _refusal(self, peer: str) -> str:
         return self.vet(peer, self.folder(peer), self.life_of(peer))
@@ -334,7 +334,7 @@ class Mesh:
         self._metas[link.peer] = link.hello.meta
         self.counters.connections += 1
         self.inbox.append(Connected(link.peer, link.epoch))
-        link.tell_life(self._life)
+        link.announce_incarnation(self._life)
         self.wake()
 
     def link_down(self, link: Link, reason: str, *, was_up: bool) -> None:

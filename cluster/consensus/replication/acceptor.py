@@ -15,10 +15,10 @@ import msgspec
 from cluster.consensus.counters import Counters
 from cluster.consensus.engine import Engine
 from cluster.consensus.guards import AppendPlan, Guards, entries_are_sound, plan_append
-from cluster.consensus.interface import PartedError
+from cluster.consensus.interface import LogDivergedError
+from cluster.consensus.log.disk_space import Space
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Entry
-from cluster.consensus.log.space import Space
 from cluster.consensus.members.incarnation import is_named
 from cluster.consensus.members.roster import Roster
 from cluster.consensus.network.wire import (
@@ -72,12 +72,12 @@ class Acceptor:
             message, entries = msgspec.structs.replace(message, count=0), []
         plan = self._plan(message, entries)
         if plan.fatal is not None:
-            raise PartedError(plan.fatal)
+            raise LogDivergedError(plan.fatal)
         self._pass_on(peer, message.term, plan, message.commit_index)
         if plan.reset_to is None:
             self.agreed = max(self.agreed, plan.matched)
-        if self.roster.is_life_open and self.roster.index <= self.engine.commit_index:
-            self.roster.life_is_committed()
+        if self.roster.is_incarnation_uncommitted and self.roster.index <= self.engine.commit_index:
+            self.roster.mark_incarnation_committed()
         if message.seq == 0:
             return  # A commit announcement needs no reply.
         if self.space.is_out:

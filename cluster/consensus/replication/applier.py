@@ -13,9 +13,9 @@ from cluster.consensus.counters import Counters
 from cluster.consensus.engine import Engine
 from cluster.consensus.guards import Guards
 from cluster.consensus.interface import AppliesInSteps, ReplicatedMachine
-from cluster.consensus.library import now
 from cluster.consensus.log.journal import NO_OP, Journal
 from cluster.consensus.members.members import CONFIG
+from cluster.consensus.pysyncobj_patches import now
 
 from .proposals import Proposals
 
@@ -74,7 +74,7 @@ class Applier:
             return
         # Return after finishing a resumed entry, so that tasks waiting for it run before the next.
         limit, is_resumed = now() + SLICE_S, self._begun is not None
-        while index < commit and self._journal.is_at_hand(index + 1):
+        while index < commit and self._journal.is_entry_in_memory(index + 1):
             command, index, term = self._journal.entry_at(index + 1)
             if self._begun is None:
                 self._begun = index, self._steps(command, index)

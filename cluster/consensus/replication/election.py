@@ -12,8 +12,7 @@ import math
 
 from cluster.consensus.guards import log_is_current
 from cluster.consensus.interface import Role
-from cluster.consensus.library import now, uniform
-from cluster.consensus.log.space import Space
+from cluster.consensus.log.disk_space import Space
 from cluster.consensus.members.incarnation import is_named
 from cluster.consensus.network.wire import (
     HigherTerm,
@@ -23,6 +22,7 @@ from cluster.consensus.network.wire import (
     TimeoutNow,
     VoteReply,
 )
+from cluster.consensus.pysyncobj_patches import now, uniform
 from cluster.consensus.shared import Shared, Side
 
 STALL_RESETS_MAX = 3

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from cluster.consensus.counters import Counters
 from cluster.consensus.guards import Guards
 from cluster.consensus.interface import BUSY, ConsensusConfig, ProposalCallback, ProposalOutcome
-from cluster.consensus.library import now
+from cluster.consensus.pysyncobj_patches import now
 
 logger = logging.getLogger("quorate.consensus.proposals")
 

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from cluster.consensus.interface import ReadCallback, ReadError, ReadFailure
-from cluster.consensus.library import now
 from cluster.consensus.network.wire import HigherTerm, ReadAnswer, ReadAsk, ReadPing, ReadPong
+from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.shared import Shared, Side
 
 from .replicator import Replicator

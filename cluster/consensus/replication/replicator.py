@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from cluster.consensus.log.space import Space
+from cluster.consensus.log.disk_space import Space
 from cluster.consensus.network.wire import (
     EMPTY,
     Append,
@@ -188,7 +188,7 @@ class Replicator(Side):
             progress.next_index <= last
             and (progress.window_open() or not self._has_window)
             and self._network.writable(peer)
-            and self._journal.is_at_hand(progress.next_index)
+            and self._journal.is_entry_in_memory(progress.next_index)
         ):
             end, blob = self._batch(progress.next_index)
             count = end - progress.next_index + 1
@@ -230,7 +230,7 @@ class Replicator(Side):
 
     # Answers -------------------------------------------------------------------------------
 
-    def has_noted(self, peer: str, epoch: int, message: AppendReply) -> bool:
+    def try_record_ack(self, peer: str, epoch: int, message: AppendReply) -> bool:
         """Record an acknowledgement that needs no run: its entries are already committed and there
         is nothing to send. That covers heartbeat replies and the slower followers. Otherwise return
         False."""

@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 from cluster.consensus.core import Core
 from cluster.consensus.interface import TransferError
-from cluster.consensus.library import now
 from cluster.consensus.network.wire import TimeoutNow
+from cluster.consensus.pysyncobj_patches import now
 
 logger = logging.getLogger("quorate.consensus.transfer")
 

@@ -20,7 +20,7 @@ MAX_DESCRIPTOR = 65_536
 ERROR_BYTES = 2_000
 
 # The work gets a function to call between steps, which returns False once the parent has died.
-AsideWork = Callable[[Callable[[], bool]], None]
+BackgroundWork = Callable[[Callable[[], bool]], None]
 
 
 class ForkedChild:
@@ -29,7 +29,7 @@ class ForkedChild:
     def __init__(self) -> None:
         self._child = 0
 
-    async def run(self, work: AsideWork) -> None:
+    async def run(self, work: BackgroundWork) -> None:
         """Run `work` in a child and wait for it. Raises SnapshotError if the child fails."""
         reader, writer = os.pipe()
         parent = os.getpid()

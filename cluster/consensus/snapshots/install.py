@@ -15,15 +15,15 @@ from cluster.consensus.interface import (
     Adopt,
     ConsensusStartError,
     FatalError,
-    LoadsAside,
+    LoadsInBackground,
     ReplicatedMachine,
 )
-from cluster.consensus.library import now
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import FIX, Recovered
 from cluster.consensus.log.segments import DiskFullError
 from cluster.consensus.members.roster import Roster
 from cluster.consensus.network.wire import AppendReply, SnapshotChunk, SnapshotReply
+from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.acceptor import Acceptor
 
 from .file import SnapshotFile, SnapshotFileError
@@ -52,7 +52,7 @@ class Installer:
         self._receiver = receiver
         self._store = store
         self.run_aside: Callable[[Callable[[], None]], None] = lambda job: job()
-        if isinstance(machine, LoadsAside):
+        if isinstance(machine, LoadsInBackground):
             loads = machine
             receiver.load = lambda snapshot: loads.load(store.read(snapshot))
         self._no_room_until = 0.0
@@ -137,7 +137,7 @@ def restore(machine: ReplicatedMachine, store: SnapshotStore, snapshot: Snapshot
         raise FatalError(f"snapshot {snapshot.path} cannot be restored: {error}") from error
 
 
-async def restore_aside(
+async def restore_in_background(
     machine: ReplicatedMachine,
     store: SnapshotStore,
     snapshot: SnapshotFile,
@@ -145,7 +145,7 @@ async def restore_aside(
 ) -> None:
     """Load a snapshot at start-up, in a thread if possible, so that an embedding program can
     run."""
-    if not isinstance(machine, LoadsAside):
+    if not isinstance(machine, LoadsInBackground):
         restore(machine, store, snapshot)
         return
     try:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-from cluster.consensus.library import now
 from cluster.consensus.log.storage import Open, Storage
 from cluster.consensus.network.wire import EMPTY, Blob, SnapshotChunk, SnapshotReply
+from cluster.consensus.pysyncobj_patches import now
 
 from .store import SnapshotStore
 

@@ -16,12 +16,12 @@ from pathlib import Path
 from cluster.consensus.core import Core
 from cluster.consensus.host import Host
 from cluster.consensus.interface import ReplicatedMachine, SnapshotError
-from cluster.consensus.library import now
 from cluster.consensus.log.disk import Disk
 from cluster.consensus.log.storage import BufferedWriter
 from cluster.consensus.members.members import MemberList
+from cluster.consensus.pysyncobj_patches import now
 
-from .child import AsideWork
+from .child import BackgroundWork
 from .file import SnapshotFile, write_content
 from .store import TEMPORARY, SnapshotStore
 
@@ -170,7 +170,7 @@ class Snapshotter:
             self._compact()
         return index
 
-    async def _encode(self, path: Path, work: AsideWork) -> None:
+    async def _encode(self, path: Path, work: BackgroundWork) -> None:
         """Fork before the state can change, and wait for the child while its file keeps growing."""
         watch = asyncio.create_task(self._watch(path))
         self._core.run_soon()  # The fork is slow, so continue in the next loop iteration.

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.consensus.log.past import KeptPast
+from cluster.consensus.log.archive import LogArchive
 from cluster.consensus.log.storage import Open, Storage
 from cluster.consensus.members.members import MemberList
 
@@ -36,7 +36,7 @@ class SnapshotStore:
         self.folder = folder
         self.cluster_id = cluster_id
         self.rotten: set[int] = set()  # Indexes of snapshots found damaged; they are never sent.
-        self.past: KeptPast | None = None
+        self.past: LogArchive | None = None
 
     def all(self) -> list[SnapshotFile]:
         """List the snapshots, newest first, without validating them."""

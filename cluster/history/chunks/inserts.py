@@ -9,9 +9,11 @@ import sqlite3
 import zlib
 
 from cluster.history import schedule_runs
-from cluster.history.chunks import chunk, fresh, noted, signatures
+from cluster.history.chunks import chunk, signatures
+from cluster.history.chunks import notes_index as noted
+from cluster.history.chunks import recent_chunks as fresh
 from cluster.history.chunks.chunk import Chunk, Values
-from cluster.history.ended import Ended
+from cluster.history.finished_batch import Ended
 
 BAND_BITS = 12
 CHUNK_BYTES_MAX = 4 << 20  # encoded; larger ones are halved, so that a reader's memory is bounded

@@ -22,7 +22,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from cluster.history import booking, totals
+from cluster.history import totals
+from cluster.history import totals_writer as booking
 from cluster.history.chunks import chunk, postings
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import Inserts

@@ -20,15 +20,17 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from cluster.history import damage, functions, schedule_runs
+from cluster.history import damage, schedule_runs
+from cluster.history import step_journals as functions
 from cluster.history.chunks import chunk, merging
 from cluster.history.chunks.chunk import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS, Inserts
+from cluster.history.file_recovery import is_broken, renew
 from cluster.history.record import HistoryDamagedError, HistoryError
-from cluster.history.renewal import is_broken, renew
 from cluster.history.schema import failure, transaction
 from cluster.history.store import Standing, Store
-from cluster.history.transfer import cutting, gaps
+from cluster.history.transfer import gaps
+from cluster.history.transfer import piece_builder as cutting
 from cluster.history.transfer.gaps import Gap, LogPlace
 from cluster.history.transfer.missing import MissingHistory
 from cluster.history.transfer.piece import Piece, PieceError, Seal

@@ -12,8 +12,8 @@ import hashlib
 
 import msgspec
 
-from cluster.history.functions import StoredSteps
 from cluster.history.record import HistoryError, PastEvent
+from cluster.history.step_journals import StoredSteps
 from cluster.history.transfer.gaps import LogPlace
 
 ROWS_MAX = 2_000  # about ten milliseconds of work at either end

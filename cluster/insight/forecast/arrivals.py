@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 
+from cluster.history.retry_totals import DUE_STEP_MS
 from cluster.history.totals import DAY_MS
-from cluster.history.tries import DUE_STEP_MS
 
 Lane = tuple[str, str]  # queue and task
 

@@ -20,19 +20,19 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from cluster.consensus.snapshots.child import ERROR_BYTES, run_child
-from cluster.history import crews
-from cluster.history.crews import Count
-from cluster.history.ended import finished_of
+from cluster.history import worker_counts as crews
+from cluster.history.finished_batch import finished_of
 from cluster.history.record import Query
 from cluster.history.totals import DAY_MS, HOUR_MS, HOURS_KEPT, Stored, stored
+from cluster.history.worker_counts import Count
 from cluster.insight.forecast.arrivals import Lane
-from cluster.insight.forecast.left_out import UnknownNameError, require_known
-from cluster.insight.forecast.offspring import Traces, live_runs, read_traces
-from cluster.insight.forecast.seen import seen
-from cluster.insight.forecast.shifts import Shifts
-from cluster.insight.forecast.sight import look
-from cluster.insight.forecast.telling import Told, tell
-from cluster.insight.forecast.usual import DAYS, Usual
+from cluster.insight.forecast.child_jobs import Traces, live_runs, read_traces
+from cluster.insight.forecast.exclusions import UnknownNameError, require_known
+from cluster.insight.forecast.run_statistics import DAYS, Usual
+from cluster.insight.forecast.simulation_input import look
+from cluster.insight.forecast.simulation_results import Told, tell
+from cluster.insight.forecast.visibility import seen
+from cluster.insight.forecast.worker_patterns import Shifts
 from cluster.insight.forecast.workforce import ANYBODY, UnknownPoolError, Viewer, Wanted, Workforce
 from cluster.machine.state import State
 

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from cluster.actors.dispatch.queues.headroom import Room
-from cluster.insight.forecast.crowds import PLAIN, Apart, Crowds, lock
-from cluster.insight.forecast.usual import SAMPLES, Habit, Usual
+from cluster.insight.forecast.key_groups import PLAIN, Apart, Crowds, lock
+from cluster.insight.forecast.run_statistics import SAMPLES, Habit, Usual
 from cluster.insight.forecast.workforce import Workforce
 from cluster.machine.jobs.admission import Demand, demands, key_demands
 from cluster.machine.jobs.keys.table import Asks

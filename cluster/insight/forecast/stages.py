@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from cluster.insight.forecast.arrivals import Lane
-from cluster.insight.forecast.offspring import Brood, Trace, maker_of
+from cluster.insight.forecast.child_jobs import Brood, Trace, maker_of
 from cluster.machine.state import State
 from cluster.machine.workflows.table import Workflow
 

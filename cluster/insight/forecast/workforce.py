@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
-from cluster.history.crews import Queues
-from cluster.insight.forecast.shifts import Shifts
-from cluster.insight.scaling.same_code import LabelledPools
+from cluster.history.worker_counts import Queues
+from cluster.insight.forecast.worker_patterns import Shifts
+from cluster.insight.scaling.pool_identity import LabelledPools
 from cluster.insight.scaling.scaling import names_of
 from cluster.machine.model import WorkerSpec
 from cluster.machine.queues import SomeQueues

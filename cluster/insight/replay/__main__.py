@@ -16,22 +16,22 @@ from typing import Any
 import msgspec
 
 from cluster.backup import BackupError
-from cluster.backup.logs import utc
+from cluster.backup.kept_log import utc
 from cluster.backup.writable import require_writable
 from cluster.machine.levels import HIGHEST_LEVEL
 from quorate.wire.own_folders import OwnFolder
 from quorate.wire.parsing.moments_of_day import MomentError, past_moment
 
-from .acts import Act
+from .action_text import words_of
 from .bisect import Found, Range, find
 from .conditions import ConditionError, parse_condition
-from .guess import guess
+from .default_condition import guess
+from .idle_time import Quiet, with_quiet_end
 from .incident import export, unpack
 from .masking import Masks
-from .quiet import Quiet, with_quiet_end
-from .record import Record, leading_to, open_record
+from .operator_actions import Act
+from .recorded_log import Record, leading_to, open_record
 from .rehearsal import Mark, rehearse
-from .words import words_of
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -133,7 +133,7 @@ def _export(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], in
     until = args.until or guess(record, wanted)
     incident = export(record, until, wanted, args.into, scratch, masks)
     with OwnFolder("quorate-past-") as folder:
-        result = told_of_incident(args.into, folder)
+        result = replay_incident(args.into, folder)
     return {
         "to_file": str(args.into),
         **msgspec.to_builtins(incident),
@@ -155,7 +155,7 @@ def _require_place(file: Path) -> None:
 
 
 def _run(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
-    result = told_of_incident(args.file, scratch)
+    result = replay_incident(args.file, scratch)
     return result, int(_reproduces(result))
 
 
@@ -174,7 +174,7 @@ def _reproduces(result: dict[str, Any]) -> bool:
     return bool(result["found"] or result["already_at"])
 
 
-def told_of_incident(file: Path, scratch: Path) -> dict[str, Any]:
+def replay_incident(file: Path, scratch: Path) -> dict[str, Any]:
     """Replays an incident file and reports whether its condition still occurs with this release,
     which may have fixed it. Raises BackupError."""
     incident, folder = unpack(file, scratch)

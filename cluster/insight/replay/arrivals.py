@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from cluster.machine import views
-from cluster.machine.jobs.makers import split_tags
+from cluster.machine.jobs.creator_tags import split_tags
 from cluster.machine.model import JobSpec
 from cluster.machine.state import State
 
-from .acts import CLUSTER
 from .conditions import Thing
+from .operator_actions import CLUSTER
 
 MINUTE_MS = 60_000
 MINUTES_KEPT = 10

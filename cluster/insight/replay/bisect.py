@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from cluster.machine.state import State
 
-from .acts import Act, Acts
 from .arrivals import Arrivals, Arrived
 from .conditions import Oldest, alike, parse_condition
-from .record import Record, Start, Step, replay
+from .operator_actions import Act, Acts
+from .recorded_log import Record, Start, Step, replay
 
 SUSPECTS = 10
 

@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from cluster.backup import BackupError, Manifest
 from cluster.backup.bundle import PIECE_BYTES, measure, stream
-from cluster.backup.logs import KeptLog, stamp_ms, utc
+from cluster.backup.kept_log import KeptLog, stamp_ms, utc
 from cluster.backup.manifest import STATE
 from cluster.consensus import write_copy
 from cluster.consensus_settings import release
@@ -34,7 +34,7 @@ from cluster.machine.tables import Job
 from .bisect import Range
 from .conditions import parse_condition
 from .masking import Masks
-from .record import Record, Start, Step, replay
+from .recorded_log import Record, Start, Step, replay
 
 NOTE = "incident.json"
 FOLDER = "log"

@@ -22,8 +22,8 @@ from cluster.machine.access.payload_keys import SetPayloadKey
 from cluster.machine.access.tenants import SetQuotas
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.commands import Batch, Unreadable, decode_command
-from cluster.machine.jobs.job_changes import ChangeJob, Remade
-from cluster.machine.jobs.makers import MARK
+from cluster.machine.jobs.change_commands import ChangeJob, Remade
+from cluster.machine.jobs.creator_tags import MARK
 from cluster.machine.snapshot.format import BlockEntry
 
 T = TypeVar("T")

@@ -16,8 +16,8 @@ from cluster.machine.commands import Unreadable
 from cluster.machine.state import State
 
 from .differences import Difference, differences
-from .origin import name_of, origins
-from .record import Record, Start, Step, replay
+from .field_origins import name_of, origins
+from .recorded_log import Record, Start, Step, replay
 
 COMMANDS_MAX = 10
 

@@ -16,7 +16,7 @@ from cluster.machine.jobs.keys.table import KeyRow
 from cluster.machine.limits.table import Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.time.coming import Kind
+from cluster.machine.time.upcoming import Kind
 from cluster.policy.dispatch import Facts, may_start
 
 PORTION = 100  # lanes processed between yields to the event loop

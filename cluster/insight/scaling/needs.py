@@ -10,9 +10,9 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
-from cluster.insight.scaling.crews import Crews, Pool
 from cluster.insight.scaling.demand import Limits, Lot
 from cluster.insight.scaling.run_times import RunTimes
+from cluster.insight.scaling.worker_pools import Crews, Pool
 from cluster.machine.base.steps import Steps
 from cluster.machine.state import State
 from cluster.machine.workers.pools import PoolKey

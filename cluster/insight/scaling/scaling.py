@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
 from cluster.actors.dispatch.queues.ready import ReadyQueues
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
-from cluster.insight.scaling.crews import crews
 from cluster.insight.scaling.demand import Lot, waiting
-from cluster.insight.scaling.lead import MAX_MS, Lead
+from cluster.insight.scaling.lead_times import MAX_MS, Lead
 from cluster.insight.scaling.needs import Need, needs
+from cluster.insight.scaling.pool_identity import LabelledPools, SameCode
 from cluster.insight.scaling.run_times import Read, RunTimes
-from cluster.insight.scaling.same_code import LabelledPools, SameCode
-from cluster.machine.time.coming import Kind, coming
+from cluster.insight.scaling.worker_pools import crews
+from cluster.machine.time.upcoming import Kind, coming
 from cluster.machine.workers.placement import RESOURCE
 from cluster.machine.workers.pools import PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
-from cluster.projections.families import gauge
+from cluster.projections.prometheus import gauge
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric

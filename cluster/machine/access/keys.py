@@ -16,7 +16,7 @@ from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
 from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.shares import Usage, full_text
+from cluster.machine.base.tenant_quotas import Usage, full_text
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Ms
 

@@ -14,7 +14,7 @@ from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.named import NamedRows, forget_named
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import reduces
-from cluster.machine.base.shares import full_text
+from cluster.machine.base.tenant_quotas import full_text
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Ms
 from quorate.wire.parsing.references import BOUND_TASKS_MAX

@@ -11,7 +11,7 @@ from cluster.machine.base.levels import HOLDS, ISOLATION, SHARING
 from cluster.machine.base.named import Name, NamedRows, forget_named
 from cluster.machine.base.noun import SEALED_GROWTH, Noun
 from cluster.machine.base.registry import reduces
-from cluster.machine.base.shares import full_text
+from cluster.machine.base.tenant_quotas import full_text
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Ms
 

@@ -16,7 +16,7 @@ from cluster.machine.base.levels import HOLDS, ISOLATION, SHARING
 from cluster.machine.base.named import Name, NamedRows
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.shares import Usage, full_text, prefix_owner
+from cluster.machine.base.tenant_quotas import Usage, full_text, prefix_owner
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count, Ms
@@ -226,7 +226,7 @@ NOUN = Noun(
     tables=(Alerts, Incidents),
     commands=(MoveIncident, NoteSuccess),
     audited={SetAlert: "change"},
-    reducers=("alerts.incidents",),
+    reducers=("alerts.incident_transitions",),
     of_tenants=("alert",),
     forget=_forget,
     refusals={Rejected.FULL: ("conflict", full_text("alerts", Alerts.rows_max, Alerts.rows_share))},

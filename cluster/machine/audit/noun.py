@@ -1,7 +1,7 @@
 """Declares the resource type of the audit trail: its tables and commands."""
 
-from cluster.machine.audit.definitions import AuditDefinitions
-from cluster.machine.audit.shares import AuditShares
+from cluster.machine.audit.deleted_definitions import AuditDefinitions
+from cluster.machine.audit.tenant_retention import AuditShares
 from cluster.machine.audit.trail import Audit, NoteAct, Signed
 from cluster.machine.base.levels import HOLDS, SHARING
 from cluster.machine.base.noun import Noun
@@ -12,5 +12,5 @@ NOUN = Noun(
     later={HOLDS: (AuditShares, AuditDefinitions)},
     tables=(Audit, AuditShares, AuditDefinitions),
     commands=(Signed, NoteAct),
-    reducers=("audit.signed",),
+    reducers=("audit.signed_commands",),
 )

@@ -15,7 +15,7 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.base.noun import Forget, Noun
 from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.shares import Usage, full_text, prefix_owner
+from cluster.machine.base.tenant_quotas import Usage, full_text, prefix_owner
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count
 
@@ -30,7 +30,7 @@ Row = TypeVar("Row", bound=Struct)
 
 class NamedRows(Rows[str, Row]):
     """A table sorted by name. It holds `rows_max` rows, and beyond that limit each tenant still has
-    room for `rows_share` rows of its own: see `shares`."""
+    room for `rows_share` rows of its own: see `tenant_quotas`."""
 
     rows_max: ClassVar[int]
     rows_share: ClassVar[int] = 500

@@ -12,10 +12,10 @@ from cluster.machine.durable.questions import (
     TellQuestion,
     questions,
 )
-from cluster.machine.durable.records import ANSWER, Wait
+from cluster.machine.durable.step_journal import ANSWER, Wait
 from cluster.machine.durable.waking import end_wait, functions
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.moves import create_group
+from cluster.machine.jobs.job_transitions import create_group
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.machine.state import State
 from cluster.machine.tables import Job

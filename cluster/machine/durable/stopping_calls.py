@@ -8,10 +8,10 @@ call is only asked to stop. It ends as completed or cancelled when its worker sa
 from __future__ import annotations
 
 from cluster.machine.base.levels import ISOLATION
-from cluster.machine.durable.cancelling import FORCE_AFTER_MS
+from cluster.machine.durable.cancel_cleanup import FORCE_AFTER_MS
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.moves import extra_of
+from cluster.machine.jobs.job_transitions import extra_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.time.wheel import STOP

@@ -15,10 +15,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import ISOLATION
-from cluster.machine.base.records import lists_by_weight
-from cluster.machine.base.shares import Usage, prefix_owner
+from cluster.machine.base.snapshot_records import lists_by_weight
+from cluster.machine.base.tenant_quotas import Usage, prefix_owner
 from cluster.machine.durable.questions import Questions
-from cluster.machine.durable.records import (
+from cluster.machine.durable.step_journal import (
     LARGE_VALUE_BYTES,
     OWN,
     ROW_BYTES,

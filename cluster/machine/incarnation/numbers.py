@@ -19,10 +19,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cluster.machine.cluster_commands import BeginFencedLife
 from cluster.machine.commands import BeginLife, Command, RaiseLevel
 from cluster.machine.levels import COMMAND_LEVELS, ISOLATION, Common, MemberLevels
 from cluster.machine.state import State
-from cluster.machine.whole_cluster import BeginFencedLife
 from quorate.wire.parsing.limits import ATTEMPTS_SKIPPED_MIN, COUNT_MAX
 
 PLACES = 100_000

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from cluster.machine.access.own_tasks import own_task
+from cluster.machine.access.tenant_task_names import own_task
 from cluster.machine.jobs.keys.table import Asks, KeyRow, KeyUsage
 from cluster.machine.jobs.storage.rows import SpecRow
 from cluster.machine.levels import RELAYS, SHARING

@@ -13,14 +13,15 @@ from itertools import chain, compress, groupby, repeat
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
 from cluster.machine.commands import AssignJobs, AssignMany, CompleteJobs, CompleteMany
-from cluster.machine.effects import BeganTogether, Effects, Finished
-from cluster.machine.jobs import lifecycle, spending, turn_taking
+from cluster.machine.effects import Effects, Finished, StartedSlice
+from cluster.machine.jobs import lifecycle, spending
+from cluster.machine.jobs import lock_scheduling as turn_taking
 from cluster.machine.jobs.admission import admission, consecutive
-from cluster.machine.jobs.beside import has_any
-from cluster.machine.jobs.ending.holding import has_stopped
-from cluster.machine.jobs.ending.needs import finder, take_notes
-from cluster.machine.jobs.ending.together import ALIKE_MIN, complete_slices, may_stay_together
+from cluster.machine.jobs.ending.bulk_paths import BULK_JOBS_MIN, complete_slices, may_stay_in_slice
+from cluster.machine.jobs.ending.cancel_while_running import has_stopped
+from cluster.machine.jobs.ending.finished_side_data import finder, take_notes
 from cluster.machine.jobs.keys.unique import release_unique
+from cluster.machine.jobs.side_tables import has_any
 from cluster.machine.jobs.storage import slices
 from cluster.machine.limits import breakers
 from cluster.machine.results import NONE_REFUSED, PerJob, Rejected, Result, Settled
@@ -122,7 +123,7 @@ def _shares(
 ) -> Iterator[tuple[Sequence[int], Sequence[int]]]:
     """Split consecutive jobs by worker, unless the parts would be too small to be worth it."""
     is_shared = holders.count(holders[0]) < len(holders)
-    if not is_shared or len(holders) < ALIKE_MIN * len({*holders}):
+    if not is_shared or len(holders) < BULK_JOBS_MIN * len({*holders}):
         yield ids, holders
         return
     at = 0
@@ -189,14 +190,14 @@ def _start_run(
     if (
         (count >= slices.SLICE_JOBS_MIN or slices.is_edge(ids, of))
         and holders.count(holders[0]) == count
-        and may_stay_together(state.tables, ids)
+        and may_stay_in_slice(state.tables, ids)
     ):
         some = block.start_together(ids, holders[0], state.now_ms, timer, attempt)
     if some is not None:
         state.take_out(block, ids, some)
         workers[holders[0]].slices[some.like.id] = some
-        together = BeganTogether(state.tables.jobs, some.ended(), ids)
-        effects.jobs_assigned.add_unmade(some.like, count, together)
+        together = StartedSlice(state.tables.jobs, some.ended(), ids)
+        effects.jobs_assigned.add_lazy_run(some.like, count, together)
     else:
         rows = block.start(ids, holders, state.now_ms, timer, attempt)
         state.take_out(block, ids, rows)
@@ -268,7 +269,7 @@ def _complete(
 ) -> list[int]:
     """Record successful attempts, reported by the workers in `holders`. Returns the refused
     indexes."""
-    if len(holders) >= ALIKE_MIN and _complete_in_bulk(state, command, holders, effects):
+    if len(holders) >= BULK_JOBS_MIN and _complete_in_bulk(state, command, holders, effects):
         return []
     tables, timers, now_ms = state.tables, state.timers, state.now_ms
     live, workers = tables.jobs, tables.workers

@@ -12,18 +12,18 @@ import msgspec
 
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import at_once
-from cluster.machine.durable.calling import cancel_calls
-from cluster.machine.durable.repeating import has_begun, repeat
+from cluster.machine.durable.child_calls import cancel_calls
+from cluster.machine.durable.retrying_steps import has_begun, repeat
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.job_changes import ChangeJob
-from cluster.machine.jobs.links.urgency import (
+from cluster.machine.jobs.change_commands import ChangeJob
+from cluster.machine.jobs.links.priority_inheritance import (
     MOMENT_MS,
     PENDING,
     hurry,
     respec,
-    step_back,
     waited_for,
+    withdraw_ready_job,
 )
 from cluster.machine.model import changed_spec
 from cluster.machine.results import DONE, Rejected, Result
@@ -85,7 +85,7 @@ def run_at(state: State, job: Job, run_at_ms: int) -> None:
 def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> None:
     tables, changes = state.tables, command.changes
     if job.state == lifecycle.READY:
-        job = step_back(state, job, effects)
+        job = withdraw_ready_job(state, job, effects)
     run_at_ms = command.run_at_ms
     if changes.payload is not None:
         was_away = repay(state, job, changes.payload, effects)

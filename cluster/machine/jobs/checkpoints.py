@@ -15,7 +15,7 @@ from cluster.machine.base.columns import same_length
 from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import reduces
-from cluster.machine.base.shares import Usage, prefix_owner
+from cluster.machine.base.tenant_quotas import Usage, prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.results import NONE_REFUSED, Result, Settled
 

@@ -9,8 +9,8 @@ from cluster.machine.jobs.admission import Demand, demands, key_demands
 from cluster.machine.jobs.keys.table import asks_of
 from cluster.machine.limits.table import MS_NS
 from cluster.machine.state import State
-from cluster.machine.workers.offers import Places
 from cluster.machine.workers.placement import Wants
+from cluster.machine.workers.requirement_checks import Places
 
 if TYPE_CHECKING:
     from cluster.machine.views import JobView

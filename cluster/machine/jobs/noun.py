@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.levels import BASE_LEVEL, HOLDS, ISOLATION, MANY, PROMPT, RELAYS, SHARING
 from cluster.machine.base.noun import Noun
+from cluster.machine.jobs.change_commands import ChangeJob, CorrectCost, HoldJobs, RemakeJobs
 from cluster.machine.jobs.commands import (
     AssignJobs,
     AssignMany,
@@ -30,16 +31,15 @@ from cluster.machine.jobs.dead_letters.table import (
     RetryJobs,
 )
 from cluster.machine.jobs.ending.stopping import StoppingJobs
-from cluster.machine.jobs.job_changes import ChangeJob, CorrectCost, HoldJobs, RemakeJobs
 from cluster.machine.jobs.keys.relays import Relays, forget_relays
 from cluster.machine.jobs.keys.table import JobKeys, KeyColumns, KeyJobs
 from cluster.machine.jobs.links.requests import AssignNext, SubmitLinked
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
-from cluster.machine.jobs.measures import MeasureJobs
+from cluster.machine.jobs.lock_queues import Turns
 from cluster.machine.jobs.notes import JobNotes, NoteJobs
+from cluster.machine.jobs.resource_use import MeasureJobs
 from cluster.machine.jobs.spending import Spending
 from cluster.machine.jobs.storage.groups import SubmitJobs, SubmitMixed
-from cluster.machine.jobs.turns import Turns
 from cluster.machine.results import Rejected
 
 if TYPE_CHECKING:
@@ -144,14 +144,14 @@ NOUN = Noun(
     reducers=(
         "jobs.assignments",
         "jobs.changing",
-        "jobs.ending.unfinished",
+        "jobs.ending.failed_attempts",
         "jobs.immediate",
-        "jobs.ending.releaseless",
+        "jobs.ending.release_expiry",
         "jobs.keys.costs",
-        "jobs.keys.giving",
+        "jobs.keys.attaching",
         "jobs.links.linking",
         "jobs.links.next_jobs",
-        "jobs.remaking",
+        "jobs.redefinition",
         "jobs.submission",
     ),
     look=_audit_view,

@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import BILLS, RELAYS
-from cluster.machine.workers.rates import Spent, Use
+from cluster.machine.workers.prices import Spent, Use
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Finished

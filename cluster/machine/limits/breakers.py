@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.access.own_tasks import all_tasks, audited_name, own_task
+from cluster.machine.access.tenant_task_names import all_tasks, audited_name, own_task
 from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.shares import Usage, full_text
+from cluster.machine.base.tenant_quotas import Usage, full_text
 from cluster.machine.limits.table import MS_NS, Limit, Name, Rate, Subject, Value
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Count, Ms
@@ -214,7 +214,7 @@ def _close(state: State, row: Breaker) -> None:
     state.tables.job_keys.freed.append(row.subject)
 
 
-def stop_trying(state: State, job_id: int) -> None:
+def end_probe(state: State, job_id: int) -> None:
     """Let another probe start at once, because this one ended without a verdict on the outage."""
     table = state.tables.breakers
     for subject in [*table.probes.get(job_id, ())]:

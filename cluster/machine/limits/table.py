@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
-from cluster.machine.access.own_tasks import OF_TENANT, all_tasks, audited_name, task_owner
+from cluster.machine.access.tenant_task_names import OF_TENANT, all_tasks, audited_name, task_owner
 from cluster.machine.base.levels import BILLS, ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.ordered import Ordered
 from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.shares import Usage, full_text, prefix_owner
+from cluster.machine.base.tenant_quotas import Usage, full_text, prefix_owner
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import COUNT_MAX, Count, Ms
 
@@ -168,7 +168,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
         return self.kind == "task" and OF_TENANT in self.name
 
     @property
-    def is_odd_key(self) -> bool:
+    def has_key_rate_or_pause(self) -> bool:
         """Whether this key limit has a rate or a pause, and so needs more than a concurrency
         check."""
         return self.kind == "key" and bool(self.rate.count or self.paused_ms)
@@ -269,7 +269,7 @@ class Limits(Rows[Subject, Limit]):
         before = len(self._rows)
         old = self.find(row.subject)
         self.breakers += bool(row.breaker) - bool(old.breaker)
-        self.odd_keys += row.is_odd_key - old.is_odd_key
+        self.odd_keys += row.has_key_rate_or_pause - old.has_key_rate_or_pause
         self._put(row)
         self.usage.add(row.subject.owner, len(self._rows) - before)
         if row.is_own_task:
@@ -314,7 +314,9 @@ class Limits(Rows[Subject, Limit]):
     def check(self) -> None:
         assert not any(row.says_nothing for row in self._rows.values()), "an empty limit"
         assert self.breakers == sum(row.breaker > 0 for row in self._rows.values()), "breakers"
-        assert self.odd_keys == sum(row.is_odd_key for row in self._rows.values()), "odd keys"
+        assert self.odd_keys == sum(row.has_key_rate_or_pause for row in self._rows.values()), (
+            "odd keys"
+        )
         each = {row.name: row for row in self._rows.values() if row.kind == "key" and not row.value}
         assert each == self._each, "the index of limits for all values is wrong"
         names = Counter(row.name for row in self._rows.values() if row.kind == "key")

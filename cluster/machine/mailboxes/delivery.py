@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import ISOLATION
-from cluster.machine.base.shares import prefix_owner
-from cluster.machine.durable.records import (
+from cluster.machine.base.tenant_quotas import prefix_owner
+from cluster.machine.durable.step_journal import (
     HEARD,
     Function,
     GiveBack,
@@ -52,7 +52,7 @@ def open_mailbox(state: State, job_id: int, queue: str) -> Mailbox:
     return box
 
 
-def lack_of_room(
+def mailbox_limit_refusal(
     state: State, box: Mailbox | None, queue: str, size: int, factor: int = 1
 ) -> Rejected | None:
     """Return why the mailbox cannot grow by this size, or None. `factor` multiplies the limits."""
@@ -129,7 +129,7 @@ def _reply(state: State, job: Job, move: Reply, effects: Effects) -> Rejected | 
     if box is None or old is None:
         return 0  # Nobody can ask for this reply any more.
     new = replace(old, reply=move.value, is_rejected=move.rejects, replied_ms=max(state.now_ms, 1))
-    if fault := lack_of_room(state, box, box.queue, new.size - old.size, limits.HEADROOM):
+    if fault := mailbox_limit_refusal(state, box, box.queue, new.size - old.size, limits.HEADROOM):
         return fault
     box.received[new.id] = new
     state.tables.mailboxes.grow(box, new.size - old.size)
@@ -144,7 +144,7 @@ def _publish(state: State, job: Job, move: Publish, effects: Effects) -> Rejecte
     if box is not None and old is None and len(box.published) >= limits.STATE_NAMES_MAX:
         return Rejected.TOO_MANY_STATES
     growth = new.size - (0 if old is None else old.size)
-    if fault := lack_of_room(state, box, queue, growth, limits.HEADROOM):
+    if fault := mailbox_limit_refusal(state, box, queue, growth, limits.HEADROOM):
         return fault
     box = open_mailbox(state, job.id, queue)
     box.published[new.name] = new

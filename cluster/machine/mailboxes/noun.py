@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.noun import Noun
-from cluster.machine.durable.records import EventName, Text
+from cluster.machine.durable.step_journal import EventName, Text
 from cluster.machine.jobs.keys.table import KeySet
 from cluster.machine.jobs.links.requests import LinkedGroup
 from cluster.machine.jobs.notes import NoteText
@@ -57,7 +57,7 @@ NOUN = Noun(
     level=ISOLATION,
     tables=(Mailboxes,),
     commands=(SendMessage,),
-    reducers=("mailboxes.sending", "mailboxes.ending"),
+    reducers=("mailboxes.sending", "mailboxes.mailbox_retention"),
     forget=_forget,
     refusals={
         Rejected.MAILBOX_CLOSED: (

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from cluster.machine.base.registry import reduces
-from cluster.machine.base.shares import prefix_owner
 from cluster.machine.base.steps import at_once
+from cluster.machine.base.tenant_quotas import prefix_owner
 from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.ending.unfinished import cancelled_for
+from cluster.machine.jobs.ending.failed_attempts import cancelled_for
 from cluster.machine.jobs.keys.unique import find_request, remember_request
 from cluster.machine.jobs.links.linking import submit_linked
 from cluster.machine.jobs.links.requests import SubmitLinked
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.delivery import (
     deliver,
-    lack_of_room,
+    mailbox_limit_refusal,
     mailbox_of,
     open_mailbox,
 )
@@ -34,7 +34,7 @@ def send_message(state: State, command: SendMessage, effects: Effects) -> Result
     is_new = bool(command.groups) and not job_id
     size = Message(0, command.topic, command.payload, False, 0).size
     if is_new:
-        fault = lack_of_room(state, None, command.queue, size)
+        fault = mailbox_limit_refusal(state, None, command.queue, size)
     else:
         fault = _refusal(state, job_id, command.queue, size)
     if fault:
@@ -83,7 +83,7 @@ def _refusal(state: State, job_id: int, queue: str, size: int) -> Rejected | Non
         return Rejected.MAILBOX_CLOSED
     if box is not None and len(box.unread) >= limits.UNREAD_MAX:
         return Rejected.MAILBOX_FULL
-    return lack_of_room(state, box, queue, size)
+    return mailbox_limit_refusal(state, box, queue, size)
 
 
 def _create(state: State, command: SendMessage, effects: Effects) -> int | Rejected:

@@ -9,9 +9,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedList
 
-from cluster.machine.base.records import lists_by_weight
-from cluster.machine.base.shares import Usage
-from cluster.machine.durable.records import COMPLETED, Record
+from cluster.machine.base.snapshot_records import lists_by_weight
+from cluster.machine.base.tenant_quotas import Usage
+from cluster.machine.durable.step_journal import COMPLETED, Record
 from cluster.machine.jobs.links.watchers import Watched, Watcher
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ from cluster.machine.base.registry import reduces
 from cluster.machine.commands import StartBackfill, StopBackfill
 from cluster.machine.effects import Effects
 from cluster.machine.results import DONE, BackfillStarted, Rejected, Result
-from cluster.machine.schedules.chronicle import record
 from cluster.machine.schedules.overlap import tick, waiting_of
+from cluster.machine.schedules.recent_history import record
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, Waiting, nominals
 

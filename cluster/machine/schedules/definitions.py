@@ -18,8 +18,7 @@ from cluster.machine.commands import (
 from cluster.machine.effects import Effects
 from cluster.machine.levels import REPAIRS, SHARING
 from cluster.machine.results import DONE, Fired, Rejected, Result, Scheduled, Versioned
-from cluster.machine.schedules import links
-from cluster.machine.schedules.chronicle import record, record_missed
+from cluster.machine.schedules import run_links as links
 from cluster.machine.schedules.commands import NoteOmissions, PutOpenSchedule
 from cluster.machine.schedules.launching import (
     EXHAUSTED,
@@ -31,8 +30,9 @@ from cluster.machine.schedules.launching import (
     plan_of,
     unplan,
 )
-from cluster.machine.schedules.omissions import ScheduleOmissionTable
+from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
 from cluster.machine.schedules.overlap import offer_manual
+from cluster.machine.schedules.recent_history import record, record_missed
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.undo.schedules import keep_schedule

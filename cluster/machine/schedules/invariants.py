@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from cluster.machine.base.columns import is_increasing
 from cluster.machine.levels import SHARING
 from cluster.machine.schedules.backfills import KEPT_MAX, OPEN_MAX
-from cluster.machine.schedules.chronicle import EVENTS_MAX, OUTCOMES_MAX, outcomes
 from cluster.machine.schedules.definitions import MANUAL_MAX
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, is_used_up
 from cluster.machine.schedules.overlap import BUFFERED_MAX, LATE_MAX, has_room
+from cluster.machine.schedules.recent_history import EVENTS_MAX, OUTCOMES_MAX, outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ScheduleRow, Waiting
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from cluster.machine.commands import JobChanges
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.moves import bound_waiting, create_run
+from cluster.machine.jobs.job_transitions import attach_time_limits, create_run
 from cluster.machine.model import changed_spec
-from cluster.machine.schedules.chronicle import record
-from cluster.machine.schedules.links import follow
+from cluster.machine.schedules.recent_history import record
+from cluster.machine.schedules.run_links import follow
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.time.wheel import SCHEDULE
@@ -40,7 +40,7 @@ def launch(
         now_ms = state.now_ms
         expires_at_ms = now_ms + row.queue_timeout_ms if row.queue_timeout_ms else 0
         deadline_ms = now_ms + row.total_timeout_ms if row.total_timeout_ms else 0
-        bound_waiting(state, expires_at_ms, deadline_ms, (job,), (job_id,))
+        attach_time_limits(state, expires_at_ms, deadline_ms, (job,), (job_id,))
     row.last_fire_ms, row.last_job_id = nominal_ms, job_id
     row.run_count += 1
     record(state, row, effects, kind, nominal_ms=nominal_ms, job_id=job_id)

@@ -25,8 +25,8 @@ from cluster.machine.schedules.commands import (
     StopBackfill,
     TriggerSchedule,
 )
-from cluster.machine.schedules.links import ScheduleLinkTable
-from cluster.machine.schedules.omissions import ScheduleOmissionTable
+from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
+from cluster.machine.schedules.run_links import ScheduleLinkTable
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -12,12 +12,12 @@ from cluster.machine.base.registry import reduces
 from cluster.machine.commands import FireSchedule, ReplanSchedule, SetReleases
 from cluster.machine.effects import Effects
 from cluster.machine.results import DONE, Fired, Rejected, Result
-from cluster.machine.schedules.chronicle import record, record_missed
 from cluster.machine.schedules.launching import EXHAUSTED, MAX_EXECUTIONS, end, plan_next, unplan
 from cluster.machine.schedules.overlap import IMPATIENT, add_late, offer_planned, release
+from cluster.machine.schedules.recent_history import record, record_missed
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
-from cluster.machine.time.schedules import forget_those_passed, without_those_that_ran
+from cluster.machine.time.schedules import forget_old_early_runs, split_off_early_runs
 
 RAN_AHEAD = "ran_ahead"
 
@@ -43,7 +43,7 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
     if row.ran_ahead is not None:
         launches = _not_run_yet(state, row, launches, effects)
         late = _not_run_yet(state, row, late, effects)
-        forget_those_passed(row)
+        forget_old_early_runs(row)
     first_id = _start(state, row, launches, late, effects)
     if launches:
         effects.schedule_lags_ms.append(state.now_ms - command.expected_fire_ms)
@@ -57,7 +57,7 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
 
 def _not_run_yet(state: State, row: ScheduleRow, line: list[int], effects: Effects) -> list[int]:
     """Filter out, and record as skipped, the occurrences that ran while the clock was ahead."""
-    left, ran = without_those_that_ran(row, line)
+    left, ran = split_off_early_runs(row, line)
     for nominal_ms in ran:
         record(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=RAN_AHEAD)
     return left

@@ -17,15 +17,15 @@ from typing import Any
 from msgspec import Struct
 
 from cluster.machine.commands import JobChanges
-from cluster.machine.durable.cancelling import begin_clean_up, has_clean_up
+from cluster.machine.durable.cancel_cleanup import begin_clean_up, has_clean_up
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.holding import end_run
-from cluster.machine.jobs.ending.unfinished import cancelled_for
-from cluster.machine.jobs.moves import cancel_one, extra_of
+from cluster.machine.jobs.ending.cancel_while_running import end_run
+from cluster.machine.jobs.ending.failed_attempts import cancelled_for
+from cluster.machine.jobs.job_transitions import cancel_one, extra_of
 from cluster.machine.levels import HOLDS
-from cluster.machine.schedules.chronicle import note_outcome, record
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, UNCHANGED, drop_planned, launch
+from cluster.machine.schedules.recent_history import note_outcome, record
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ManualRun, ScheduleRow, Waiting, new_waiting
 from cluster.machine.time.wheel import BACKFILL, STOP

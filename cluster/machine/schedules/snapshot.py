@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Sequence
 
-from cluster.machine.schedules.entries import BackfillEntry, ScheduleEntry
+from cluster.machine.schedules.snapshot_entries import BackfillEntry, ScheduleEntry
 from cluster.machine.tables import Backfill, ScheduleRow, Waiting, new_waiting, nominals
 
 NOTHING = new_waiting()

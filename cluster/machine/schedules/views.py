@@ -8,12 +8,12 @@ from itertools import islice
 from msgspec import Struct
 
 from cluster.machine.base.ordered import Search
-from cluster.machine.base.pages import first_by
+from cluster.machine.base.pagination import first_by
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.requests import Callback, Needs
 from cluster.machine.model import JobSpec, ScheduleEvent
 from cluster.machine.queues import SomeQueues
-from cluster.machine.schedules.chronicle import outcomes
+from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ScheduleRow
 from cluster.plan import Plan

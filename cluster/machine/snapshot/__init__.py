@@ -13,9 +13,9 @@ from typing import Any, cast
 
 import msgspec
 
-from cluster.machine.base.records import lists, lists_by_weight
 from cluster.machine.base.registry import RecordTable, Table
-from cluster.machine.durable.records import encode_with_values
+from cluster.machine.base.snapshot_records import lists, lists_by_weight
+from cluster.machine.durable.step_journal import encode_with_values
 from cluster.machine.durable.table import Functions
 from cluster.machine.jobs.storage.columns import job_columns, weight
 from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION

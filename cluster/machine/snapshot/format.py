@@ -14,9 +14,9 @@ from cluster.machine.base.registry import RecordTable
 from cluster.machine.jobs.storage.columns import JobColumns
 from cluster.machine.levels import BASE_LEVEL
 from cluster.machine.model import JobSpec
-from cluster.machine.schedules.entries import ScheduleEntry
+from cluster.machine.schedules.snapshot_entries import ScheduleEntry
 from cluster.machine.tables import Tables, Totals
-from cluster.machine.time.leaps import Leap
+from cluster.machine.time.time_jumps import Leap
 
 FORMAT = 1
 _TABLES = Tables().standalone

@@ -18,8 +18,8 @@ from cluster.machine.jobs.keys.unique import REQUEST, UNIQUE, KeyRecord, UniqueR
 from cluster.machine.jobs.storage.columns import Column, JobColumns, at, job_extra, job_rows, spread
 from cluster.machine.levels import REPAIRS, refusal
 from cluster.machine.model import JobSpec
-from cluster.machine.schedules.entries import ScheduleEntry
 from cluster.machine.schedules.snapshot import schedule_row
+from cluster.machine.schedules.snapshot_entries import ScheduleEntry
 from cluster.machine.snapshot.blocks import block_of, bound
 from cluster.machine.snapshot.format import (
     FORMAT,

@@ -9,18 +9,22 @@ from cluster.machine import locks
 from cluster.machine.base.steps import Steps
 from cluster.machine.checkins import PREFIX as CHECKIN
 from cluster.machine.checkins import expected
-from cluster.machine.durable import retention
-from cluster.machine.durable.backlogs import PREFIX as BACKLOG
+from cluster.machine.durable import event_retention as retention
+from cluster.machine.durable.event_backlogs import PREFIX as BACKLOG
 from cluster.machine.durable.table import PREFIX as PAST_EVENT
 from cluster.machine.durable.waking import forget_event
 from cluster.machine.effects import Effects
 from cluster.machine.events import PREFIX as EVENT
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.unfinished import DEADLINE_TEXT, clean_up_after_deadline, due_now
+from cluster.machine.jobs.ending.failed_attempts import (
+    DEADLINE_TEXT,
+    clean_up_after_deadline,
+    due_now,
+)
+from cluster.machine.jobs.job_transitions import end_waiting
 from cluster.machine.jobs.keys.unique import forget_keys
-from cluster.machine.jobs.moves import end_waiting
 from cluster.machine.locks import PREFIX as LOCK
-from cluster.machine.mailboxes import ending as mailboxes
+from cluster.machine.mailboxes import mailbox_retention as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX
 from cluster.machine.schedules.overlap import stop_overdue, ticks_due
 from cluster.machine.state import State

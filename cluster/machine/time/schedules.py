@@ -12,12 +12,12 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from cluster.machine.schedules.chronicle import OUTCOMES_MAX, outcomes, shift_outcomes
 from cluster.machine.schedules.launching import EXHAUSTED
+from cluster.machine.schedules.recent_history import OUTCOMES_MAX, outcomes, shift_outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow, nominals
-from cluster.machine.time.leaps import lived
 from cluster.machine.time.shift import Shift, is_named
+from cluster.machine.time.time_jumps import lived
 from cluster.plan import Plan, Trigger
 
 KEPT_MS = 31 * 86_400_000
@@ -117,7 +117,7 @@ def _ran(state: State, row: ScheduleRow, shift: Shift, after_ms: int) -> Iterato
                 yield event.nominal_ms, min(event.last_ms, late_ms)
 
 
-def without_those_that_ran(row: ScheduleRow, line: list[int]) -> tuple[list[int], list[int]]:
+def split_off_early_runs(row: ScheduleRow, line: list[int]) -> tuple[list[int], list[int]]:
     """Split the occurrences into those that must still run and those that already ran early."""
     left: list[int] = []
     ran: list[int] = []
@@ -135,7 +135,7 @@ def _has_run(row: ScheduleRow, nominal_ms: int) -> bool:
     return any(first_ms <= nominal_ms <= last_ms for first_ms, last_ms in _spans(row))
 
 
-def forget_those_passed(row: ScheduleRow) -> None:
+def forget_old_early_runs(row: ScheduleRow) -> None:
     """Forget early runs 31 days after their nominal time. Until then time may be set back again."""
     spans = row.ran_ahead
     while spans and spans[1] <= row.accounted_ms - KEPT_MS:

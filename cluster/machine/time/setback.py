@@ -21,10 +21,10 @@ from cluster.machine.base.levels import RELAYS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.tables import Block, Job
-from cluster.machine.time.leaps import LEAP_MS, until, with_leap
+from cluster.machine.time.rearming import Rearmed
 from cluster.machine.time.schedules import set_schedule_back
 from cluster.machine.time.shift import Shift, is_named, set_extra_back
-from cluster.machine.time.timers import Rearmed
+from cluster.machine.time.time_jumps import LEAP_MS, until, with_leap
 
 POSTPONE = lifecycle.transitions("postpone")
 POSTPONE_RETRY = lifecycle.transitions("postpone_retry")

@@ -7,21 +7,21 @@ from itertools import groupby, pairwise
 from operator import sub
 from typing import TYPE_CHECKING, NamedTuple
 
-from cluster.machine.effects import UNDONE, Ended, EndedTogether
+from cluster.machine.effects import UNDONE, Ended, EndedSlice
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.beside import has_any
+from cluster.machine.jobs.side_tables import has_any
 from cluster.machine.jobs.storage.blocks import BLOCK_JOBS_MIN, Block, cuts
 from cluster.machine.jobs.storage.columns import spread
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.slices import Slice, ends_of
 from cluster.machine.time.wheel import BLOCK_DUE
-from cluster.machine.undo.former import due_again_ms
+from cluster.machine.undo.before_image import due_again_ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.model import JobSpec
     from cluster.machine.state import State
-    from cluster.machine.undo.former import Former
+    from cluster.machine.undo.before_image import Former
 
 
 class Run(NamedTuple):
@@ -109,7 +109,7 @@ def _report_undone(block: Block, run: Run, finished_ms: int, effects: Effects) -
     was = lifecycle.CANCELLED
     like = Job(block.id, block.kind, run.payloads[0], was, run.created_ms, run.run_at_ms)
     some = Slice(like, block.payloads, block.ends, 0, 0, 0)
-    ended = EndedTogether(some, run.ids, finished_ms, (), was, UNDONE)
+    ended = EndedSlice(some, run.ids, finished_ms, (), was, UNDONE)
     if not isinstance(effects.jobs_undone, Ended):  # Most batches need only a plain list.
         effects.jobs_undone = Ended(effects.jobs_undone)
-    effects.jobs_undone.add_unmade(ended.first(), block.live, ended)
+    effects.jobs_undone.add_lazy_run(ended.first(), block.live, ended)

@@ -16,7 +16,7 @@ import msgspec
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.model import JobSpec
 from cluster.machine.results import Rejected
-from cluster.machine.undo.former import queues_in
+from cluster.machine.undo.before_image import queues_in
 from cluster.machine.undo.log import APART, UndoLog, UndoPage
 
 if TYPE_CHECKING:

@@ -16,15 +16,15 @@ from msgspec.structs import replace
 
 from cluster.machine.audit.trail import Label
 from cluster.machine.base.levels import ISOLATION
-from cluster.machine.base.records import lists_by_weight
-from cluster.machine.base.shares import Usage
+from cluster.machine.base.snapshot_records import lists_by_weight
+from cluster.machine.base.tenant_quotas import Usage
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import letter_weight
-from cluster.machine.undo.former import (
+from cluster.machine.undo.before_image import (
     SKIPPED,
     Former,
-    decode_former,
-    former_of,
+    before_image_of,
+    decode_before_image,
     ids_in,
     letters_of,
     mark,
@@ -131,7 +131,7 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
         return self.tried, 1, self.first
 
     def former(self) -> Former:
-        return decode_former(self.data)
+        return decode_before_image(self.data)
 
     def named(self) -> list[int]:
         """Return the job ids of a "followed" or "left" page."""
@@ -231,7 +231,7 @@ class UndoLog:
             if count:
                 yield
             ran = tuple(each.job.id for each in some if each.job.state == lifecycle.RUNNING)
-            former = former_of(state, some, waits)
+            former = before_image_of(state, some, waits)
             if not self._gives_up(state, former):
                 self.write(kind, former, ran)
 
@@ -259,7 +259,7 @@ class UndoLog:
 
     def before_replay(self, state: State, job_ids: Iterable[int]) -> Former | None:
         letters = self.letters(state, job_ids)
-        return former_of(state, letters) if letters else None
+        return before_image_of(state, letters) if letters else None
 
     def keep_replayed(self, state: State, former: Former) -> None:
         """Record the before-images of those dead letters that were actually replayed."""

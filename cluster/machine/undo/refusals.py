@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.base.levels import BILLS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.lines import live_before
+from cluster.machine.jobs.keys.predecessors import live_before
 from cluster.machine.jobs.keys.unique import can_hold_again
+from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.jobs.links.tables import CALLBACKS
-from cluster.machine.jobs.links.urgency import PENDING
 from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
 from cluster.machine.results import Rejected
 from cluster.machine.time.shift import is_named
-from cluster.machine.undo.former import Former, mark
-from cluster.machine.undo.rejoining import can_rejoin, have_begun, undos_of
+from cluster.machine.undo.before_image import Former, mark
+from cluster.machine.undo.workflow_reattachment import can_rejoin, have_begun, undos_of
 
 if TYPE_CHECKING:
-    from cluster.machine.durable.callers import Caller
-    from cluster.machine.durable.records import Function
+    from cluster.machine.durable.call_table import Caller
+    from cluster.machine.durable.step_journal import Function
     from cluster.machine.jobs.checkpoints import Checkpoint
     from cluster.machine.jobs.dead_letters.table import DeadJob
     from cluster.machine.jobs.links.tables import Callbacks, Dependents
@@ -79,13 +79,16 @@ def foreseen(state: State, page: UndoPage) -> dict[int, int]:
         return dict.fromkeys(have_begun(state, page.named()), int(Rejected.NOT_READY))
     if page.kind not in ("cancelled", "replayed"):
         return {}
-    former, why = page.former(), why_gone if page.kind == "cancelled" else why_replayed_stays
+    former, why = (
+        page.former(),
+        why_not_restorable if page.kind == "cancelled" else why_replay_not_revertible,
+    )
     beside = Beside.of(state, page, former, [])
     codes = {each.job.id: why(state, each, beside) for each in former.jobs()}
     return {job_id: code for job_id, code in codes.items() if code and code not in NOT_YET}
 
 
-def why_gone(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
+def why_not_restorable(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
     """Return why a cancelled job cannot be restored, or None."""
     job, extra, tables = letter.job, letter.job.extra, state.tables
     if job.id in tables.jobs or job.id in tables.dead:
@@ -149,7 +152,7 @@ def _is_begun(state: State, undos: Sequence[int], beside: Beside) -> bool:
     return bool(begun)
 
 
-def why_replayed_stays(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
+def why_replay_not_revertible(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
     """Return why a replayed job cannot become a dead letter again, or None."""
     job_id, tables = letter.job.id, state.tables
     job = tables.jobs.row(job_id)

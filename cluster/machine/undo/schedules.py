@@ -8,12 +8,12 @@ import msgspec
 from msgspec import Struct
 
 from cluster.machine.results import Rejected
-from cluster.machine.schedules.chronicle import record
 from cluster.machine.schedules.commands import Omissions
-from cluster.machine.schedules.entries import ScheduleEntry
-from cluster.machine.schedules.links import ScheduleLinks
-from cluster.machine.schedules.omissions import ScheduleOmissionTable
+from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
+from cluster.machine.schedules.recent_history import record
+from cluster.machine.schedules.run_links import ScheduleLinks
 from cluster.machine.schedules.snapshot import schedule_entry, schedule_row
+from cluster.machine.schedules.snapshot_entries import ScheduleEntry
 from cluster.machine.time.wheel import BACKFILL, SCHEDULE
 from cluster.machine.undo.log import UndoLog, UndoPage
 
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from cluster.machine.tables import ScheduleRow
 
 
-class FormerSchedule(Struct, array_like=True, gc=False):
+class ScheduleBeforeImage(Struct, array_like=True, gc=False):
     entry: ScheduleEntry
     links: ScheduleLinks
 
 
-class FormerOpenSchedule(FormerSchedule, array_like=True, gc=False):
+class FormerOpenSchedule(ScheduleBeforeImage, array_like=True, gc=False):
     """A before-image with omitted options. It is a separate type so that pages written at older
     feature levels keep their bytes."""
 
@@ -45,7 +45,9 @@ def keep_schedule(state: State, undo_id: int, row: ScheduleRow) -> None:
     log.writes_to = undo_id
     entry, omissions = schedule_entry(row), state.tables[ScheduleOmissionTable].find(row.id)
     data = _encode(
-        FormerOpenSchedule(entry, links, omissions) if omissions else FormerSchedule(entry, links)
+        FormerOpenSchedule(entry, links, omissions)
+        if omissions
+        else ScheduleBeforeImage(entry, links)
     )
     log.write_page(UndoPage(0, 0, "schedule", 1, data))
 

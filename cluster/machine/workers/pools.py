@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.base.registry import Rows
-from cluster.machine.base.shares import prefix_owner
+from cluster.machine.base.tenant_quotas import prefix_owner
 from cluster.machine.model import WorkerSpec
 from cluster.plan import Ms
 
@@ -70,7 +70,7 @@ class PastPools(Rows[PoolKey, PastPool]):
             del self._rows[most[0]]
 
     def forget_tenant(self, tenant: str) -> None:
-        for key in [key for key in self._rows if key[1][0].startswith(f"{tenant}.")]:
+        for key in [key for key in self._rows if key[1] and key[1][0].startswith(f"{tenant}.")]:
             del self._rows[key]
 
 

@@ -20,7 +20,7 @@ from cluster.machine.model import WorkerSpec
 from cluster.machine.queues import SomeQueues
 from cluster.machine.results import DONE, Registered, Rejected, Result
 from cluster.machine.workers.pools import PastPools
-from cluster.machine.workers.rates import Rate, rate_of
+from cluster.machine.workers.prices import Rate, rate_of
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

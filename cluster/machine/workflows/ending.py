@@ -9,8 +9,8 @@ from cluster.machine.jobs.ending.outcomes import JobEnd, encode_outcome
 from cluster.machine.levels import HOLDS
 from cluster.machine.state import State
 from cluster.machine.workflows.conditions import unmet
-from cluster.machine.workflows.handling import BAD, unhandled
-from cluster.machine.workflows.judging import output_of
+from cluster.machine.workflows.failure_handling import BAD, unhandled
+from cluster.machine.workflows.step_readiness import output_of
 from cluster.machine.workflows.table import Workflow
 
 REASON_CHARACTERS_MAX = 500
@@ -45,7 +45,7 @@ def is_told(state: State, flow: Workflow, place: int) -> bool:
     return place in state.tables.workflows.graphs[flow.id].told
 
 
-def end_whole(state: State, flow: Workflow, place: int, payload: bytes) -> None:
+def end_nested_workflow(state: State, flow: Workflow, place: int, payload: bytes) -> None:
     """End the step that stands for a nested workflow, according to how the nested steps ended."""
     ends = [edge.step for edge in flow.plans[place].after]
     bad = [step for step in ends if flow.steps[step].state in BAD]

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
-from cluster.machine.durable import retention
+from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.waking import hear
 from cluster.machine.effects import Effects
 from cluster.machine.events import PREFIX as EVENT
@@ -19,7 +19,7 @@ from cluster.machine.workflows.ending import complete
 from cluster.machine.workflows.pausing import end_pause
 from cluster.machine.workflows.running import advance
 from cluster.machine.workflows.table import AWAITED, PAUSE, RUNNING
-from cluster.machine.workflows.waiting import time_is_up
+from cluster.machine.workflows.wait_steps import end_timed_out_wait
 from cluster.plan import key_bucket
 
 DELIVERED_AT_ONCE = 500
@@ -151,5 +151,5 @@ def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Steps[
         step.due_ms = state.now_ms + LAST_CHANCE_MS
         state.timers.expire_key(AWAITED + key, step.due_ms)
         return
-    time_is_up(state, flow, place)
+    end_timed_out_wait(state, flow, place)
     yield from advance(state, flow, effects, place)

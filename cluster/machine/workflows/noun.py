@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.levels import CORRECTIONS, SHARING
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.shares import full_text
+from cluster.machine.base.tenant_quotas import full_text
 from cluster.machine.jobs import lifecycle
 from cluster.machine.results import Rejected
 from cluster.machine.workflows.commands import (

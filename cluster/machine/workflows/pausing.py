@@ -11,7 +11,7 @@ from cluster.machine.state import State
 from cluster.machine.workflows.commands import PauseWorkflow
 from cluster.machine.workflows.running import advance, create_items
 from cluster.machine.workflows.table import RUNNING, Workflow
-from cluster.machine.workflows.waiting import bound_pause
+from cluster.machine.workflows.wait_steps import arm_pause_deadline
 
 
 @reduces(PauseWorkflow)
@@ -23,7 +23,7 @@ def pause_workflow(state: State, command: PauseWorkflow, effects: Effects) -> St
         return Rejected.FINISHED
     if command.paused:
         flow.paused_ms = flow.paused_ms or max(state.now_ms, 1)
-        bound_pause(state, flow)
+        arm_pause_deadline(state, flow)
     else:
         flow.paused_ms = 0
         yield from go_on(state, flow, effects)

@@ -7,8 +7,8 @@ import msgspec
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcomes import JobEnd, encode_outcome
 from cluster.machine.levels import CORRECTIONS
+from cluster.machine.workflows.compensation import tag_of
 from cluster.machine.workflows.table import WAITING, Workflow
-from cluster.machine.workflows.undoing import tag_of
 
 NULL = msgspec.Raw(b"null")
 

@@ -6,24 +6,24 @@ from collections.abc import Iterator
 
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
-from cluster.machine.durable.cancelling import begin_clean_up
-from cluster.machine.durable.repeating import why_not_repeated
+from cluster.machine.durable.cancel_cleanup import begin_clean_up
+from cluster.machine.durable.retrying_steps import why_not_retryable
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import forget_dead, go_on
+from cluster.machine.jobs.job_transitions import cancel_one
 from cluster.machine.jobs.keys.unique import find_request, remember_request
 from cluster.machine.jobs.links.watchers import Watcher
-from cluster.machine.jobs.moves import cancel_one
 from cluster.machine.jobs.storage.groups import SubmitJobs
 from cluster.machine.levels import HOLDS
 from cluster.machine.results import DONE, Rejected, Result, Submitted
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import CancelWorkflow, RetryWorkflow, SubmitWorkflow
+from cluster.machine.workflows.failure_handling import BAD, has_begun_without, unhandled
 from cluster.machine.workflows.graph import NOBODY
-from cluster.machine.workflows.handling import BAD, has_begun_without, unhandled
-from cluster.machine.workflows.keys import hold_key, holder
 from cluster.machine.workflows.running import advance, begin_anew, create_items, reopen, start_clock
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
+from cluster.machine.workflows.workflow_keys import hold_key, holder
 
 CANCELLED_AT_ONCE = 500
 
@@ -128,7 +128,7 @@ def _retry_refusal(state: State, flow: Workflow, places: set[int]) -> Rejected |
         for job_id in filter(state.tables.dead.__contains__, (step.job_id, *step.bad)):
             if state.tables.callers.stopping_of(job_id):
                 return Rejected.CALLS_STOPPING
-            if refused := why_not_repeated(state, job_id):
+            if refused := why_not_retryable(state, job_id):
                 return refused
     return None
 

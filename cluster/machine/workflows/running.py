@@ -15,27 +15,7 @@ from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.ending import (
-    REASON_CHARACTERS_MAX,
-    TOO_LATE,
-    end_step,
-    end_whole,
-    is_told,
-)
-from cluster.machine.workflows.handling import NOT_NEEDED, failures, has_begun_without, is_idle
-from cluster.machine.workflows.items import lay_out, leave_list, take_payloads
-from cluster.machine.workflows.judging import (
-    StepError,
-    Verdict,
-    judge,
-    judge_whole,
-    payload_of,
-    require_levels,
-)
-from cluster.machine.workflows.keys import hold_key, leave_key
-from cluster.machine.workflows.progress import items_output
-from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
-from cluster.machine.workflows.undoing import (
+from cluster.machine.workflows.compensation import (
     create_undo,
     keep_for_undo,
     leave_run,
@@ -43,7 +23,32 @@ from cluster.machine.workflows.undoing import (
     undo_ended,
     undo_items,
 )
-from cluster.machine.workflows.waiting import begin_waiting, bound_pause
+from cluster.machine.workflows.ending import (
+    REASON_CHARACTERS_MAX,
+    TOO_LATE,
+    end_nested_workflow,
+    end_step,
+    is_told,
+)
+from cluster.machine.workflows.failure_handling import (
+    NOT_NEEDED,
+    failures,
+    has_begun_without,
+    is_idle,
+)
+from cluster.machine.workflows.map_items import copy_unread_items, lay_out, take_payloads
+from cluster.machine.workflows.progress import items_output
+from cluster.machine.workflows.step_readiness import (
+    StepError,
+    Verdict,
+    check_nesting_depth,
+    judge,
+    judge_with_nesting,
+    payload_of,
+)
+from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
+from cluster.machine.workflows.wait_steps import arm_pause_deadline, begin_waiting
+from cluster.machine.workflows.workflow_keys import hold_key, leave_key
 
 UNBOUNDED = 1 << 62
 # Limits the payloads of steps that start together, as each gets a copy of its inputs.
@@ -116,7 +121,7 @@ def _judge(state: State, flow: Workflow, place: int, room: int, effects: Effects
     try:
         if state.level >= HOLDS:
             graph = state.tables.workflows.graphs[flow.id]
-            verdict, cause = judge_whole(state.level, flow, graph, place)
+            verdict, cause = judge_with_nesting(state.level, flow, graph, place)
         else:
             verdict, cause = judge(flow, plan)
     except StepError as error:
@@ -154,9 +159,9 @@ def _start(state: State, flow: Workflow, place: int, room: int, effects: Effects
             return size
         payload = payload_of(state.level, flow, plan)
         if state.level >= CORRECTIONS:
-            require_levels(plan, [payload])
+            check_nesting_depth(plan, [payload])
         if plan.is_whole:
-            end_whole(state, flow, place, payload)
+            end_nested_workflow(state, flow, place, payload)
             return len(payload)
     except StepError as error:
         end_step(state, flow, place, FAILED, str(error))
@@ -169,7 +174,7 @@ def _start(state: State, flow: Workflow, place: int, room: int, effects: Effects
 def start_clock(state: State, flow: Workflow) -> None:
     """Set the workflow's deadline to its full timeout from now."""
     flow.deadline_ms = state.now_ms + flow.timeout_ms if flow.timeout_ms else 0
-    bound_pause(state, flow)
+    arm_pause_deadline(state, flow)
 
 
 def _is_too_late(flow: Workflow, plan: StepPlan, now_ms: int) -> bool:
@@ -399,10 +404,10 @@ def _reset_dependents(state: State, flow: Workflow, first: int) -> None:
         again.add(place)
         flow.unjudged = True
     if state.level >= HOLDS:
-        wait_anew(state, flow)
+        reset_skipped_waits(state, flow)
 
 
-def wait_anew(state: State, flow: Workflow) -> None:
+def reset_skipped_waits(state: State, flow: Workflow) -> None:
     """Reset the skipped wait steps, because after a retry they may be needed again."""
     for place in state.tables.workflows.graphs[flow.id].waits:
         if flow.steps[place].state == lifecycle.SKIPPED:
@@ -415,7 +420,7 @@ def begin_anew(state: State, flow: Workflow, place: int) -> None:
     for job_id in state.tables.workflows.leave_jobs(flow, place):
         forget_dead(state, job_id)
     if place in state.tables.workflows.graphs[flow.id].lists:
-        leave_list(state.level, flow, place)
+        copy_unread_items(state.level, flow, place)
     flow.steps[place] = Step()
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from cluster.machine.base.shares import Usage, prefix_owner
+from cluster.machine.base.tenant_quotas import Usage, prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.watchers import Watched, Watcher
 from cluster.machine.workflows.commands import StepPlan
@@ -66,7 +66,7 @@ class Step(Struct, array_like=True, gc=False):
     undo_runs: dict[int, tuple[int, int]] = {}
     undo_bad: dict[int, bytes] = {}
     unmet: list[str] = []  # the conditions of later steps that the output does not meet
-    # For a map step (see `items.py`): the number of items not yet decoded, the chunk offsets in
+    # For a map step (see `map_items.py`): the number of items not yet decoded, the chunk offsets in
     # reverse order, and the constant parts of the payload.
     unread: int = 0
     cuts: list[int] = []

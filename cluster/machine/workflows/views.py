@@ -11,11 +11,11 @@ from cluster.machine.queues import SomeQueues
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.conditions import Condition
-from cluster.machine.workflows.handling import BAD, unhandled
-from cluster.machine.workflows.judging import output_of
-from cluster.machine.workflows.keys import stored_key
+from cluster.machine.workflows.failure_handling import BAD, unhandled
 from cluster.machine.workflows.progress import items_output
+from cluster.machine.workflows.step_readiness import output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
+from cluster.machine.workflows.workflow_keys import stored_key
 
 
 class EdgeView(NamedTuple):
@@ -121,7 +121,7 @@ def is_over(state: State, workflow_id: int) -> bool:
     return flow is None or flow.state != RUNNING
 
 
-def is_gone_through(state: State, job_id: int) -> bool:
+def is_mapped_over(state: State, job_id: int) -> bool:
     """Whether a map step iterates over this job's output."""
     for watcher in state.tables.watched.of(job_id):
         flow = state.tables.workflows.by_id.get(watcher.id)
@@ -130,7 +130,7 @@ def is_gone_through(state: State, job_id: int) -> bool:
     return False
 
 
-def is_passed_on(state: State, job_id: int) -> bool:
+def is_output_consumed(state: State, job_id: int) -> bool:
     """Whether a later step reads this job's output."""
     for watcher in state.tables.watched.of(job_id):
         flow, place = state.tables.workflows.by_id.get(watcher.id), watcher.place
@@ -140,7 +140,7 @@ def is_passed_on(state: State, job_id: int) -> bool:
     return False
 
 
-def is_looked_into(state: State, job_id: int) -> bool:
+def is_output_inspected(state: State, job_id: int) -> bool:
     """Whether the cluster itself reads this job's output, for a map step or a condition."""
     for watcher in state.tables.watched.of(job_id):
         flow = state.tables.workflows.by_id.get(watcher.id)

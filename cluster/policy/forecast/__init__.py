@@ -4,10 +4,10 @@
 bulk instead of single jobs, so a million jobs cost no more than a thousand.
 """
 
-from .outlook import ENDLESS, Kind, Limit, Lot, Outlook, Part, Pool, Running, Share
-from .running import Answer, QueueCourse, run
+from .model_input import ENDLESS, Kind, Limit, Lot, Outlook, Part, Pool, Running, Share
+from .simulation import Answer, QueueProjection, run
 
 __all__ = [
-    "ENDLESS", "Answer", "Kind", "Limit", "Lot", "Outlook", "Part", "Pool", "QueueCourse",
+    "ENDLESS", "Answer", "Kind", "Limit", "Lot", "Outlook", "Part", "Pool", "QueueProjection",
     "Running", "Share", "run",
 ]  # fmt: skip

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from cluster.plan import Missed, Plan
 from cluster.policy.timing.calendars import Calendars
-from cluster.policy.timing.records import Records
+from cluster.policy.timing.missed_ranges import Records
 from cluster.policy.timing.walk import (
     Occurrence,
     Omitted,

@@ -17,7 +17,7 @@ from cluster.policy.timing.blackouts import outside_blackouts
 from cluster.policy.timing.calendars import Calendars, named_days, observed
 from cluster.policy.timing.hits import Hit, Note
 from cluster.policy.timing.jitter import fire_ms
-from cluster.policy.timing.jumps import resume_ms
+from cluster.policy.timing.skip_ahead import resume_ms
 from cluster.policy.timing.triggers import Hits, named, next_every_ms
 from cluster.policy.timing.windows import within
 from quorate.wire.parsing.timing.days import DAY_S, YEARS_MAX

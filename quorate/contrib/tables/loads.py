@@ -136,7 +136,8 @@ class Load:
         self._written += len(batch.rows)
         self._rejected += len(batch.rejects)
         if batch.rejects and not self._reason:
-            self._reason = batch.rejects[0].reason
+            reason = batch.rejects[0].reason
+            self._reason = reason.encode(errors="backslashreplace").decode()  # It is logged.
 
     def _report_end(self, earlier: int) -> None:
         self._log(

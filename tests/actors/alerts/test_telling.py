@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cluster.actors.alerts.telling import Turn, ends, moves
+from cluster.actors.alerts.incident_commands import Turn, ends, moves
 from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, Move, SetAlert
 from cluster.machine.apply import apply

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import CancelJobs, ChangeJob, JobGroup, SetLimit, SubmitJobs
-from cluster.machine.durable.records import AdvanceFunctions, Await, Leave, Wait
+from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Wait
 from cluster.machine.events import SendEvent
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet

@@ -13,7 +13,7 @@ from test_dispatched_limits import WORKER, submit
 from cluster.machine.access.keys import AddKey, Key, OpenAccess
 from cluster.machine.commands import CompleteJobs, JobGroup, SetLimit, SubmitJobs
 from cluster.machine.model import JobSpec
-from cluster.policy.dispatch.shares import Shares
+from cluster.policy.dispatch.fair_sharing import Shares
 
 
 async def worked_off(rig: Rig, names: dict[int, str], run_s: dict[str, float], count: int) -> str:

@@ -17,7 +17,7 @@ from cluster.actors.dispatch.queues.taken import Taken, joined
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.job_changes import ChangeJob, HoldJobs
+from cluster.machine.jobs.change_commands import ChangeJob, HoldJobs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.model import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State

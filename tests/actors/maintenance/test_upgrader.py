@@ -10,7 +10,7 @@ from actor_rig import LATENCY_S, Rig, virtual
 
 from cluster.actors.dispatch import dispatcher, immediate
 from cluster.actors.maintenance.upgrader import HURRIED_S, HURRY_S, LOOK_S, Upgrader, UpgradeRefused
-from cluster.actors.proposals.signing import SIGNER
+from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services import LevelTooLow
 from cluster.actors.workers import completions
 from cluster.consensus import PeerStatus

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.insight.scaling.same_code import SameCode
+from cluster.insight.scaling.pool_identity import SameCode
 
 
 class Task(str):

@@ -131,13 +131,13 @@ async def test_what_waits_and_streams_end_with_their_key(
         except aiohttp.ClientError:
             return True
 
-    begun, watched = asyncio.Semaphore(0), guard.ended_with_key
+    begun, watched = asyncio.Semaphore(0), guard.close_when_key_ends
 
     def watch(*request: Any) -> Any:
         begun.release()
         return watched(*request)
 
-    monkeypatch.setattr(guard, "ended_with_key", watch)
+    monkeypatch.setattr(guard, "close_when_key_ends", watch)
     ways = [
         ("GET", "/v1/stats/stream"),
         ("GET", f"/v1/jobs/{job}/events"),

@@ -13,7 +13,7 @@ from api_fakes import Api, serving
 from cluster.api.access import guard
 from cluster.api.access.rights import ROLES, Need
 from cluster.api.dashboard import stream
-from cluster.api.table import TABLE
+from cluster.api.route_table import TABLE
 from cluster.machine.access.keys import Role
 
 HIDDEN = "a secret payload"

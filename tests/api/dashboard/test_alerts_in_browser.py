@@ -10,7 +10,7 @@ from aiohttp.test_utils import TestServer
 from browser import browsing, needs_chromium
 
 from cluster.actors.alerts import watch
-from cluster.history import upkeep
+from cluster.history import maintenance as upkeep
 from quorate import Client
 from quorate.testing import local_node
 

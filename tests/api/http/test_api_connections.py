@@ -12,7 +12,7 @@ from api_fakes import until
 
 from cluster.api.http import connection
 from cluster.api.http.fast_connection import KEEP_ALIVE_S
-from cluster.api.table import TABLE
+from cluster.api.route_table import TABLE
 from quorate.wire.frames import SUBPROTOCOL
 
 GET = b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n"

@@ -10,7 +10,7 @@ from acceptor_rig import JOB, Served, post
 from api_fakes import until
 
 from cluster.api.http import fast_connection
-from cluster.api.http.plain import plain_head
+from cluster.api.http.minimal_http import plain_head
 from cluster.consensus import ProposalOutcome
 
 GET = b"GET /v1/queues HTTP/1.1\r\nHost: here\r\n\r\n"

@@ -11,7 +11,7 @@ from api_fakes import serving, until
 
 from cluster.api.http import forwarding
 from cluster.api.http.forwarding import Forwarding
-from cluster.api.table import TABLE
+from cluster.api.route_table import TABLE
 
 T = {"name": "t"}
 

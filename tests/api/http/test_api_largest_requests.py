@@ -19,8 +19,8 @@ from bench.crowds import fill
 from bench.extreme_frames import FRAMES
 from bench.extremes import ROWS, Ask, asks
 from bench.loop import send, send_frame
-from cluster.actors import slices
-from cluster.api.table import TABLE
+from cluster.actors import time_slicing as slices
+from cluster.api.route_table import TABLE
 from cluster.consensus.replication import applier
 from quorate.node import Node, Settings
 from quorate.testing import free_port

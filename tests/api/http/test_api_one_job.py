@@ -12,7 +12,7 @@ from acceptor_rig import RawClient, Served, post
 from api_fakes import until
 
 from cluster.api.http import acceptor, job_waits
-from cluster.api.jobs import one
+from cluster.api.jobs import cached_plans as one
 from quorate import Client
 
 ORDINARY = "X-Nobody-Knows: this"
@@ -85,8 +85,10 @@ async def test_a_planned_job_is_the_job_that_the_ordinary_server_creates(served:
 async def test_a_plan_is_derived_once_for_each_task_and_key(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    admin, derived, read = await open_access(served), list[bytes](), one.read_few
-    monkeypatch.setattr(one, "read_few", lambda *given: derived.append(given[1]) or read(*given))
+    admin, derived, read = await open_access(served), list[bytes](), one.read_fast_submission
+    monkeypatch.setattr(
+        one, "read_fast_submission", lambda *given: derived.append(given[1]) or read(*given)
+    )
     red, _ = await new_key(served, admin, tenant="red")
     client = await served.connect()
     for number in range(12):

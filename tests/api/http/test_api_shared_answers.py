@@ -9,7 +9,7 @@ from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
 from cluster.api.access.principals import ANYBODY, WHO
-from cluster.api.http.shared_answers import SharedAnswers
+from cluster.api.http.response_cache import SharedAnswers
 
 OLD = {"Cache-Control": "max-age=1"}
 

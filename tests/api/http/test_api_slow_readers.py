@@ -13,7 +13,7 @@ from acceptor_rig import Served, post
 from api_fakes import until
 
 from cluster.api.http import connection
-from cluster.api.table import TABLE
+from cluster.api.route_table import TABLE
 
 READERS = 16
 PAGE_BYTES, ITEM_BYTES = 100_000, 25_000

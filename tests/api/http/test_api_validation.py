@@ -10,12 +10,12 @@ import pytest
 from api_fakes import serving, until
 
 from cluster.actors.services import DiskFull, LevelTooLow, Overloaded
-from cluster.actors.slices import SLICE_STEPS
+from cluster.actors.time_slicing import SLICE_STEPS
 from cluster.api.errors import KINDS, REJECTED, ProblemError, problem_of, refusal
 from cluster.api.http import forwarding
 from cluster.api.http.codec import BodyDecoder, pointer_of
+from cluster.api.route_table import TABLE
 from cluster.api.routing import BODY_BYTES_MAX
-from cluster.api.table import TABLE
 from cluster.consensus import ProposalOutcome
 from cluster.machine.alerts.channels import SetChannel
 from cluster.machine.calendars import DeleteCalendar

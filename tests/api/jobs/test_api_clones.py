@@ -6,8 +6,8 @@ import pytest
 from api_fakes import Api
 
 from cluster.actors.services import AttemptError
-from cluster.history.ended import needs_bytes
-from cluster.machine.jobs.ending.needs import needs_of
+from cluster.history.finished_batch import needs_bytes
+from cluster.machine.jobs.ending.finished_side_data import needs_of
 from cluster.machine.jobs.links.requests import Needs
 
 NEEDS = {

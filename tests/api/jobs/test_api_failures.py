@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from cluster.actors.services import AttemptError
-from cluster.actors.slices import SLICE_MS
+from cluster.actors.time_slicing import SLICE_MS
 from cluster.api.jobs.dead_letters.groups import OLD_MS, Scans, cleaned
 from cluster.api.jobs.many import payload_merge
 from cluster.api.jobs.many.payload_merge import mended, merged

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.actors.workers import pieces
+from cluster.actors.workers import stream_chunks as pieces
 from cluster.api.jobs import events
 from cluster.machine.commands import ReleaseJobs
 from quorate.wire.frames.from_worker import PiecesItem

@@ -11,7 +11,7 @@ from api_fakes import Api, serving
 from msgspec import Raw
 
 from cluster.machine.durable import table
-from cluster.machine.durable.records import AdvanceFunctions, Await, Wait
+from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Wait
 from cluster.machine.snapshot import dump
 from quorate.wire import durable as wire
 
@@ -93,7 +93,7 @@ async def test_what_comes_again_is_booked_once_whatever_was_refused(
     too_long = steps.move("completed", name="x" * wire.NAME_BYTES_MAX)
     for move in (too_large, too_long):
         assert await steps.say(move) == ["payload_too_large"]
-    monkeypatch.setattr("cluster.machine.durable.advancing.STEPS_MAX", 3)
+    monkeypatch.setattr("cluster.machine.durable.applying_moves.STEPS_MAX", 3)
     assert await steps.say(steps.move("completed", name="c")) == ["too_many_steps"]
     assert await steps.say(small, {**small, "attempt": 2}) == ["", "stale_attempt"]
 

@@ -13,10 +13,10 @@ import pytest
 from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.errors import ProblemError
 from cluster.api.jobs import intake
-from cluster.api.jobs.many import alike
-from cluster.api.jobs.many.alike import Grouped
+from cluster.api.jobs.many import homogeneous_batch as alike
 from cluster.api.jobs.many.batch import accepted
 from cluster.api.jobs.many.batch_body import decode_batch
+from cluster.api.jobs.many.homogeneous_batch import Grouped
 from cluster.api.jobs.notes import Noted, text_of
 from cluster.api.jobs.placement import job_keys_of
 from cluster.machine.base.steps import at_once

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from tenants_rig import Tenants
 
 from cluster.api.forecast import _queue
-from cluster.history import upkeep
-from cluster.insight.forecast.doubts import COMING, WORKERS
-from cluster.insight.forecast.telling import QueueTold
+from cluster.history import maintenance as upkeep
+from cluster.insight.forecast.simulation_results import QueueTold
+from cluster.insight.forecast.uncertainties import COMING, WORKERS
 from quorate import Client, Scheduler, Worker
 from quorate.cli.cluster.forecast import lines
 from quorate.testing import local_node

@@ -12,7 +12,7 @@ from openapi_spec_validator import validate
 
 from cluster.api.app import build_app
 from cluster.api.docs import FILES, STATIC
-from cluster.api.table import TABLE
+from cluster.api.route_table import TABLE
 from cluster.consensus import ReadFailure
 from cluster.consensus.observe import Health
 from cluster.machine.commands import PutCalendar

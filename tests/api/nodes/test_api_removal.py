@@ -11,7 +11,7 @@ from api_fakes import Api
 from test_api_history import fetched, finish, knows
 
 from cluster.actors.history.fetcher import Fetcher
-from cluster.actors.history.holders import Holders
+from cluster.actors.history.removal_check import Holders
 from cluster.api.nodes.peer_history import PeerHistoryClient
 
 MEMBERS = "/v1/cluster/members"

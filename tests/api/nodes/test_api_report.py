@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from cluster.api.nodes.report import _notes, as_text
-from cluster.history import upkeep
+from cluster.history import maintenance as upkeep
 from cluster.history.totals import Total
-from cluster.machine.workers.rates import Spent
+from cluster.machine.workers.prices import Spent
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node
 

@@ -9,7 +9,7 @@ import pytest
 from api_fakes import Api, serving
 from tenants_rig import Tenants
 
-from cluster.api.schedules import omissions
+from cluster.api.schedules import inherited_options as omissions
 from cluster.api.schedules.declaration_follower import DeclarationFollower
 from cluster.machine.levels import BILLS, ISOLATION
 

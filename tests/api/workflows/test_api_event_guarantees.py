@@ -10,7 +10,7 @@ from api_fakes import Api
 from tenants_rig import Tenants
 
 from cluster.machine import events
-from cluster.machine.durable import retention
+from cluster.machine.durable import event_retention as retention
 
 APPROVAL = {"id": "ok", "wait_for": {"event": "approved", "consume": True}}
 RULE = {"event": "*", "job": {"name": "book", "queue": "few"}}

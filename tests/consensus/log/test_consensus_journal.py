@@ -8,8 +8,8 @@ import pytest
 
 from cluster.consensus import ConsensusStartError, FatalError
 from cluster.consensus.log.disk import Batch, SegmentFiles
+from cluster.consensus.log.durable_mark import COMMITTED, read_mark
 from cluster.consensus.log.journal import NO_OP, Journal
-from cluster.consensus.log.mark import COMMITTED, read_mark
 from cluster.consensus.log.recovery import Recovered, read_journal, settle
 from cluster.consensus.log.storage import FILES
 from cluster.consensus.snapshots.file import SnapshotFile

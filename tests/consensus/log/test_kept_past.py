@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from consensus_helpers import SMALL, entries, running
 
-from cluster.consensus.log import past
-from cluster.consensus.log.past import FOLDER, KeptPast, kept_in
-from cluster.consensus.log.reading import read_folder
+from cluster.consensus.log import archive as past
+from cluster.consensus.log.archive import FOLDER, LogArchive, kept_in
+from cluster.consensus.log.offline_reader import read_folder
 
 KEEPS = {**SMALL, "past_bytes": 1 << 30, "past_age_s": 3600.0}
 DAY_S = 86_400
@@ -34,10 +34,10 @@ async def test_the_whole_log_can_be_read_though_the_node_has_dropped_most(tmp_pa
             assert [index for index, _ in found.entries(snapshot.index)] == later
 
 
-def kept(folder: Path, snapshots: int, age_s: float = 0, size: int = 100) -> KeptPast:
+def kept(folder: Path, snapshots: int, age_s: float = 0, size: int = 100) -> LogArchive:
     """Each with two files of the journal behind it."""
     (folder / "journal").mkdir()
-    found = KeptPast(folder, 1 << 30, DAY_S)
+    found = LogArchive(folder, 1 << 30, DAY_S)
     for n in range(snapshots):
         snap = folder / "journal" / f"snap-{20 * n + 5:020d}-{1:020d}.snap"
         files = [folder / "journal" / f"{2 * n + each:016d}.seg" for each in (0, 1)]

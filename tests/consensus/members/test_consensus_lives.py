@@ -12,7 +12,7 @@ from consensus_helpers import Cluster, TestNode, running, until
 from consensus_world import World
 from lives_net import LivesNet
 
-from cluster.consensus.members.incarnation import UNNAMED, are_apart
+from cluster.consensus.members.incarnation import UNNAMED, are_different_incarnations
 from cluster.consensus.members.members import MemberList, binding, config_entry, first_members
 from cluster.consensus.network.mesh import Connected, Refused
 from cluster.consensus.network.wire import (
@@ -349,7 +349,7 @@ def test_members_of_an_earlier_release_leave_the_name_out_and_it_stays(
 def test_which_lives_are_apart(
     own: str, theirs: str | None, is_bound: bool, expected: bool
 ) -> None:
-    assert are_apart(own, theirs, is_bound=is_bound) is expected
+    assert are_different_incarnations(own, theirs, is_bound=is_bound) is expected
 
 
 def test_only_a_majority_of_another_life_ends_a_node(

@@ -77,16 +77,16 @@ class Story:
 def test_short_runs_come_to_the_same_as_whole_ones(
     seed: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    is_moved_on, short = Core.is_moved_on, 0
+    try_fast_path, short = Core.try_fast_path, 0
 
     def counted(core: Core) -> bool:
         nonlocal short
-        is_short = is_moved_on(core)
+        is_short = try_fast_path(core)
         short += is_short
         return is_short
 
     monkeypatch.setattr(incarnation, "token", bytes)  # which messages tell
-    monkeypatch.setattr(Core, "is_moved_on", counted)
+    monkeypatch.setattr(Core, "try_fast_path", counted)
     monkeypatch.setattr(core_module, "DEFERRED_ENTRIES_MAX", 0)  # It changes when entries apply.
     told = []
     for folder in ("short", "whole"):
@@ -94,7 +94,7 @@ def test_short_runs_come_to_the_same_as_whole_ones(
         net.elect("a")
         story = Story(net, seed)
         told.append([story.step() for _ in range(STEPS)])
-        monkeypatch.setattr(Core, "is_moved_on", lambda core: False)
+        monkeypatch.setattr(Core, "try_fast_path", lambda core: False)
         monkeypatch.setattr(Core, "note", lambda core, event: False)
     assert short > STEPS / 10
     for step, (one, other) in enumerate(zip(*told, strict=True)):

@@ -31,7 +31,7 @@ from cluster.machine.limits.table import rate_of
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import Registered, Result, Settled, Submitted
 from cluster.machine.state import State
-from cluster.machine.workflows import items
+from cluster.machine.workflows import map_items as items
 
 HERE = Path(__file__).parent
 LIVES = 26

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.plan import Plan, Trigger
-from cluster.policy.timing.basis import Basis, Change
+from cluster.policy.timing.version_basis import Basis, Change
 
 RELEASES = "tzdata 2026.2, croniter 7.0.0"
 BASIS = Basis.of(RELEASES, {"de": 3, "a: b%": 1})

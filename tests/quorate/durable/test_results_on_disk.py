@@ -15,7 +15,7 @@ import pytest
 
 from cluster import scratch, step_store
 from cluster.backup.__main__ import main
-from cluster.history import upkeep
+from cluster.history import maintenance as upkeep
 from quorate import Client, Context, NotFound, QuorateError, Scheduler, Worker
 from quorate.application.durable.store import Patience, Store
 from quorate.testing import free_port, local_node

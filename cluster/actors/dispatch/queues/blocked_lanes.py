@@ -16,7 +16,7 @@ from cluster.actors.dispatch.queues.lanes import HeadKey, Lane
 from cluster.actors.dispatch.queues.ranked import Order
 from cluster.machine.jobs.keys.table import Asks, KeyRow, KeyUsage
 from cluster.machine.limits.table import Subject
-from cluster.policy.dispatch.shares import Shares
+from cluster.policy.dispatch.fair_sharing import Shares
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.keyed import KeyedLane

@@ -14,10 +14,10 @@ from itertools import count
 from operator import methodcaller
 from typing import TYPE_CHECKING
 
+from cluster.actors.dispatch.queues.fair_share import Group
 from cluster.actors.dispatch.queues.keyed import KeyedLane
 from cluster.actors.dispatch.queues.lanes import HeadKey, Lane
 from cluster.actors.dispatch.queues.taken import joined
-from cluster.actors.dispatch.queues.turns import Group
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator
 from typing import TypeVar
 
-from cluster.machine.access.own_tasks import OF_TENANT
+from cluster.machine.access.tenant_task_names import OF_TENANT
 from cluster.machine.queues import Control
 
 LaneKey = tuple[str, str]

@@ -14,6 +14,7 @@ from itertools import chain, groupby
 
 from cluster.actors.dispatch.queues.arrivals import Arrival, Arrivals, has_left, have_none, kind_of
 from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes
+from cluster.actors.dispatch.queues.fair_share import Turns, correct
 from cluster.actors.dispatch.queues.headroom import Room
 from cluster.actors.dispatch.queues.keyed import KeyedLane, oldest_by_queue
 from cluster.actors.dispatch.queues.lane_heaps import (
@@ -23,14 +24,13 @@ from cluster.actors.dispatch.queues.lane_heaps import (
     is_empty,
     room_of,
 )
+from cluster.actors.dispatch.queues.lane_listeners import Listener, Served
 from cluster.actors.dispatch.queues.lane_table import LaneTable
 from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, Span
-from cluster.actors.dispatch.queues.placed import Placed
 from cluster.actors.dispatch.queues.position import Paces, jobs_before
 from cluster.actors.dispatch.queues.ranked import Order, new_lane, ordered_anew
-from cluster.actors.dispatch.queues.served import Listener, Served
+from cluster.actors.dispatch.queues.requirement_lanes import Placed
 from cluster.actors.dispatch.queues.sorting import Needs, all_by_moment, by_level, needs_of
-from cluster.actors.dispatch.queues.turns import Turns, correct
 from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle

@@ -19,11 +19,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.decryption import plain_text
-from cluster.api.access.error_texts import sees_errors
+from cluster.api.access.error_redaction import sees_errors
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import only_own
+from cluster.api.access.queue_scope import only_own
 from cluster.api.access.tenants import own
 from cluster.api.jobs.dead_letters.models import FailuresQuery
 from cluster.api.jobs.notes import pairs_of, search_of

@@ -7,13 +7,14 @@ from msgspec.structs import replace
 
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import require_asked
+from cluster.api.access.queue_scope import require_asked
 from cluster.api.access.rights import OPERATE_QUEUE, READ_QUEUE
 from cluster.api.access.tenants import own, shown
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.dead_letters import groups as failures
 from cluster.api.jobs.dead_letters.groups import filter_of
 from cluster.api.jobs.dead_letters.models import DeadLettersQuery
+from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup import (
     answer,
     cut_to_preview,
@@ -26,11 +27,10 @@ from cluster.api.jobs.lookup import (
 from cluster.api.jobs.many.bulk import items_of
 from cluster.api.jobs.many.payload_merge import replay_merged
 from cluster.api.jobs.many.selection import Selection, seen_by_ids
-from cluster.api.jobs.single import retry_command, with_failed_steps
 from cluster.api.jobs.submission import MANY_PATIENCE_S, propose_in_parts
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
-from cluster.api.undo.opening import Opened, open_undo
+from cluster.api.undo.undo_records import Opened, open_undo
 from cluster.machine import views
 from cluster.machine.commands import PurgeDead
 from cluster.machine.jobs import lifecycle

@@ -12,7 +12,7 @@ from itertools import islice
 from aiohttp import web
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.rights import SUBMIT_JOBS
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import encode_json
@@ -20,16 +20,16 @@ from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import refusals, wanted_by
 from cluster.api.jobs.defaults import batch_with_defaults, has_declarations
 from cluster.api.jobs.intake import group_jobs
-from cluster.api.jobs.keys import Said
-from cluster.api.jobs.links import UnknownJobs
-from cluster.api.jobs.many.alike import Grouped
+from cluster.api.jobs.job_dependencies import UnknownJobs
+from cluster.api.jobs.key_and_note_commands import Said
 from cluster.api.jobs.many.batch_body import check_count, decode_batch
+from cluster.api.jobs.many.homogeneous_batch import Grouped
 from cluster.api.jobs.submission import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
     KEY_TTL,
     PREFER,
-    WholeKey,
+    AtomicBatchKey,
     answered_before,
     ids_of,
     propose,
@@ -98,7 +98,7 @@ async def submit_batch(call: Call[None, Query]) -> web.Response:
     grouped = await slices.run(group_jobs(items, services.clock.now_ms(), services.settings))
     full = await slices.run(_refuse_overflow(services, grouped))
     warnings: list[str] = []
-    if isinstance(key, WholeKey):
+    if isinstance(key, AtomicBatchKey):
         with _by_place(grouped, pointer):
             result = await submit_whole(services, key, grouped, full)
         count = max(len(items), len(grouped.accepted))
@@ -300,7 +300,7 @@ def _texts_of(first: int, end: int) -> Iterator[str]:
 
 
 async def submit_whole(
-    services: Services, key: WholeKey, grouped: Grouped, full: Sequence[ProblemError]
+    services: Services, key: AtomicBatchKey, grouped: Grouped, full: Sequence[ProblemError]
 ) -> Submitted:
     """Submits an atomic batch, as outbox relays send it: either all jobs are accepted or none.
     Updates `grouped` to show which. A repeated request gets the original outcome.

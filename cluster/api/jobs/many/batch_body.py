@@ -16,18 +16,18 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from cluster.api.errors import ProblemError
+from cluster.api.http.chunked_json import PIECE_BYTES, read_in_pieces
 from cluster.api.http.codec import (
     MSGPACK_TYPES,
     NDJSON_TYPES,
     as_utf8,
-    decode_whole,
+    decode_with_integral_floats,
     invalid,
     media_type,
     unreadable,
 )
 from cluster.api.http.item_count import has_far_more, has_more
-from cluster.api.http.pieces import PIECE_BYTES, read_in_pieces
-from cluster.api.jobs.many.alike import SentAlike
+from cluster.api.jobs.many.homogeneous_batch import CompactBatch
 from cluster.api.msgpack_json import to_json
 from cluster.machine.base.steps import Steps
 from quorate.wire.jobs import JobRequest
@@ -48,7 +48,7 @@ KEYED_FIELDS = PLAIN_FIELDS | {"keys"}
 NOTED_FIELDS = KEYED_FIELDS | {"description", "metadata"}
 
 Items = list[JobRequest | ProblemError]
-Read = Items | SentAlike
+Read = Items | CompactBatch
 T = TypeVar("T")
 
 
@@ -155,7 +155,7 @@ def decode_batch(
         raise ProblemError("validation", "the body is nested too deeply", pointer="") from None
 
 
-def _sent_alike(raw: bytes) -> SentAlike:
+def _sent_alike(raw: bytes) -> CompactBatch:
     message = "these jobs have to be sent apart"
     if len(raw) > ALIKE_BYTES_MAX:
         raise ProblemError("validation", f"{message}: they have {len(raw)} bytes")
@@ -164,7 +164,7 @@ def _sent_alike(raw: bytes) -> SentAlike:
         common = bytes(found.like)
         if len(common) <= COMMON_BYTES_MAX:
             (head,) = _decode_list(b"[%b]" % common)
-            return SentAlike(head, found.payloads)
+            return CompactBatch(head, found.payloads)
     except (msgspec.DecodeError, RecursionError) as error:
         raise ProblemError("validation", f"{message}: {error}") from None
     raise ProblemError("validation", f"{message}: they have {len(common)} bytes in common")
@@ -332,7 +332,7 @@ def _one(raw: Raw | bytes, kind: type | None) -> JobRequest | ProblemError:
         try:
             return _decode_job(raw)
         except msgspec.ValidationError as error:
-            return decode_whole(_decode_job, bytes(raw), error)
+            return decode_with_integral_floats(_decode_job, bytes(raw), error)
     except msgspec.ValidationError as final:
         return invalid(final, kind)
     except msgspec.DecodeError as error:

@@ -15,12 +15,12 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import room_for_jobs
-from cluster.api.jobs.archives import NotHereError, statuses
+from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup import filter_of, find_job, page, unknown_job
 from cluster.api.jobs.many.selection import (
     Selection,
@@ -29,13 +29,13 @@ from cluster.api.jobs.many.selection import (
     live_by_filter,
     seen_by_ids,
 )
-from cluster.api.jobs.single import retry_command, with_failed_steps
+from cluster.api.jobs.peer_lookup import NotInLocalHistoryError, statuses
 from cluster.api.jobs.submission import MANY_PATIENCE_S, PART_JOBS, propose_in_parts
 from cluster.api.routing import Call, Query, ReadQuery, Routes
-from cluster.api.undo.opening import open_undo
+from cluster.api.undo.undo_records import open_undo
 from cluster.machine import views
 from cluster.machine.commands import CancelJobs, RetryJobs
-from cluster.machine.durable.repeating import why_not_repeated
+from cluster.machine.durable.retrying_steps import why_not_retryable
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import failed_steps_of
 from cluster.machine.levels import RELAYS
@@ -101,7 +101,7 @@ async def _dry_run(services: Services, chosen: Selection, retry: RetryJobs | Non
     for job_id in chosen.valid():
         await slices.step()
         view = views.job(state, job_id)
-        if retry is not None and why_not_repeated(state, job_id, failed_steps_of(retry)):
+        if retry is not None and why_not_retryable(state, job_id, failed_steps_of(retry)):
             continue
         if view is not None and (view.state == lifecycle.FAILED) == is_dead:
             items.append(ItemResult(str(job_id), True, lifecycle.STATUS[view.state]))
@@ -192,7 +192,7 @@ async def _statuses(call: Call[StatusRequest, ReadQuery], chosen: Selection) -> 
         try:
             view = await find_job(services, job_id)
         except ProblemError as problem:
-            if isinstance(problem, NotHereError):
+            if isinstance(problem, NotInLocalHistoryError):
                 missing.setdefault(str(job_id), []).append(len(items))
             items.append(failed_item(text, problem))
         else:

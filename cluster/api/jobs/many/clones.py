@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from cluster.api.access.rights import SUBMIT_JOBS
 from cluster.api.access.tenants import own
+from cluster.api.jobs.job_routes import clone_group
 from cluster.api.jobs.lookup import decode_cursor, encode_cursor, fitting, page
-from cluster.api.jobs.notes import said_again, search_of
-from cluster.api.jobs.single import clone_group
+from cluster.api.jobs.notes import extras_of_clone, search_of
 from cluster.api.jobs.submission import IDEMPOTENCY_KEY, KEY_TTL, ids_of, request_key, submit
 from cluster.api.routing import Call, Query, Routes
 from cluster.machine.jobs.lifecycle import FOR_JOBS_MS
@@ -53,7 +53,7 @@ async def clone_jobs(call: Call[ClonesRequest, Query]) -> ClonesAnswer:
     changes = JobChangesRequest()
     now_ms = services.clock.now_ms()
     groups = [_as_planned(clone_group(services, view, changes), view, now_ms) for view in chosen]
-    again = [said_again(view, changes) for view in chosen]
+    again = [extras_of_clone(view, changes) for view in chosen]
     result = await submit(services, groups, key, again)
     items = [
         ClonedJob(str(view.id), str(clone) if clone else None)

@@ -10,9 +10,9 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from cluster.actors.services import Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.queues import only_own, require_asked
+from cluster.api.access.queue_scope import only_own, require_asked
 from cluster.api.access.rights import READ_QUEUE
 from cluster.api.access.tenants import own, shown
 from cluster.api.jobs.dead_letters import groups
@@ -22,7 +22,7 @@ from cluster.api.jobs.notes import search_of
 from cluster.api.routing import Call, ReadQuery, Routes
 from cluster.machine import views
 from cluster.machine.views import JobFilter
-from cluster.machine.workers.offers import Places
+from cluster.machine.workers.requirement_checks import Places
 from cluster.policy.dispatch import Facts, shut
 from quorate.wire.many_jobs import CountAnswer, HeldAnswer, HeldJobs
 

@@ -9,14 +9,14 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cluster.actors.proposals.signing import SIGNER, one_entry
+from cluster.actors.proposals.audit_context import SIGNER, one_entry
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded, Services
-from cluster.actors.slices import Slices
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.decryption import plain
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import encode_json
 from cluster.api.jobs.intake import check_payload
-from cluster.api.jobs.labels import refuse
+from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import PART_JOBS, propose
 from cluster.machine import views
 from cluster.machine.commands import JobChanges, RetryJobs

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from cluster.actors.services import Services
-from cluster.api.access.queues import hide_others, only_own
+from cluster.api.access.queue_scope import hide_others, only_own
 from cluster.api.jobs.lookup import DEAD_STATUSES, dead_ids, job_id_of, kinds_of, live_ids
 from cluster.api.jobs.submission import PART_JOBS
 from cluster.machine import views

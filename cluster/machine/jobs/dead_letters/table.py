@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
 from cluster.machine.base.levels import RELAYS
-from cluster.machine.base.records import lists_by_weight
 from cluster.machine.base.registry import reduces
+from cluster.machine.base.snapshot_records import lists_by_weight
 from cluster.machine.base.steps import in_steps
-from cluster.machine.durable.repeating import REFUSE, repeat, why_not_repeated
+from cluster.machine.durable.retrying_steps import REFUSE, repeat, why_not_retryable
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.releases import ask_release
 from cluster.machine.jobs.keys.unique import can_hold_again, hold_again
@@ -33,7 +33,7 @@ from cluster.machine.jobs.storage.columns import (
     weight,
 )
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, new_row
-from cluster.machine.mailboxes.ending import retire as retire_mailbox
+from cluster.machine.mailboxes.mailbox_retention import retire as retire_mailbox
 from cluster.machine.model import JobChanges, JobSpec, changed_spec
 from cluster.machine.results import PerJob, Rejected, Result
 from cluster.machine.time.shift import is_named, set_extra_back
@@ -260,13 +260,13 @@ def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) 
     dead = state.tables.dead.get(job_id)
     if dead is None:
         return int(_why_not_dead(state, job_id))
-    refused = must_stay(state, dead, command)
+    refused = replay_refusal(state, dead, command)
     if refused is None:
         revive(state, dead, command, effects)
     return int(refused or 0)
 
 
-def must_stay(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | None:
+def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | None:
     """Return the reason why a dead letter cannot be retried, or None if it can."""
     job_id, extra = dead.job.id, dead.job.extra
     if state.tables.watched and watchers.must_stay_dead(state, job_id):
@@ -276,7 +276,7 @@ def must_stay(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | Non
     if state.tables.callers.stopping_of(job_id):
         return Rejected.CALLS_STOPPING
     if command.keeps is None and command.changes.payload is None:
-        return why_not_repeated(state, job_id, failed_steps_of(command))
+        return why_not_retryable(state, job_id, failed_steps_of(command))
     return None
 
 

@@ -1,6 +1,6 @@
 """The table of cancelled jobs whose attempts are still running and still hold their resources.
 
-The API and the history already show such a job as cancelled. See `holding`.
+The API and the history already show such a job as cancelled. See `cancel_while_running`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.records import lists_by_weight
+from cluster.machine.base.snapshot_records import lists_by_weight
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import (
     DeadColumns,

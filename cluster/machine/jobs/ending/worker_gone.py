@@ -14,12 +14,12 @@ from cluster.machine.base.steps import Steps
 from cluster.machine.commands import JobFailure
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.holding import let_go_all
-from cluster.machine.jobs.ending.unfinished import (
+from cluster.machine.jobs.ending.cancel_while_running import release_stopping_jobs
+from cluster.machine.jobs.ending.failed_attempts import (
     ENDED_AT_ONCE,
-    came_further,
     end_attempt,
     hand_back,
+    made_progress,
     may_be_lost_again,
 )
 from cluster.machine.jobs.spending import share_slot, slots_shared
@@ -56,7 +56,7 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Step
             )
         else:
             hand_back(state, job, effects)
-    let_go_all(state, worker.id)
+    release_stopping_jobs(state, worker.id)
     state.tables.workers.rates.pop(worker.id, None)
     state.totals.lost_workers += command.lost
     effects.workers_left.append(worker.id)
@@ -120,7 +120,7 @@ def loss(
     max_retries, error_type = job.kind.spec.max_retries, "worker_lost"
     final = job.failures >= max_retries
     message = f"worker w{job.worker_id} was lost: {reason}"
-    if came_further(state, job):
+    if made_progress(state, job):
         final = False
         if state.tables.functions.was_moved_by(job.id, job.attempt):
             error_type = INTERRUPTED

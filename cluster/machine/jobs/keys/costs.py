@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.registry import reduces
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.job_changes import CorrectCost
+from cluster.machine.jobs.change_commands import CorrectCost
 from cluster.machine.jobs.keys.table import KeySet
 from cluster.machine.levels import CORRECTIONS
 from cluster.machine.limits.table import MS_NS, Subject

@@ -381,7 +381,7 @@ class JobKeys:
                     if (row := self.jobs.get(job_id)) is not None:
                         self.begin(row, worker.id)
 
-    def count_anew(self, tables: Tables) -> None:
+    def recount_running(self, tables: Tables) -> None:
         """Recompute the running counts, which may be wrong. Resource reservations are left
         unchanged."""
         for place in self._places():

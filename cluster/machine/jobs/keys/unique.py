@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from cluster.machine.base.levels import ISOLATION, RELAYS
-from cluster.machine.jobs.keys.lines import live_before
+from cluster.machine.jobs.keys.predecessors import live_before
 from cluster.machine.jobs.keys.relays import COUNTED, Relays
 from cluster.machine.results import Rejected, Submitted
 

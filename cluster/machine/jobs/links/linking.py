@@ -17,8 +17,10 @@ from cluster.machine.base.steps import Steps, at_once, in_steps
 from cluster.machine.effects import Effects, Finished, new_effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcomes import as_data, outcome_json, root_cause
-from cluster.machine.jobs.keys.lines import next_before
+from cluster.machine.jobs.job_transitions import create_group, extra_of
+from cluster.machine.jobs.keys.predecessors import next_before
 from cluster.machine.jobs.keys.unique import find_request
+from cluster.machine.jobs.links.priority_inheritance import HURRIED_MAX, hurry
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup, Needs, SubmitLinked
 from cluster.machine.jobs.links.tables import (
     CALLBACKS,
@@ -27,9 +29,7 @@ from cluster.machine.jobs.links.tables import (
     Callbacks,
     Dependents,
 )
-from cluster.machine.jobs.links.urgency import HURRIED_MAX, hurry
 from cluster.machine.jobs.links.watchers import HEAR_AT_ONCE, Watcher, on_end, on_purge
-from cluster.machine.jobs.moves import create_group, extra_of
 from cluster.machine.jobs.storage.groups import JobGroup, SubmitJobs
 from cluster.machine.jobs.submission import submit_jobs
 from cluster.machine.results import Rejected, Result, Submitted

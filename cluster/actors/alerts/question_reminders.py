@@ -1,0 +1,70 @@
+"""A leader duty that notifies people of open questions, and reminds them until somebody answers.
+
+The log entry that creates a notification job also records the notification, so the next leader does
+not repeat it.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from cluster.actors.actor import Actor
+from cluster.actors.alerts.incident_commands import MESSAGE
+from cluster.actors.alerts.question_messages import EVENT
+from cluster.actors.proposals.proposer import Proposer
+from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.clock import Clock
+from cluster.machine.durable.questions import Question, TellQuestion, questions
+from cluster.machine.jobs.storage.groups import JobGroup
+from cluster.machine.queues import MESSAGES
+from cluster.raft_state import RaftState
+
+LOOK_S = 1.0
+AT_ONCE = 500  # Questions per check. The rest wait for the next check.
+
+
+class QuestionNotifier(Actor):
+    name = "questions"
+
+    def __init__(self, raft: RaftState, proposer: Proposer, clock: Clock) -> None:
+        super().__init__()
+        self._raft = raft
+        self._proposer = proposer
+        self._clock = clock
+
+    async def on_start(self) -> None:
+        self._schedule_check()
+
+    def _schedule_check(self) -> None:
+        self._call_in(LOOK_S, self.tell, "look")
+
+    async def receive(self, message: Any) -> None:
+        try:
+            await self._notify_due()
+        except (NotLeader, OutcomeUnknown, Overloaded):
+            pass  # The next check finds out whether the proposal was committed.
+        finally:
+            self._schedule_check()
+
+    async def _notify_due(self) -> None:
+        table = questions(self._raft.state)
+        now_ms = max(self._clock.now_ms(), self._raft.state.now_ms)
+        due = islice(table.to_tell.irange(maximum=(now_ms + 1,)), AT_ONCE)
+        if told := [self._command_for(table.open[question_id], now_ms) for _, question_id in due]:
+            await self._proposer.propose_all(told)
+
+    def _command_for(self, row: Question, now_ms: int) -> TellQuestion:
+        """Build the command for a question that is due. It creates no notification if the previous
+        one is still unsent, or if it would be a reminder while notifications are paused."""
+        tables = self._raft.state.tables
+        next_ms = now_ms + row.remind_ms if row.remind_ms else 0
+        if row.due_ms and next_ms >= row.due_ms:
+            next_ms = 0
+        is_held = row.told and any(tables.controls.pauses(*MESSAGES))
+        if is_held or tables.jobs.get(row.message) or row.to not in tables.channels.by_name:
+            return TellQuestion(row.id, row.told, next_ms)
+        payload = msgspec.json.encode({"channel": row.to, "event": EVENT, "question": row.id})
+        return TellQuestion(row.id, row.told, next_ms, JobGroup(MESSAGE, [payload]))

@@ -1,0 +1,51 @@
+"""Checks the backup destinations at startup, when an operator is present to fix them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from cluster.actors.daemon_threads import apart
+from cluster.backup import BackupError
+from cluster.backup.destinations import Places, noted, require_place
+from cluster.backup.writable import require_folder
+from cluster.consensus.log.folder import IDENTITY_FILE
+from cluster.settings import Settings
+
+log = logging.getLogger("quorate.keeper")
+
+ANSWER_S = 10.0  # The timeout for a newly configured mount or store.
+
+
+async def require_places(settings: Settings) -> None:
+    """Raise BackupError if a newly configured backup folder is unwritable or its bucket is missing.
+
+    An unreachable store causes only a warning. Destinations that this node has used before are not
+    checked (see `cluster.backup.destinations`). The backup scheduler reports their problems.
+    """
+    folder, store = settings.backup_folder, settings.backup_store
+    before = noted(settings.data)
+    is_first = before is None and not (settings.data / IDENTITY_FILE).exists()
+    if folder is None or not (is_first or before not in (None, Places.of(folder, store))):
+        return
+    from cluster.backup.store import reason
+
+    try:
+        async with asyncio.timeout(ANSWER_S):
+            await apart(lambda: require_folder(folder))
+    except TimeoutError:
+        raise BackupError(
+            f"backup_folder: {folder} did not answer within {ANSWER_S:.0f} s: check the "
+            "mount that it is on"
+        ) from None
+    except BackupError as error:
+        raise BackupError(f"backup_folder: {error}") from error
+    if not store:
+        return
+    try:
+        async with asyncio.timeout(ANSWER_S):
+            await apart(lambda: require_place(store))
+    except BackupError as error:
+        raise BackupError(f"backup_store: {error}") from error
+    except Exception as error:  # Each storage library raises its own exceptions.
+        log.warning("backup_store does not answer yet: %s", reason(error))

@@ -1,0 +1,63 @@
+"""Attaches the caller's identity to administrative commands, for the audit trail."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+import msgspec
+
+from cluster.machine.audit.signed_commands import AUDITED
+from cluster.machine.audit.trail import Signed
+from cluster.machine.commands import Command
+from cluster.machine.levels import HOLDS
+
+# The caller of the current API request. Empty if authentication is off.
+SIGNER: ContextVar[str] = ContextVar("signer", default="")
+# The number of jobs that the request affects, if it needs several commands.
+JOBS: ContextVar[int] = ContextVar("jobs", default=0)
+
+# The JSON definition of the object that the command deletes or replaces.
+DEFINITION: ContextVar[bytes] = ContextVar("definition", default=b"")
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def signed(command: Command) -> Command:
+    """Wrap the command with the caller's identity, if it is a command that is audited."""
+    signer = SIGNER.get()
+    if not signer or type(command) not in AUDITED:
+        return command
+    return Signed(signer, _encode(command), JOBS.get(), DEFINITION.get())
+
+
+@contextmanager
+def replacing(definition: Callable[[], bytes], level: int) -> Iterator[None]:
+    """Attach the old `definition` to the audit entry of a command that deletes or replaces it."""
+    is_kept = SIGNER.get() and level >= HOLDS
+    token = DEFINITION.set(definition() if is_kept else b"")
+    try:
+        yield
+    finally:
+        DEFINITION.reset(token)
+
+
+@contextmanager
+def one_entry(jobs: int, level: int) -> Iterator[Callable[[Sequence[int]], None]]:
+    """Record one audit entry for a request that affects `jobs` jobs through several commands.
+
+    Call the yielded function with each command's result codes. After the first command that has an
+    effect, later commands are no longer audited.
+    """
+    signer, asked = SIGNER.set(SIGNER.get()), JOBS.set(jobs if level >= HOLDS else 0)
+
+    def record_codes(codes: Sequence[int]) -> None:
+        if not all(codes):
+            SIGNER.set("")
+
+    try:
+        yield record_codes
+    finally:
+        SIGNER.reset(signer)
+        JOBS.reset(asked)

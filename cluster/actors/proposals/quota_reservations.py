@@ -1,0 +1,63 @@
+"""Reserves quota for requests whose commands are not applied yet."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+
+class Quota(NamedTuple):
+    """A request's demand on one quota. `room` returns the free capacity according to the state, and
+    raises an exception if that is less than `wanted`."""
+
+    name: str
+    wanted: int
+    room: Callable[[], int]
+
+
+class QuotaReservations:
+    """Tracks the quota that in-flight requests have reserved, which the state does not count yet.
+
+    If a request does not fit, it waits until earlier requests are applied. A request reserves all
+    of its quotas or none, so two requests cannot deadlock.
+    """
+
+    def __init__(self) -> None:
+        self._counts: dict[str, int] = {}
+        self._ended = asyncio.Event()
+
+    @asynccontextmanager
+    async def booked(self, quotas: Sequence[Quota]) -> AsyncIterator[None]:
+        """Wait for the quotas and reserve them for the block. A caller that already holds a
+        reservation must not use this, because it could wait for itself."""
+        while not self.book(quotas):
+            self._ended.clear()
+            await self._ended.wait()
+        try:
+            yield
+        finally:
+            self.end(quotas)
+
+    def has_room(self, quotas: Sequence[Quota]) -> bool:
+        """Return whether the quotas fit in addition to the current reservations."""
+        for name, wanted, room in quotas:  # noqa: SIM110  (a generator would cost every job)
+            if room() < self._counts.get(name, 0) + wanted:
+                return False
+        return True
+
+    def book(self, quotas: Sequence[Quota]) -> bool:
+        """Reserve the quotas if they all fit, and return whether they did."""
+        if not self.has_room(quotas):
+            return False
+        for name, wanted, _ in quotas:
+            self._counts[name] = self._counts.get(name, 0) + wanted
+        return True
+
+    def end(self, quotas: Sequence[Quota]) -> None:
+        """Release a reservation."""
+        for name, wanted, _ in quotas:
+            if left := self._counts.pop(name, 0) - wanted:
+                self._counts[name] = left
+            self._ended.set()

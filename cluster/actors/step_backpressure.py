@@ -1,0 +1,175 @@
+"""Applies backpressure to durable functions when their step results might not fit.
+
+The state machine rejects a record only at its hard limit, when the step has already run. The leader
+therefore holds functions back earlier, at two watermarks:
+
+* At the first watermark, new functions wait. The space above it lets the others finish.
+* At the second watermark, every function waits before its next step. The space above it holds the
+  results of the steps that are running. Only functions that finish free space, so a few at a time
+  get a *turn* to continue, as long as the state machine is certain to accept their results.
+
+Nothing here is replicated. Workers learn the decision from the responses to their own requests.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.durable import table
+from cluster.machine.durable.step_journal import Function
+from cluster.machine.durable.table import SHARE
+from cluster.machine.state import State
+from cluster.settings import Settings
+
+NEW_FUNCTIONS_MARK = 13 / 16  # of the limit
+ALL_STEPS_MARK = 15 / 16
+PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX = 5.0, 300.0
+ATTEMPTS_PER_SECOND = 100  # The total rate at which waiting functions may ask for space.
+FREE_DISK_FACTOR = 2  # The disk must have room for this many further copies of all records.
+DISK_MATTERS_BYTES = 256 << 20  # The disk is checked only when all records together exceed this.
+DISK_CHECK_MS = 1_000
+TURNS_MAX = 8  # Functions per tenant that may continue above the second watermark.
+TURN_BYTES = 64 << 20  # Exceeds one result of the maximum size for each of those functions.
+TURN_MS = 60_000  # A function that saves nothing for so long loses its turn.
+WAITING_TURN_MS = 5_000  # Replaces TURN_MS for a function with an open wait.
+ADVICE = "Room returns when functions finish or are cancelled, or when dead letters are purged"
+
+
+class Turn(NamedTuple):
+    """A function's permission to continue: its record count, and when that count last changed."""
+
+    records: int
+    since_ms: int
+
+
+class StepRoom:
+    """Decides from the local state whether there is space for more step results. The state machine
+    limits the bytes in memory, and the setting `step_results_max_mb` limits the total."""
+
+    def __init__(self, state: Callable[[], State], settings: Settings) -> None:
+        self._state = state
+        self._limit_bytes = settings.step_results_max_mb << 20
+        self._folder = settings.data
+        self._free_bytes, self._free_at_ms = 0, -DISK_CHECK_MS
+        self._turns: dict[str, dict[int, Turn]] = {}  # by tenant and job
+
+    def share(self, size: int, large: int) -> float:
+        """Return the fraction of the cluster's limit that `size` bytes of records use, if `large`
+        of those bytes are in large values."""
+        in_memory = size - large if self._state().level >= ISOLATION else size
+        return max(in_memory / table.BYTES_MAX, size / self._limit_bytes)
+
+    def fill(self, tenant: str | None = None) -> float:
+        """Return `limit_fill`, or a higher fraction if the disk is short of space."""
+        return max(self._disk_fill(), self.limit_fill(tenant))
+
+    def limit_fill(self, tenant: str | None = None) -> float:
+        """Return the fraction of its limit that a tenant uses (by default, the fullest tenant). A
+        tenant's limit is SHARE times the space that is still free."""
+        functions = self._state().tables.functions
+        sizes, large = functions.bytes_of, functions.large
+        fills = (
+            self.share(
+                functions.size_bytes + sizes[name] // SHARE,
+                large.total + large.by_owner.get(name, 0) // SHARE,
+            )
+            for name in (sizes if tenant is None else (tenant,))
+        )
+        return max(fills, default=0.0)
+
+    def _disk_fill(self) -> float:
+        """Return a fill level that makes new functions wait if the next snapshots might not fit on
+        the disk. Started functions continue, because they free space only by finishing."""
+        state = self._state()
+        size = state.tables.functions.size_bytes
+        if size < DISK_MATTERS_BYTES:
+            return 0.0
+        if abs(state.now_ms - self._free_at_ms) >= DISK_CHECK_MS:
+            with suppress(OSError):
+                self._free_bytes = shutil.disk_usage(self._folder).free
+            self._free_at_ms = state.now_ms
+        return NEW_FUNCTIONS_MARK * min(FREE_DISK_FACTOR * size / max(self._free_bytes, 1), 1.0)
+
+    @property
+    def is_ample(self) -> bool:
+        """A quick check that no tenant can have reached a mark."""
+        functions = self._state().tables.functions
+        used = self.share(functions.size_bytes, functions.large.total)
+        return max(used + used / SHARE, self._disk_fill()) < NEW_FUNCTIONS_MARK
+
+    def pause_seconds(self, job_id: int, *, takes_turn: bool = True) -> float:
+        """Return how long this job's function must wait before it asks again, or 0 if it may start
+        a step. A caller that only reports on the job passes `takes_turn=False`."""
+        if self.is_ample:
+            return 0.0
+        tables = self._state().tables
+        row, job = tables.functions.find(job_id), tables.jobs.get(job_id)
+        if job is None or (row is not None and row.cancellation() is not None):
+            return 0.0  # A cancelled function gives its room back once it has cleaned up.
+        if row is None or not row.records:
+            mark, tenant = NEW_FUNCTIONS_MARK, table.tenant_of(job)
+            waiting = len(tables.jobs) - len(tables.functions)
+        else:
+            mark, tenant, waiting = ALL_STEPS_MARK, row.tenant, len(tables.jobs)
+        if self.fill(tenant) < mark:
+            return 0.0
+        if row is not None and self._may_have_turn(row) and self._has_turn(row, takes_turn):
+            return 0.0
+        return min(max(waiting / ATTEMPTS_PER_SECOND, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
+
+    def _may_have_turn(self, row: Function) -> bool:
+        """Return whether the function is eligible for a turn. Turns may exceed the setting by
+        TURN_BYTES, and must stay TURN_BYTES below the state machine's limits. A function that fills
+        the space by itself gets no turn."""
+        state = self._state()
+        functions, large = state.tables.functions, state.tables.functions.large
+        if not row.records or row.size + row.size // SHARE >= ALL_STEPS_MARK * self._limit_bytes:
+            return False
+        size = functions.size_bytes + functions.bytes_of[row.tenant] // SHARE
+        on_disk = large.total + large.by_owner.get(row.tenant, 0) // SHARE
+        in_memory = size - on_disk if state.level >= ISOLATION else size
+        return (
+            size < self._limit_bytes + TURN_BYTES
+            and in_memory + TURN_BYTES <= table.BYTES_MAX
+            and functions.has_room(row, TURN_BYTES, state.level)
+        )
+
+    def _has_turn(self, row: Function, takes_turn: bool) -> bool:
+        """Return whether the function has a turn. It keeps the turn until it ends or stops saving
+        steps."""
+        state = self._state()
+        turns = self._turns.setdefault(row.tenant, {})
+        for job_id, turn in [*turns.items()]:
+            holder = state.tables.functions.find(job_id)
+            if holder is None:
+                del turns[job_id]
+            elif len(holder.records) != turn.records:
+                turns[job_id] = Turn(len(holder.records), state.now_ms)
+            elif abs(state.now_ms - turn.since_ms) >= (
+                WAITING_TURN_MS if holder.waits else TURN_MS
+            ):
+                del turns[job_id]
+        if takes_turn and len(turns) < TURNS_MAX:
+            turns.setdefault(row.job_id, Turn(len(row.records), state.now_ms))
+        return row.job_id in turns
+
+    def warnings(self) -> list[str]:
+        """Return a warning while functions are held back. It names no tenant, so anybody may read
+        it."""
+        fill = 0.0 if self.is_ample else self.fill()
+        if fill < NEW_FUNCTIONS_MARK:
+            return []
+        who = "new durable functions wait"
+        if fill >= ALL_STEPS_MARK:
+            who = "no further step starts, except in a few functions at a time"
+        return [f"Step results are near a tenant's limit or the disk's, so {who}. {ADVICE}."]
+
+    def gauges(self) -> dict[str, float]:
+        return {
+            "quorate_step_results_bytes": self._state().tables.functions.size_bytes,
+            "quorate_step_results_fill_ratio": self.fill() / NEW_FUNCTIONS_MARK,
+        }

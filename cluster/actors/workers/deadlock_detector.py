@@ -1,0 +1,270 @@
+"""Detects deadlocks between jobs.
+
+A wait is deadlocked if its target needs something that only the waiting job can release: a lock, a
+slot, capacity under a limit, or that job's own completion.
+
+Workers lend out the slots of waiting jobs, but only up to a limit. So a job that calls itself
+thousands of levels deep also deadlocks, because waiting jobs end up holding every slot.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, islice
+from typing import NamedTuple
+
+from cluster.actors.workers.live_output import Awaited, LiveJobOutput
+from cluster.actors.workers.registry import WorkerRegistry
+from cluster.actors.workers.waiting_holders import WaitingTakers
+from cluster.machine import views
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.table import KeyRow
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.workflows.table import Workflow
+from cluster.policy.dispatch import Taken, taken
+from cluster.projections.job_facts import facts_of
+
+LENT_MAX = 1_000  # The most slots of waiting jobs that a worker lends to other jobs.
+LOOKED_AT_MAX = 20_000  # The search gives up on a larger wait-for graph.
+ITEMS_SEEN_MAX = 1_000
+ITEMS_MAX = 10  # Jobs sampled from each end of a step's list. One stuck job blocks the whole step.
+
+
+class StepJobs(NamedTuple):
+    """The jobs of one workflow step. The step ends when all of them have ended."""
+
+    ids: tuple[int, ...]
+
+
+class Places(NamedTuple):
+    """A request for several permits of one lock at once."""
+
+    lock: str
+    number: int
+
+
+# A node of the wait-for graph: a job or workflow id, a lock, a slot for a (queue, task) pair,
+# capacity at a gate, or a workflow step.
+Thing = Awaited | Places | tuple[str, str] | Taken | StepJobs
+# Every inner list must be satisfied, each by any one of its items.
+Needs = Sequence[Sequence[Thing]]
+GOES_ON: Needs = ()
+
+
+class Standstills:
+    """Searches the current wait-for graph. It caches results, so create a new instance per
+    check."""
+
+    def __init__(self, state: State, registry: WorkerRegistry, live: LiveJobOutput) -> None:
+        self._state = state
+        self._tables = state.tables
+        self._registry = registry
+        self._awaited = live.awaited
+        self._keeping = live.keeping
+        self._waiting = live.waiting
+        # A cache, because thousands of similar jobs may wait at the same gates.
+        self._at_gates: dict[tuple[tuple[str, str], KeyRow | None], Needs] = {}
+
+    def circle(self, waiter: int, wanted: Awaited) -> list[Thing]:
+        """Return the cycle from `wanted` back to the job `waiter`, or an empty list if there is
+        none.
+
+        A cycle is reported only to a job whose target has not started. Otherwise every job in the
+        cycle would fail.
+        """
+        job = self._tables.jobs.get(wanted) if isinstance(wanted, int) else None
+        if job is not None and job.state == lifecycle.RUNNING:
+            return []
+        stuck = self._stuck(waiter, wanted)
+        left, before = deque[Thing]([wanted]), dict[Thing, Thing]()
+        while left and waiter in stuck:
+            thing = left.popleft()
+            if thing == waiter:
+                path: list[Thing] = [thing]
+                while path[-1] != wanted:
+                    path.append(before[path[-1]])
+                return [] if self._detects_itself(path[-3:-1]) else path[::-1]
+            for other in (each for some in stuck.get(thing, ()) for each in some):
+                if before.setdefault(other, thing) is thing:
+                    left.append(other)
+        return []
+
+    def _detects_itself(self, after: Sequence[Thing]) -> bool:
+        """Return whether the awaited workflow's job has started, and so detects the cycle
+        itself."""
+        job_id, step = after if len(after) > 1 else (0, 0)
+        job = self._tables.jobs.get(job_id) if isinstance(job_id, int) else None
+        return isinstance(step, StepJobs) and job is not None and job.state == lifecycle.RUNNING
+
+    def _stuck(self, waiter: int, wanted: Awaited) -> dict[Thing, Needs]:
+        """Return the nodes that could never proceed if `waiter` waited only for `wanted`, each with
+        its needs."""
+        needs: dict[Thing, Needs] = {waiter: [[wanted]]}
+        # The number of each node's needs that are not yet known to be met.
+        lacks = Counter[Thing]({waiter: 1})
+        dependents_of: dict[Thing, list[tuple[Thing, int]]] = {wanted: [(waiter, 0)]}
+        found, free = list[Thing]([wanted]), list[Thing]()
+        for thing in found:
+            if thing in needs:
+                continue
+            if isinstance(thing, (str, Places)):
+                needs[thing] = self._holders(thing, waiter, wanted)
+            else:
+                needs[thing] = self._needs(thing)
+            lacks[thing] = len(needs[thing])
+            if not needs[thing]:
+                free.append(thing)
+            for number, some in enumerate(needs[thing]):
+                for each in some:
+                    dependents_of.setdefault(each, []).append((thing, number))
+                found += some
+            if len(needs) > LOOKED_AT_MAX:
+                return {}
+        met = set[tuple[Thing, int]]()
+        for thing in free:
+            del needs[thing]
+            for need in dependents_of.get(thing, ()):
+                if need not in met:
+                    met.add(need)
+                    lacks[need[0]] -= 1
+                    if not lacks[need[0]]:
+                        free.append(need[0])
+        return needs
+
+    def _holders(self, thing: str | Places, waiter: int, wanted: Awaited) -> Needs:
+        """Return the jobs that hold the lock, or GOES_ON if a holder may release it without ending.
+
+        A holder that is not a job may release it at any time. A job that acquired the lock in its
+        own code is certain to keep it only while it waits inside the locked section.
+        """
+        lock, places = thing if isinstance(thing, Places) else (thing, 1)
+        row, holders = self._tables.locks.by_name.get(lock), list[Thing]()
+        if row is None or row.has_room(places):
+            return GOES_ON
+        for holder in row.holders:
+            job_id, is_its_own = _job_of(holder.owner)
+            waits = self._awaited.get(job_id, {})
+            inside = [waits.get(wanted, ())] if job_id == waiter else waits.values()
+            if not job_id or (is_its_own and not any(holder.owner in some for some in inside)):
+                return GOES_ON
+            holders.append(job_id)
+        return [holders]
+
+    def _needs(self, thing: int | tuple[str, str] | Taken | StepJobs) -> Needs:
+        if isinstance(thing, Taken):
+            return self._one_of(thing.jobs)
+        if isinstance(thing, StepJobs):
+            return [[job_id] for job_id in thing.ids]
+        if isinstance(thing, tuple):
+            return self._slots(thing)
+        if (workflow := self._tables.workflows.by_id.get(thing)) is not None:
+            return self._steps(workflow)
+        job = self._tables.jobs.get(thing)
+        if job is None:
+            return GOES_ON
+        if job.state == lifecycle.RUNNING:
+            awaited = self._awaited.get(thing)
+            return [[*awaited]] if awaited else GOES_ON
+        if job.run_at_ms == lifecycle.FOR_JOBS_MS:
+            return [*self._before(job)]
+        if job.state == lifecycle.RETRYING:
+            return self._called(job)
+        return self._gates(job) if job.state == lifecycle.READY else GOES_ON
+
+    def _called(self, job: Job) -> Needs:
+        """Return the needs of a suspended durable function: any one of the jobs that it called.
+        Return GOES_ON if something else, such as a timer, can resume it."""
+        functions = self._tables.functions
+        row = functions.find(job.id) if functions.is_away(job.id, job.attempt) else None
+        called = [wait.awaited_job for wait in row.waits] if row is not None else []
+        sleeps = row is not None and any(each.at_ms > self._state.now_ms for each in row.records)
+        return [called] if called and all(called) and not sleeps else GOES_ON
+
+    def _gates(self, job: Job) -> Needs:
+        """Return the needs of a ready job: a slot, and capacity at each gate that blocks it."""
+        cache_key = job.kind.lane, self._tables.job_keys.jobs.get(job.id)
+        if cache_key not in self._at_gates:
+            view = views.job(self._state, job.id)
+            assert view is not None
+            found = taken(facts_of(view), WaitingTakers(self._state, self._waiting, job))
+            self._at_gates[cache_key] = [[job.kind.lane], *([each] for each in found)]
+        return self._at_gates[cache_key]
+
+    def _steps(self, row: Workflow) -> Needs:
+        """Return the needs of a workflow, which can proceed if any running step can. A step that
+        waits for an event is never stuck."""
+        steps = list[StepJobs]()
+        for step, plan in zip(row.steps, row.plans, strict=True):
+            if step.state == lifecycle.RUNNING and plan.wait is not None:
+                return GOES_ON
+            for job_id, runs, state in (
+                (step.job_id, step.runs, step.state),
+                (step.undo_id, step.undo_runs, step.undo),
+            ):
+                if state == lifecycle.RUNNING:
+                    steps.append(self._jobs_of(job_id, runs))
+        return [steps] if steps and not row.paused_ms else GOES_ON
+
+    def _jobs_of(self, job_id: int, runs: Mapping[int, tuple[int, int]]) -> StepJobs:
+        """Sample a step's unfinished jobs from both ends of its list, with bounded effort."""
+        jobs = self._tables.jobs
+        every = [range(first, first + count) for first, (count, _) in runs.items()]
+        every = every or [range(job_id, job_id + 1)]
+        back = (reversed(each) for each in reversed(every))
+        found: dict[int, None] = {}
+        for ids in (chain.from_iterable(every), chain.from_iterable(back)):
+            live = (each for each in islice(ids, ITEMS_SEEN_MAX) if jobs.get(each) is not None)
+            found.update(dict.fromkeys(islice(live, ITEMS_MAX)))
+        return StepJobs(tuple(found))
+
+    def _before(self, job: Job) -> Iterator[Sequence[Thing]]:
+        """Yield the locks that must be free, or the jobs that must end, before this job can
+        start."""
+        turn, locks = self._tables.turns.get(job.id), self._tables.locks
+        if turn is not None and turn.place:
+            for name, n in turn.wants.items():
+                if not locks.has_room(name, n):
+                    yield [name if n == 1 else Places(name, n)]
+        else:
+            yield from ([other] for other in self._tables.dependents.open_of(job.id))
+
+    def _slots(self, lane: tuple[str, str]) -> Needs:
+        """Return the jobs that occupy a lane's slots, if no worker can lend out another slot. Jobs
+        that run in processes never lend their slots, so those slots are treated like a gate's
+        capacity."""
+        members, free = self._registry.capacity.serving(*lane)
+        if free or not members:
+            return GOES_ON  # A slot is free, or a worker may still join.
+        holders, is_lent = list[int](), False
+        for session in self._registry.sessions.values():
+            row = self._tables.workers.get(session.worker_id)
+            if row is None or session.pool is None or not session.pool.serves(*lane):
+                continue
+            if len(self._keeping & row.running.keys()) < row.spec.slots:
+                is_lent = True
+                if len(row.running) < row.spec.slots + LENT_MAX:
+                    return GOES_ON
+            if row.running.keys() - self._awaited.keys():
+                return GOES_ON
+            holders += row.running
+        return self._one_of(holders) if is_lent else [[Taken("slot", "", tuple(holders))]]
+
+    def _one_of(self, waiting: Sequence[int]) -> Needs:
+        """Return a need for any one of these waiting jobs. As a shortcut, return GOES_ON if one of
+        them waits for a job that is making progress."""
+        jobs, awaited = self._tables.jobs, self._awaited
+        for thing in chain.from_iterable(awaited.get(job_id, ()) for job_id in waiting):
+            job = jobs.get(thing) if isinstance(thing, int) and thing not in awaited else None
+            if job is not None and job.state == lifecycle.RUNNING:
+                return GOES_ON
+        return [waiting]
+
+
+def _job_of(owner: str) -> tuple[int, bool]:
+    """Parse a lock's owner name. Return the job id (0 if the owner is no job), and whether the
+    job's own code acquired the lock."""
+    kind, _, rest = owner.partition(" ")
+    number, _, place = rest.partition(" ")
+    return int(number) if kind == "job" and number.isdecimal() else 0, bool(place)

@@ -1,0 +1,378 @@
+"""Buffers the chunks ("pieces") that running jobs stream to readers.
+
+The leader keeps the last MiB of each job in memory, until a minute after the job ends. A chunk's
+position is its attempt and its number in that attempt. Readers send their last position, so they
+can resume at a new leader, to which workers resend what they have kept. Missing chunks are reported
+as a gap.
+
+A new leader accepts no chunks of earlier attempts, but records how many each attempt sent. So a
+reader that has all of them continues without a gap.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import msgspec
+from msgspec import Raw, Struct
+
+from cluster.machine.effects import Effects
+from cluster.machine.jobs.lifecycle import RUNNING
+from cluster.machine.state import State
+from cluster.raft_state import RaftState
+from quorate.wire.frames.from_worker import PiecesItem
+
+JOB_BYTES_MAX = 1 << 20
+ALL_BYTES_MAX = 256 << 20  # Above this, the oldest jobs lose their chunks.
+JOBS_MAX = 100_000
+KEPT_S = 60.0  # after the end of the job
+PIECE_BYTES, PART_BYTES = 48, 300  # The memory overhead per chunk and per `Part`.
+TOLD_BYTES = 64 << 10  # Sent to a reader at a time.
+PAUSE_S = 0.005  # The minimum interval between wake-ups of readers.
+PAUSE_FOR_EACH_S = 50e-6  # The interval per reader, which limits readers to half a core.
+ENDS_MAX = 1_000  # Attempts per job whose chunk counts are recorded.
+YOUNG_S = 15.0  # For this long after an election, workers may still be resending chunks.
+
+Place = tuple[int, int]  # (attempt, chunk number). (2, 0) is just before attempt 2.
+START = (0, 0)
+# A job id, or (job id, worker id, attempt) for a finished job, where the sender cannot be verified.
+Key = int | tuple[int, int, int]
+
+_decode_many = msgspec.json.Decoder(list[Raw]).decode
+_encode = msgspec.json.encode
+
+
+class Part(Struct):
+    """Consecutive chunks of one step. If `restarts` is set, the part has no chunks and marks that
+    the step starts again. Readers are not told of a restart whose `step` is None."""
+
+    attempt: int
+    first: int
+    step: bytes | None
+    texts: list[bytes]
+    restarts: bool = False
+
+    @property
+    def last(self) -> Place:
+        return self.attempt, self.first + (0 if self.restarts else len(self.texts) - 1)
+
+    @property
+    def size(self) -> int:
+        return PART_BYTES + sum(map(len, self.texts)) + PIECE_BYTES * len(self.texts)
+
+
+class Sent:
+    """The buffered stream of one job."""
+
+    def __init__(self, *, is_whole: bool) -> None:
+        self.last = START
+        self.over = 0  # The latest attempt whose stream is complete.
+        self.size = 0
+        self.is_whole = is_whole  # Whether this leader has seen the stream from its start.
+        self._parts: list[Part] = []
+        self._steps: set[bytes] = set()  # The steps with chunks that no restart has voided.
+        self._ends: dict[int, int] = {}  # the last number of each attempt
+        self._cached_range: tuple[Place, bytes, Place] = (START, b"", START)
+        self._text = b""
+
+    def add(self, item: PiecesItem) -> None:
+        """Add a worker's chunks, and skip duplicates."""
+        if item.attempt < self.last[0]:
+            return
+        if item.is_last:
+            if self.last == (item.attempt, item.number - 1):
+                self.over, self.last = item.attempt, (item.attempt + 1, 0)
+            return
+        known = self.known(item.attempt)
+        texts = item.pieces[max(known + 1 - item.number, 0) :]
+        if item.restarts:
+            if item.number > known:
+                is_news = item.step in self._steps or not self.is_whole
+                self._steps.discard(item.step)
+                self._append(item, item.number, item.step if is_news else None, [])
+        elif texts:
+            self._steps.add(item.step)
+            self._append(item, max(item.number, known + 1), item.step, texts)
+
+    def known(self, attempt: int) -> int:
+        """Return the number of the last chunk received from this attempt."""
+        return self._ends.get(attempt, 0)
+
+    def _append(
+        self, item: PiecesItem, number: int, step: bytes | None, texts: list[bytes]
+    ) -> None:
+        part = self._parts[-1] if self._parts else None
+        is_next = part is not None and part.last == (item.attempt, number - 1)
+        if part is not None and is_next and step == part.step and texts and not part.restarts:
+            part.texts += texts
+            self.size += sum(map(len, texts)) + PIECE_BYTES * len(texts)
+        else:
+            part = Part(item.attempt, number, step, texts, item.restarts)
+            self._parts.append(part)
+            self.size += part.size
+        self.last = part.last
+        self._ends[item.attempt] = self.last[1]
+        if self.size > JOB_BYTES_MAX:
+            self.cut(JOB_BYTES_MAX * 15 // 16)
+
+    def cut(self, bytes_max: int) -> None:
+        """Drop the oldest chunks until the buffer fits into `bytes_max`."""
+        while self._parts and self.size > bytes_max:
+            part = self._parts[0]
+            if part.size - PART_BYTES <= self.size - bytes_max:
+                self.size -= part.size
+                del self._parts[0]
+                continue
+            count = 0
+            while self.size > bytes_max:
+                self.size -= len(part.texts[count]) + PIECE_BYTES
+                count += 1
+            del part.texts[:count]
+            part.first += count
+
+    def after(self, place: Place, tail: bytes) -> tuple[bytes, Place]:
+        """Return the server-sent events after `place`, and the reader's new position. `tail` is
+        appended to each event id."""
+        if place >= self.last:
+            return b"", place
+        if self._cached_range[:2] != (place, tail) or self._cached_range[2] != self.last:
+            events = bytearray()
+            reached = self._tell(events, place, tail)
+            self._text, self._cached_range = bytes(events), (place, tail, reached)
+        return self._text, self._cached_range[2]
+
+    def _tell(self, events: bytearray, place: Place, tail: bytes) -> Place:
+        at = len(self._parts)
+        while at and self._parts[at - 1].last > place:
+            at -= 1
+        for part in self._parts[at:]:
+            if len(events) > TOLD_BYTES:
+                return place
+            attempt, first = part.attempt, part.first
+            skipped = max(place[1] + 1 - first, 0) if attempt == place[0] else 0
+            if not self._follows(place, (attempt, first + skipped)):
+                is_known = attempt == place[0] or (attempt == 1 and place == START)
+                missing = first - place[1] - 1 if is_known else None
+                id_ = b"p%d.%d%b" % (attempt, first - 1, tail)
+                events += _event(b"gap", id_, b'{"pieces":%b}' % _encode(missing))
+            step = b"" if not part.step else b',"step":%b' % part.step
+            if part.restarts:
+                if part.step is not None:
+                    id_ = b"p%d.%d%b" % (attempt, first, tail)
+                    events += _event(b"restart", id_, b"{%b}" % step[1:])
+                place = attempt, first
+                continue
+            for number, text in enumerate(part.texts[skipped:], first + skipped):
+                events += b'event: piece\nid: p%d.%d%b\ndata: {"value":%b%b}\n\n' % (
+                    attempt, number, tail, text, step,
+                )  # fmt: skip
+                place = attempt, number
+                if len(events) > TOLD_BYTES:
+                    return place
+        # The attempt has ended. A bare id is no event, but the reader remembers it.
+        if place < self.last:
+            if self._ends.get(place[0]) != place[1]:
+                events += _event(b"gap", b"p%d.%d%b" % (*self.last, tail), b'{"pieces":null}')
+            events += b"id: p%d.%d%b\n\n" % (*self.last, tail)
+        return self.last
+
+    def _follows(self, place: Place, following: Place) -> bool:
+        """Return whether `following` comes directly after `place`, with no chunk missing."""
+        (attempt, number), (next_attempt, next_number) = place, following
+        if attempt == next_attempt or next_number != 1:
+            return attempt == next_attempt and next_number == number + 1
+        if place == START:
+            return next_attempt == min(self._ends)
+        return number == 0 or self._ends.get(attempt) == number
+
+    def void_at_end(self, attempt: int) -> bool:
+        """Return whether the chunks sent outside of steps are obsolete. Such code runs again in
+        every attempt, so they are obsolete if the final attempt sent nothing."""
+        return b"" in self._steps and max(self._ends, default=attempt) < attempt
+
+
+def _event(kind: bytes, id_: bytes, data: bytes) -> bytes:
+    return b"event: %b\nid: %b\ndata: %b\n\n" % (kind, id_, data)
+
+
+class StreamBuffers:
+    """The buffered streams of all jobs, and their readers."""
+
+    def __init__(self, raft: RaftState) -> None:
+        self._raft = raft
+        self._sent: dict[Key, Sent] = {}
+        self._ends: dict[int, dict[int, int]] = {}  # By job and attempt, how many pieces it sent.
+        self._size = 0
+        self._readers: dict[int, set[asyncio.Event]] = {}
+        self._readers_count = 0
+        self._news: set[int] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._woken_s = 0.0
+        self._leads_since_ms = self._leads_since_s = 0.0
+        raft.on_effects(self._on_effects, "jobs_finished")
+        raft.on_restored(self._on_restored)
+        raft.on_leadership(self._on_leadership)
+
+    # -- workers ---------------------------------------------------------------------------------
+
+    def take(self, worker_id: int, items: Sequence[PiecesItem]) -> None:
+        """Add chunks from a worker's running or just finished jobs. A `worker_id` of 0 matches any
+        worker. Raises ValueError if a chunk is not valid JSON."""
+        jobs = self._raft.state.tables.jobs
+        for item in items:
+            key: Key = item.job_id
+            job = jobs.get(item.job_id)
+            if item.is_last:
+                self.note_end(item.job_id, item.attempt, item.number - 1)
+            if job is None:
+                if item.job_id in self._sent:
+                    continue  # All of the job's chunks arrived before it ended.
+                key = item.job_id, worker_id, item.attempt
+            elif job.attempt != item.attempt or worker_id not in (0, job.worker_id):
+                continue  # The attempt is stale.
+            check(item)
+            sent = self._sent.get(key) or self._begin(key)
+            before = sent.size
+            sent.add(item)
+            self._size += sent.size - before
+            if item.job_id in self._readers:
+                self._news.add(item.job_id)
+        if self._size > ALL_BYTES_MAX:
+            self._make_room()
+        if self._news and self._timer is None:
+            loop = asyncio.get_running_loop()
+            pause_s = max(PAUSE_S, PAUSE_FOR_EACH_S * self._readers_count)
+            self._timer = loop.call_at(max(self._woken_s + pause_s, loop.time()), self._tell)
+
+    def note_end(self, job_id: int, attempt: int, count: int) -> None:
+        """Record how many chunks an attempt sent. This is ignored unless the attempt has ended."""
+        job = self._raft.state.tables.jobs.get(job_id)
+        if job is not None and attempt >= job.attempt + (job.state != RUNNING):
+            return  # It runs, or has not begun.
+        if job_id not in self._ends:
+            if len(self._ends) >= JOBS_MAX:
+                del self._ends[next(iter(self._ends))]
+            asyncio.get_running_loop().call_later(KEPT_S, self._ends.pop, job_id, None)
+        ends = self._ends.setdefault(job_id, {})
+        if len(ends) < ENDS_MAX:
+            ends.setdefault(attempt, count)
+        self._wake(job_id)
+
+    def next_of(self, job_id: int, attempt: int) -> int:
+        """Return the number of the next chunk that is expected from this attempt."""
+        sent = self._sent.get(job_id)
+        return 1 if sent is None else sent.known(attempt) + 1
+
+    def _begin(self, key: Key) -> Sent:
+        if len(self._sent) >= JOBS_MAX:
+            self._forget(next(iter(self._sent)))
+        job = self._raft.state.tables.jobs.get(key) if isinstance(key, int) else None
+        is_whole = job is not None and job.created_ms >= self._leads_since_ms
+        self._sent[key] = sent = Sent(is_whole=is_whole)
+        if job is None:
+            self._keep_a_while(key)
+        return sent
+
+    def _make_room(self) -> None:
+        for sent in self._sent.values():
+            before = sent.size
+            sent.cut(0)
+            self._size += sent.size - before
+            if self._size <= ALL_BYTES_MAX * 15 // 16:
+                return
+
+    def _forget(self, key: Key) -> None:
+        if (sent := self._sent.pop(key, None)) is not None:
+            self._size -= sent.size
+
+    # -- readers ---------------------------------------------------------------------------------
+
+    @contextmanager
+    def reader(self, job_id: int) -> Iterator[asyncio.Event]:
+        """Register a reader. The yielded event is set when the job sends chunks or ends."""
+        news, readers = asyncio.Event(), self._readers.setdefault(job_id, set())
+        readers.add(news)
+        self._readers_count += 1
+        try:
+            yield news
+        finally:
+            self._readers_count -= 1
+            readers.discard(news)
+            if not readers and self._readers.get(job_id) is readers:
+                del self._readers[job_id]
+
+    def sent(self, job_id: int, worker_id: int, attempt: int) -> Sent | None:
+        """Return the job's buffered stream. `worker_id` and `attempt` identify its last attempt."""
+        return self._sent.get(job_id) or self._sent.get((job_id, worker_id, attempt))
+
+    def ends_of(self, job_id: int) -> Mapping[int, int]:
+        """Return the chunk count of each of the job's recently ended attempts."""
+        return self._ends.get(job_id, {})
+
+    def has_led_since(self, at_ms: int) -> bool:
+        """Return whether this node was already the leader at `at_ms`."""
+        led_s = asyncio.get_running_loop().time() - self._leads_since_s
+        return self._raft.now_ms - at_ms <= led_s * 1000
+
+    @property
+    def is_young(self) -> bool:
+        """Whether this leader is so new that workers may still be resending chunks."""
+        return asyncio.get_running_loop().time() - self._leads_since_s < YOUNG_S
+
+    def _tell(self) -> None:
+        self._timer = None
+        self._woken_s = asyncio.get_running_loop().time()
+        news, self._news = self._news, set()
+        for job_id in news:
+            self._wake(job_id)
+
+    def _wake(self, job_id: int) -> None:
+        for reader in self._readers.get(job_id, ()):
+            reader.set()
+
+    # -- following the state ---------------------------------------------------------------------
+
+    def _keep_a_while(self, key: Key) -> None:
+        asyncio.get_running_loop().call_later(KEPT_S, self._forget_ended, key)
+
+    def _forget_ended(self, key: Key) -> None:
+        if key not in self._raft.state.tables.jobs:  # Otherwise the job was retried.
+            self._forget(key)
+
+    def _on_effects(self, effects: Effects, index: int) -> None:
+        if self._sent or self._readers:
+            for job_id in effects.jobs_finished.job_ids():
+                if job_id in self._sent:
+                    self._keep_a_while(job_id)
+                self._wake(job_id)
+
+    def _on_restored(self, state: State) -> None:
+        for job_id in self._readers:
+            self._wake(job_id)
+
+    def _on_leadership(self, leads: bool) -> None:
+        self._sent.clear()
+        self._ends.clear()
+        self._size = 0
+        self._leads_since_ms = self._raft.state.now_ms
+        if leads:
+            self._leads_since_s = asyncio.get_running_loop().time()
+        for job_id in self._readers:
+            self._wake(job_id)
+
+
+def check(item: PiecesItem) -> None:
+    """Raise ValueError unless each chunk is one JSON value on one line, as server-sent events
+    need."""
+    texts = [*item.pieces, item.step] if item.step else item.pieces
+    joined = b",".join(texts)
+    if b"\n" in joined or b"\r" in joined:
+        raise ValueError("a stream piece must be JSON text without line breaks")
+    try:
+        is_good = not texts or len(_decode_many(b"[%b]" % joined)) == len(texts)
+    except msgspec.DecodeError:
+        is_good = False
+    if not is_good:
+        raise ValueError("each stream piece must be exactly one JSON value")

@@ -1,0 +1,150 @@
+"""Confines a queue-scoped key to its own queues, as if no other queues existed.
+
+A route's `Need` in `rights` decides whether such a key may use the route at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from cluster.actors.services import Services
+from cluster.api.access.principals import WHO
+from cluster.api.access.tenants import own, shown
+from cluster.api.errors import ProblemError
+from cluster.machine import views
+from cluster.machine.commands import JobGroup
+from cluster.machine.views import JobFilter
+
+ANY = "*"
+APART = "\x1f"  # A separator that cannot occur in a queue name.
+
+
+def queue_problem(queue: str) -> ProblemError | None:
+    """Returns the error to raise if the caller may not use this queue, and otherwise None."""
+    who = WHO.get()
+    if who.sees(queue):
+        return None
+    detail = f"this key is not for queue {queue!r:.250}, but for {_listed(who.queues)}"
+    meant = [name for name in who.queues if name.partition(".")[2] in (queue, ANY)]
+    if meant and not who.tenant and "." not in queue:
+        tenant = min(meant).partition(".")[0]
+        detail += (
+            f". The key belongs to no tenant, so it must name queues in full. Write "
+            f"{f'{tenant}.{queue}'!r:.250}, or use a key made with `--tenant {tenant}`"
+        )
+    return ProblemError("forbidden", detail)
+
+
+def require_queue(queue: str) -> None:
+    """Raises ProblemError if the caller may not use this queue."""
+    problem = queue_problem(queue)
+    if problem is not None:
+        raise problem
+
+
+def require_asked(queue: str) -> None:
+    """Checks the queue filter of a list like `require_queue`. An empty filter is always allowed."""
+    if queue:
+        require_queue(queue)
+
+
+def only_own(wanted: JobFilter) -> JobFilter:
+    """Narrows the filter to the caller's queues, so that the search skips other queues. Raises
+    ProblemError if the filter names a forbidden queue."""
+    require_asked(wanted.queue)
+    seen = WHO.get().seen
+    return wanted if seen is None or wanted.queue else replace(wanted, queues=seen)
+
+
+def offered(queues: Sequence[str]) -> tuple[str, ...]:
+    """Returns the queues that a worker serves, with `*` replaced by the queues of its key. Raises
+    ProblemError for a forbidden queue."""
+    who = WHO.get()
+    if who.queues and ANY in queues:
+        if who.beginnings:
+            raise ProblemError(
+                "forbidden",
+                "this key is not for all queues: name the queues that the worker serves",
+            )
+        return tuple(sorted(who.queues))
+    named = tuple(map(own, queues))
+    for queue in named:
+        require_queue(queue)
+    return named
+
+
+def sees_worker(services: Services, worker_id: int) -> bool:
+    """Whether the worker exists and serves only queues that the caller may use."""
+    view = views.worker(services.raft.state, worker_id)
+    return view is not None and all(map(WHO.get().sees, view.spec.queues))
+
+
+def hide_others(services: Services, job_ids: Sequence[int | None]) -> list[int | None]:
+    """Replaces the ids of live jobs and dead letters that the caller may not see with None."""
+    who, state = WHO.get(), services.raft.state
+    if not who.queues:
+        return list(job_ids)
+
+    def seen(job_id: int) -> bool:
+        queue = views.queue_of(state, job_id)
+        return queue is None or who.sees(queue)
+
+    return [i if i is not None and seen(i) else None for i in job_ids]
+
+
+def apart(group: JobGroup) -> JobGroup:
+    """Prefixes the unique keys with the queue if the caller's API key is queue-scoped. Otherwise
+    the caller could find and replace jobs in other queues."""
+    if group.unique_keys is None or not WHO.get().queues:
+        return group
+    queue = group.spec.queue
+    return replace(
+        group, unique_keys=[key and queue_scoped_key(queue, key) for key in group.unique_keys]
+    )
+
+
+def queue_scoped_key(queue: str, key: str) -> str:
+    return _beginning(queue) + key
+
+
+def unique_key_of(queue: str, stored: str) -> str:
+    """Returns a stored unique key as the user gave it, without the queue prefix."""
+    return stored.removeprefix(_beginning(queue)) if APART in stored else stored
+
+
+def request_key_of(key: str) -> str:
+    """Prefixes an idempotency key with the id of a queue-scoped API key, so that the caller cannot
+    get another caller's stored response."""
+    who = WHO.get()
+    return f"{who.id}{APART}{key}" if who.queues else key
+
+
+def stored_workflow_key(key: str) -> str:
+    """Returns the stored form of a workflow's key. Each tenant and each queue-scoped API key has
+    its own namespace."""
+    return own(key) if WHO.get().prefix or not key else request_key_of(key)
+
+
+def key_as_given(known: str) -> str:
+    return shown(known).rpartition(APART)[2]
+
+
+def require_schedule(services: Services, schedule_id: str) -> None:
+    """Raises ProblemError if the schedule is in a queue that the caller may not use."""
+    view = views.schedule(services.raft.state, schedule_id)
+    if view is not None and not WHO.get().sees(view.spec.queue):
+        raise ProblemError(
+            "forbidden",
+            f"schedule {schedule_id!r:.130} is in a queue that this key is not for: choose another "
+            "id, or use a key for that queue",
+        )
+
+
+def _beginning(queue: str) -> str:
+    return f"{queue}{APART}"
+
+
+def _listed(queues: frozenset[str]) -> str:
+    return ", ".join(sorted(queues))

@@ -1,0 +1,55 @@
+"""Cancels waiting requests when their client disconnects.
+
+By default the server finishes a request even if the client is gone. That is right for writes, but a
+long poll would keep waiting for nobody, on this node and on the leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+from aiohttp import web
+
+_WHEN_LEFT: web.RequestKey[list[Callable[[], object]]] = web.RequestKey("when_left", list)
+
+
+class ClientLeftError(ConnectionError):
+    """The client disconnected before the response was sent."""
+
+
+def when_left(request: web.Request, call: Callable[[], object]) -> None:
+    """Registers a callback that runs if the client disconnects before it has its response."""
+    request.setdefault(_WHEN_LEFT, []).append(call)
+
+
+def notify_disconnect(request: web.BaseRequest) -> None:
+    """Runs the request's disconnect callbacks."""
+    for call in request.get(_WHEN_LEFT, ()):
+        call()
+
+
+@asynccontextmanager
+async def while_connected(request: web.Request) -> AsyncIterator[None]:
+    """Interrupts the enclosed block with ClientLeftError when the client disconnects."""
+    if request.transport is None:
+        raise ClientLeftError
+    limit = asyncio.timeout(None)
+    is_inside = True
+
+    def leave() -> None:
+        if is_inside:
+            limit.reschedule(0.0)
+
+    when_left(request, leave)
+    try:
+        async with limit:
+            try:
+                yield
+            finally:
+                is_inside = False
+    except TimeoutError:
+        if limit.expired():
+            raise ClientLeftError from None
+        raise

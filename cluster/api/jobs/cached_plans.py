@@ -1,0 +1,131 @@
+"""The commonest submission: a batch of one job with plain options, as the SDK sends it.
+
+An application submits the same few tasks again and again, with different payloads. The node
+therefore derives a `Plan` once for each principal and set of options, through the general code in
+`fast_path.py`. A later job with the same options needs only its payload checked and room in its
+queue.
+
+Invariant: a plan is used only while its stamp equals the current one. The stamp covers everything
+in the state that the plan was derived from, so a changed key, declaration or limit applies to the
+very next job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+from msgspec import UNSET, Raw, Struct, UnsetType
+from msgspec.structs import astuple
+
+from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.services import Services
+from cluster.api.access.principals import Principal
+from cluster.api.http.minimal_http import Head
+from cluster.api.jobs.admission import quotas_of
+from cluster.api.jobs.defaults import follows_from_declarations
+from cluster.api.jobs.fast_path import fill_defaults, read_fast_submission
+from cluster.machine.commands import JobGroup
+from cluster.machine.declarations import Declarations
+from cluster.machine.model import JobSpec
+from quorate.wire.parsing.job_fields import RetryRequest, Traceparent
+from quorate.wire.parsing.nesting import SHALLOW_BYTES, is_too_deep
+from quorate.wire.parsing.origins import with_origin
+from quorate.wire.parsing.payload import ABSENT, NULL
+from quorate.wire.parsing.references import EXPLICIT
+
+PLANS_MAX = 1_024
+OPTIONS_BYTES_MAX = 2_048  # Of a request without its payload. With PLANS_MAX, it bounds the memory.
+
+
+class _Job(Struct, forbid_unknown_fields=True, gc=False):
+    """The fields from `name` on identify a plan. The general code checks their values."""
+
+    payload: Raw | UnsetType = UNSET
+    traceparent: Traceparent | UnsetType = UNSET
+    name: str | UnsetType = UNSET
+    queue: str | UnsetType = UNSET
+    priority: int | str | UnsetType = UNSET
+    max_retries: int | UnsetType = UNSET
+    timeout_seconds: float | UnsetType = UNSET
+    retry: RetryRequest | UnsetType = UNSET
+    tags: tuple[str, ...] | UnsetType = UNSET
+
+
+_decode = msgspec.json.Decoder(tuple[_Job]).decode
+
+
+class Plan(NamedTuple):
+    """The cached spec and quotas for all jobs that one principal submits with the same options."""
+
+    spec: JobSpec
+    quotas: Sequence[Quota]
+    stamp: tuple[object, ...]
+
+
+class Plans:
+    """The plans of one node. `WHO` must be set to the principal that the methods are given."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._plans: dict[tuple[object, ...], Plan] = {}
+        settings = services.settings
+        self._body_bytes_max = min(settings.request_max_bytes, settings.payload_max_bytes)
+
+    def read(
+        self, who: Principal, head: Head, body: bytes
+    ) -> tuple[JobGroup, Sequence[Quota]] | None:
+        """The job in a batch of one, and the quotas that it counts against. Returns None for any
+        other body, which the general code then reads. Raises what that code raises."""
+        if head.length > self._body_bytes_max or EXPLICIT in body:
+            return None
+        try:
+            (job,) = _decode(body)
+            if not body.isascii():
+                body.decode()  # The decoder does not check the text of a payload.
+        except (ValueError, RecursionError):
+            return None
+        payload = ABSENT
+        if job.payload is not UNSET:
+            payload = bytes(job.payload)
+            if payload == ABSENT:
+                payload = NULL
+        if job.traceparent is not UNSET:
+            payload = with_origin(payload, job.traceparent)
+        size = len(payload)
+        if size > self._body_bytes_max or (size > SHALLOW_BYTES and is_too_deep(payload)):
+            return None
+        key = who, astuple(job)[2:]
+        plan = self._plans.get(key)
+        if plan is None or plan.stamp != self._stamp(who, plan.spec.queue):
+            plan = self._derive(who, head, body) if head.length - size < OPTIONS_BYTES_MAX else None
+            if plan is None:
+                return None
+            if len(self._plans) >= PLANS_MAX:
+                self._plans.clear()
+            if plan.stamp:
+                self._plans[key] = plan
+        return JobGroup(plan.spec, [payload]), plan.quotas
+
+    def _derive(self, who: Principal, head: Head, body: bytes) -> Plan | None:
+        """Builds a plan through the general code. A plan with an empty stamp must not be cached."""
+        services = self._services
+        few = read_fast_submission(head, body, services.clock.now_ms(), services.settings)
+        if few is None or few.given is None:
+            return None
+        is_stable = follows_from_declarations(services, few.groups[0].spec, few.given[0])
+        if not fill_defaults(services, few):
+            return None
+        spec = few.groups[0].spec
+        stamp = self._stamp(who, spec.queue) if is_stable else ()
+        return Plan(spec, quotas_of(services, 1, {spec.queue: 1}), stamp)
+
+    def _stamp(self, who: Principal, queue: str) -> tuple[object, ...]:
+        tables = self._services.raft.state.tables
+        return (
+            tables.keys.mark,  # It also changes when a snapshot replaces the state.
+            tables[Declarations].writes,
+            tables.controls.queues.get(queue),
+            who.tenant and tables.tenants.find(who.tenant),
+        )

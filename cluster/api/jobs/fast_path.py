@@ -1,0 +1,148 @@
+"""The fast path for submissions: parses and submits one job or a small batch that arrived on a fast
+connection, without aiohttp."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, cast
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster.actors.proposals.submissions import may_gather
+from cluster.actors.services import Services
+from cluster.api.access.queue_scope import request_key_of
+from cluster.api.errors import ProblemError
+from cluster.api.http.minimal_http import LONE, Head
+from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.defaults import given_options, has_declarations, spec_with_defaults
+from cluster.api.jobs.intake import decode_job, group_alone, group_jobs
+from cluster.api.jobs.key_and_note_commands import Said, note_jobs, require_notes
+from cluster.api.jobs.many.batch_body import decode_batch
+from cluster.api.jobs.notes import Noted, extras_of
+from cluster.api.jobs.placement import needs_something
+from cluster.api.jobs.submission import fingerprint_of
+from cluster.api.routing import BODY_BYTES_MAX
+from cluster.machine.base.steps import at_once, at_once_if_short
+from cluster.machine.commands import JobGroup, SubmitJobs
+from cluster.machine.jobs.notes import NoteJobs
+from cluster.machine.results import Rejected, Submitted
+from cluster.settings import Settings
+from quorate.wire.jobs import JobRequest
+from quorate.wire.parsing.references import EXPLICIT
+
+if TYPE_CHECKING:
+    Submitting = asyncio.Future[Submitted | Rejected]
+
+UNLIKE_BYTES_MAX = 64 << 10  # A larger body takes the fast path only if it groups quickly.
+# The groups, the first request of each group, and each job's keys and notes. An empty list of
+# groups means that the fast path cannot handle the request.
+Read = tuple[list[JobGroup], Sequence[JobRequest], Sequence[Said]]
+
+
+class FastSubmission(Struct, array_like=True):
+    """A parsed submission whose jobs are all valid.
+
+    `size` is the body's size in bytes, and `fingerprint` is its checksum for the idempotency key.
+    `notes` follows the submission in the log. `given` names the options that each group sets
+    explicitly, so that the node can fill in the others from the task's declaration.
+    """
+
+    head: Head
+    groups: list[JobGroup]
+    size: int
+    fingerprint: int
+    notes: NoteJobs | None = None
+    given: list[frozenset[str]] | None = None
+
+
+def read_fast_submission(
+    head: Head, body: bytes, now_ms: int, settings: Settings, *, needs_given: bool = True
+) -> FastSubmission | None:
+    """Parses a submission for the fast path. Returns None or raises ProblemError if the ordinary
+    route must handle it: the body is too long, or a job is invalid, is linked to other jobs, or has
+    a unique key or keys."""
+    if len(body) > settings.request_max_bytes:
+        return None
+    if body.find(EXPLICIT) >= 0 or 0 in body[:4]:  # see `http.secret_markers`
+        return None
+    read = _lone if head.path == LONE else _batch
+    groups, requests, extras = read(body, now_ms, settings)
+    for each in extras:
+        if each is not None and not (type(each) is Noted and each.keys is None):
+            return None
+    for group in groups:
+        if type(group) is not JobGroup or group.unique_keys:
+            return None
+    if not groups:
+        return None
+    is_repeatable = bool(head.request_key)
+    fingerprint = fingerprint_of(f"POST {head.path}", body) if is_repeatable else 0
+    notes = note_jobs(extras) if any(extras) else None
+    given = [*map(given_options, requests)] if needs_given else None
+    return FastSubmission(head, groups, len(body), fingerprint, notes, given)
+
+
+def _lone(body: bytes, now_ms: int, settings: Settings) -> Read:
+    request = decode_job(body, None)
+    if request.schedule is not None or request.unique_key is not None or needs_something(request):
+        return [], (), ()
+    return [group_alone(request, now_ms, settings)], [request], [extras_of(request)]
+
+
+def _batch(body: bytes, now_ms: int, settings: Settings) -> Read:
+    items, _ = at_once(decode_batch(body, None, BODY_BYTES_MAX + settings.payload_max_bytes))
+    grouping = group_jobs(items, now_ms, settings)
+    grouped = at_once(grouping) if len(body) <= UNLIKE_BYTES_MAX else at_once_if_short(grouping)
+    if grouped is None or grouped.errors:
+        return [], (), ()
+    extras = [*map(grouped.keys.get, grouped.accepted)] if grouped.keys else ()
+    return grouped.groups, grouped.heads, extras
+
+
+def fill_defaults(services: Services, few: FastSubmission) -> bool:
+    """Fills in the options that the jobs' tasks declare. Returns False if only the ordinary route
+    can do so. Raises KeyMissing."""
+    if few.given is None or not has_declarations(services):
+        return True
+    for place, (group, given) in enumerate(zip(few.groups, few.given, strict=True)):
+        spec = spec_with_defaults(services, group.spec, given)
+        if spec is None:
+            return False
+        few.groups[place] = replace(group, spec=spec)
+    return True
+
+
+def submit_fast(services: Services, few: FastSubmission) -> Submitting:
+    """Admits and proposes the jobs, and returns a future for the result. If this function raises an
+    exception, nothing was submitted."""
+    wanted = wanted_by(few.groups)
+    admit(services, wanted)
+    quotas = quotas_of(services, sum(wanted.values()), wanted)
+    if not quotas:
+        return _propose(services, few)
+    if not services.under_way.book(quotas):  # The ordinary route waits for the quota.
+        raise ProblemError(
+            "quota_exceeded", "concurrent submissions have reserved the remaining quota; try again"
+        )
+    try:
+        future = _propose(services, few)
+    except BaseException:
+        services.under_way.end(quotas)
+        raise
+    future.add_done_callback(lambda _: services.under_way.end(quotas))
+    return future
+
+
+def _propose(services: Services, few: FastSubmission) -> Submitting:
+    groups, key = few.groups, few.head.request_key
+    if few.notes is not None:
+        require_notes(services)
+    elif not key and len(groups) == 1 and may_gather(groups[0]):
+        return services.submissions.submit(groups[0])
+    command, beside = SubmitJobs(groups), () if few.notes is None else (few.notes,)
+    if key:
+        ttl_ms = few.head.key_ttl_ms(services.settings.idempotency_ttl_seconds)
+        command = SubmitJobs(groups, request_key_of(key), few.fingerprint, ttl_ms)
+    return cast("Submitting", services.submissions.submit_alone(command, *beside))

@@ -1,0 +1,109 @@
+"""Submits jobs that depend on other jobs.
+
+The state machine forgets finished jobs, so the leader looks up their outcomes in its history and
+includes them in the command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from cluster.actors.services import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.errors import PointedError, ProblemError, require_level
+from cluster.api.jobs.key_and_note_commands import Beside
+from cluster.api.jobs.lookup import find_job
+from cluster.machine.commands import JobGroup, SubmitLinked
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.outcomes import cause_text
+from cluster.machine.jobs.links.requests import Dependency, LinkedGroup
+from cluster.machine.levels import SHARING
+from cluster.machine.results import Rejected, Result
+
+LOOKS_MAX = 5  # A dependency may end between the lookup and the commit, which forces a retry.
+
+
+class UnknownJobs(ProblemError):
+    """Some submitted jobs depend on unknown jobs, so no job was created. Holds the error of each
+    such job by its position in the submission."""
+
+    def __init__(self, refused: Mapping[int, ProblemError]) -> None:
+        first = next(iter(refused.values()))
+        super().__init__(first.code, first.detail, pointer=first.pointer)
+        self._refused = refused
+
+    def among(self, pointer: str, places: Sequence[int]) -> ProblemError:
+        """Returns the errors with JSON pointers into the request's list at `pointer`. `places` maps
+        positions in the submission to positions in that list."""
+        first, *others = (
+            PointedError(f"{pointer}/{places[number]}{problem.pointer}", problem.detail)
+            for number, problem in self._refused.items()
+        )
+        return ProblemError(self.code, first.detail, pointer=first.pointer, others=others)
+
+
+async def submit_linked(
+    services: Services,
+    groups: Sequence[JobGroup],
+    key: tuple[str, int, int],
+    beside: Beside,
+) -> Result:
+    """Create the jobs of all groups in one command. Raises ProblemError."""
+    require_links(services)
+    result: Result = Rejected.FINISHED
+    for _ in range(LOOKS_MAX):
+        known: dict[int, Dependency] = {}
+        resolved, slices = list[LinkedGroup](), Slices(services.clock)
+        count, unknown = 0, dict[int, ProblemError]()
+        for group in groups:
+            try:
+                resolved.append(await with_known_jobs(services, group, known))
+            except ProblemError as problem:
+                unknown |= dict.fromkeys(range(count, count + len(group.payloads)), problem)
+            count += len(group.payloads)
+            await slices.step()
+        if unknown:
+            raise UnknownJobs(unknown)
+        result = await services.submissions.submit_alone(SubmitLinked(resolved, *key), *beside)
+        if result is not Rejected.FINISHED:
+            return result
+    raise ProblemError(
+        "overloaded", "the jobs in depends_on end faster than they can be looked up; try again"
+    )
+
+
+def require_links(services: Services) -> None:
+    require_level(
+        services.raft.feature_level, SHARING, "dependencies, locks and follow-up jobs need"
+    )
+
+
+async def with_known_jobs(
+    services: Services, group: JobGroup, known: dict[int, Dependency]
+) -> LinkedGroup:
+    """Returns the group as a `LinkedGroup`, with the outcomes of its finished dependencies."""
+    if not isinstance(group, LinkedGroup):
+        fields = (getattr(group, name) for name in JobGroup.__struct_fields__)
+        return LinkedGroup(*fields)
+    if not group.depends_on:
+        return group
+    for place, each in enumerate(group.depends_on):
+        if each.job_id not in known:
+            known[each.job_id] = await _resolve_dependency(services, each.job_id, place)
+    return replace(group, depends_on=tuple(known[each.job_id] for each in group.depends_on))
+
+
+async def _resolve_dependency(services: Services, job_id: int, place: int) -> Dependency:
+    try:
+        view = await find_job(services, job_id)
+    except ProblemError as problem:
+        raise ProblemError("validation", problem.detail, pointer=f"/depends_on/{place}") from None
+    if not lifecycle.is_finished(view.state):
+        return Dependency(job_id)
+    status = lifecycle.STATUS[view.state]
+    if status == "skipped":
+        return Dependency(job_id, status, view.error_message)
+    reason = cause_text(job_id, status, view.error_type, view.error_message)
+    return Dependency(job_id, status, reason)

@@ -1,0 +1,394 @@
+"""/v1/jobs: the routes that list jobs, and submit, show, cancel, retry or clone a single job."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from aiohttp import web
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
+from cluster.actors.payloads.data_keys import tenant_of
+from cluster.actors.services import Services
+from cluster.api.access.creators import with_current_creator
+from cluster.api.access.decryption import plain
+from cluster.api.access.queue_scope import only_own, require_queue
+from cluster.api.access.rights import CONTENTS, READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
+from cluster.api.access.tenants import own
+from cluster.api.errors import ProblemError, outcome_unknown, refusal, require_level
+from cluster.api.http.client_disconnect import while_connected
+from cluster.api.http.idempotency import REPLAYED
+from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.defaults import with_defaults
+from cluster.api.jobs.intake import (
+    check_payload,
+    group_alone,
+    ms,
+    payload_of,
+    priority_of,
+)
+from cluster.api.jobs.lookup import (
+    answer,
+    answer_of,
+    cut_to_preview,
+    decode_cursor,
+    encode_cursor,
+    find_job,
+    fitting,
+    page,
+    parse_job_id,
+    require_seen,
+)
+from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.notes import extras_of, extras_of_clone, search_of
+from cluster.api.jobs.peer_lookup import AppliedButNotLocalError, NotInLocalHistoryError
+from cluster.api.jobs.placement import asked_release
+from cluster.api.jobs.saved_steps import add_waits, function_of, records_before_step, steps_for
+from cluster.api.jobs.submission import (
+    IDEMPOTENCY_KEY,
+    KEY_TTL,
+    NO_ROOM,
+    RequestKey,
+    ids_of,
+    propose,
+    recall,
+    request_key,
+    submit,
+    unique_conflict,
+)
+from cluster.api.jobs.unique_keys import holders
+from cluster.api.models import JobsQuery, WaitQuery
+from cluster.api.render import output_json, timeline
+from cluster.api.routing import Also, Call, Empty, Query, Routes, respond
+from cluster.api.schedules import resource
+from cluster.api.undo.undo_records import ASKED, UNDO, open_undo_if_requested
+from cluster.history import HistoryError
+from cluster.machine import views
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.commands import CancelJobs, JobChanges, JobGroup, RetryJobs
+from cluster.machine.durable.retrying_steps import KEEP, REPEAT
+from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.jobs.dead_letters.table import RetryFunctions
+from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.levels import RELAYS
+from cluster.machine.model import changed_spec
+from cluster.machine.results import PerJob, Rejected, Submitted
+from cluster.machine.views import JobFilter, JobView
+from quorate.wire import jobs as wire
+from quorate.wire.base import Page
+from quorate.wire.durable import ONLY_DEAD_FROM_STEP
+from quorate.wire.jobs import JobChangesRequest, JobRequest, JobRetryRequest, RepeatRequest
+from quorate.wire.parsing.references import has_text_reference, respelled
+from quorate.wire.schedules import ScheduleView
+
+routes = Routes("jobs")
+
+# Errors that a repeated request can hit although the original request was accepted.
+TIME_DEPENDENT = NO_ROOM | {"validation"}
+
+
+@routes.add(
+    "POST",
+    "/v1/jobs",
+    "Submit a job, or with `schedule` create a recurring one",
+    need=SUBMIT_JOBS,
+    answer=wire.JobView,
+    status=201,
+    also=(
+        Also(201, ScheduleView, "The request had `schedule`, and this schedule was created"),
+        Also(200, wire.JobView, "`unique_key` was already taken by this existing job"),
+    ),
+    headers=(IDEMPOTENCY_KEY, KEY_TTL),
+    problems=("queue_full", "conflict", "idempotency_mismatch"),
+)
+async def submit_job(call: Call[JobRequest, Query]) -> web.StreamResponse:
+    request, services = call.body, call.services
+    key = request_key(call.request, call.raw, services)
+    if request.schedule is not None:
+        return await resource.create_from_job(call, request, key)
+    try:
+        request = with_defaults(services, request)
+        group = group_alone(request, services.clock.now_ms(), services.settings)
+        result = await submit(services, [group], key, [extras_of(request)])
+    except ProblemError as problem:
+        answered = await recall(services, key) if problem.code in TIME_DEPENDENT else None
+        if answered is None:
+            raise
+        result = answered
+    return await created(services, result)
+
+
+async def created(services: Services, result: Submitted, prefix: str = "/v1/jobs") -> web.Response:
+    """Builds the response to a submission: 201 for a new job, or 200 for an existing job that holds
+    the unique key. A repeated request gets the same status as the original."""
+    job_id = ids_of(result)[0]
+    if not job_id:
+        raise unique_conflict()
+    headers = {"Location": f"{prefix}/{job_id}"}
+    if result.replayed:
+        headers.update(REPLAYED)
+    status = 200 if result.count == 0 else 201
+    try:
+        shown = await answer_of(services, job_id)
+    except NotInLocalHistoryError:
+        raise AppliedButNotLocalError(headers["Location"], status, headers) from None
+    except HistoryError:
+        raise outcome_unknown() from None
+    return respond(shown, status, headers)
+
+
+@routes.add("GET", "/v1/jobs", "List jobs, newest first", need=READ_QUEUE, past=True)
+async def list_jobs(call: Call[None, JobsQuery]) -> Page[wire.JobView]:
+    query, services = call.query, call.services
+    noted = search_of(query.metadata, query.description)
+    wanted = JobFilter(query.status, own(query.queue), query.name, query.tag, notes=noted)
+    if query.unique_key:
+        found, before_id = await _having_key(services, wanted, query.unique_key), 0
+    else:
+        found, before_id = await page(services, wanted, decode_cursor(query.cursor), query.limit)
+    cut_to_preview(services, found, query.preview)
+    if (count := fitting(found)) < len(found):
+        found, before_id = found[:count], found[count - 1].id
+    views.add_gate_facts(services.raft.state, found)
+    items = [answer(services, view) for view in found]
+    return Page(items, encode_cursor(before_id) if before_id else None)
+
+
+async def _having_key(services: Services, wanted: JobFilter, key: str) -> list[JobView]:
+    if not wanted.name:
+        raise refuse("/name", "a unique_key belongs to a task, so `name` is required too")
+    found = []
+    for job_id in holders(services, key, wanted.name, wanted.queue):
+        with suppress(ProblemError):  # The key may outlive the job's history entry.
+            view = await find_job(services, job_id)
+            found += (
+                [view] if only_own(wanted).wants(view.spec) and wanted.finds(view.notes) else []
+            )
+    return [view for view in found if wanted.status in ("", lifecycle.STATUS[view.state])]
+
+
+async def wait_for(call: Call[None, WaitQuery], job_id: int) -> JobView:
+    """Waits up to `wait` seconds for the job to finish, then returns it. Raises unknown_job."""
+    services, wait_s = call.services, call.query.wait
+    view = await find_job(services, job_id)
+    if wait_s and not lifecycle.is_finished(view.state):
+        async with while_connected(call.request):
+            await services.waiters.finished(job_id, wait_s)
+        view = await find_job(services, job_id)
+    return view
+
+
+@routes.add(
+    "GET",
+    "/v1/jobs/{job_id}",
+    "Show a job; with `wait`, once it is finished or the time is up",
+    need=READ_QUEUE,
+    often=True,
+    answer=wire.JobView,
+    patience_s=330.0,
+)
+async def get_job(call: Call[None, WaitQuery]) -> web.Response:
+    job_id = parse_job_id(call.path("job_id"))
+    shown = answer(call.services, await wait_for(call, job_id))
+    version = wait_reasons.version(call.services.raft.state, job_id)
+    return respond(shown, 200, {"ETag": f'"{version}"'} if version else None)
+
+
+@routes.add(
+    "GET",
+    "/v1/jobs/{job_id}/result",
+    "Show what a job returned",
+    need=CONTENTS,
+    often=True,
+    patience_s=330.0,
+)
+async def get_result(call: Call[None, WaitQuery]) -> wire.ResultAnswer:
+    job_id = parse_job_id(call.path("job_id"))
+    view = await wait_for(call, job_id)
+    return wire.ResultAnswer(
+        str(view.id),
+        lifecycle.STATUS[view.state],
+        lifecycle.is_finished(view.state),
+        output_json(view.output),
+        view.error_type or None,
+        view.error_message or None,
+    )
+
+
+@routes.add(
+    "GET",
+    "/v1/jobs/{job_id}/timeline",
+    "Show what happened to a job, oldest first",
+    need=READ_QUEUE,
+)
+async def get_timeline(call: Call[None, Query]) -> wire.Timeline:
+    view = await find_job(call.services, parse_job_id(call.path("job_id")))
+    events = timeline(view)
+    add_waits(events, await function_of(call.services, view))
+    return wire.Timeline(events)
+
+
+@routes.add("GET", "/v1/jobs/{job_id}/logs", "Show the log of each attempt", need=CONTENTS)
+async def get_logs(call: Call[None, Query]) -> wire.Logs:
+    view = await find_job(call.services, parse_job_id(call.path("job_id")))
+    texts = log_texts(call.services, view)
+    return wire.Logs([wire.LogEntry(attempt, texts[attempt]) for attempt in sorted(texts)])
+
+
+def log_texts(services: Services, view: JobView) -> dict[int, str]:
+    """Returns each attempt's stored log or, if there is none, the live log received so far."""
+    texts = {a.number: a.log for a in view.attempts or () if a.log}
+    if view.log:
+        texts[view.attempt] = view.log
+    for attempt, text in services.live.log_text(view.id):
+        texts.setdefault(attempt, text)
+    for a in view.attempts or ():
+        if a.outcome == "lost":  # The lost worker could not log why the attempt ended.
+            texts[a.number] = f"{texts.get(a.number, '')}\n[{a.error_message}]".lstrip()
+    return texts
+
+
+def require_done(result: PerJob) -> None:
+    """Raises the problem of the only job in the command, if it was refused."""
+    if result.codes[0]:
+        raise refusal(Rejected(result.codes[0]))
+
+
+@routes.add(
+    "POST",
+    "/v1/jobs/{job_id}/cancel",
+    "Cancel a job, and stop it if it is running",
+    need=SUBMIT_QUEUE,
+    often=True,
+    answer=wire.JobView,
+    headers=(ASKED,),
+    tells=(UNDO,),
+    problems=("not_cancellable",),
+)
+async def cancel_job(call: Call[Empty, Query]) -> web.Response:
+    job_id = parse_job_id(call.path("job_id"))
+    await require_seen(call.services, job_id)
+    undo = await open_undo_if_requested(call, "cancel jobs")
+    command = CancelJobs([job_id], "cancelled by a client", undo.id)
+    require_done(await propose(call.services, command))
+    return respond(await answer_of(call.services, job_id), headers=undo.headers)
+
+
+@routes.add(
+    "POST",
+    "/v1/jobs/{job_id}/retry",
+    "Run a failed job again, optionally changed",
+    need=SUBMIT_QUEUE,
+    once=True,
+    answer=wire.JobView,
+    headers=(ASKED,),
+    tells=(UNDO,),
+    problems=("not_retryable",),
+)
+async def retry_job(call: Call[JobRetryRequest, Query]) -> web.Response:
+    job_id, step = parse_job_id(call.path("job_id")), call.body.from_step
+    await require_seen(call.services, job_id)
+    command = retry_command(call.services, [job_id], call.body)
+    command = with_failed_steps(call.services, command, call.body.failed_steps)
+    if step is not None:
+        view = await find_job(call.services, job_id)
+        row = call.services.raft.state.tables.functions.find(job_id)
+        if view.state != lifecycle.FAILED:
+            raise ProblemError("not_retryable", ONLY_DEAD_FROM_STEP)
+        command = replace(command, keeps=records_before_step(call.services, row, step))
+    async with room_for_jobs(call.services, 1):
+        undo = await open_undo_if_requested(call, "retry jobs")
+        require_done(await propose(call.services, replace(command, undo_id=undo.id)))
+    return respond(await answer_of(call.services, job_id), headers=undo.headers)
+
+
+def with_failed_steps(services: Services, command: RetryJobs, choice: str) -> RetryJobs:
+    """Applies the `failed_steps` option to a retry command. Below feature level 12, every retry
+    repeats the failed steps. Raises ProblemError."""
+    level = services.raft.feature_level
+    if choice == "keep":
+        require_level(level, ISOLATION, "keeping failed steps needs")
+    if choice == "refuse" or level < ISOLATION:
+        return command
+    return RetryFunctions(**asdict(command), failed_steps=KEEP if choice == "keep" else REPEAT)
+
+
+def retry_command(
+    services: Services, job_ids: list[int], changes: JobChangesRequest, old: JobView | None = None
+) -> RetryJobs:
+    """Builds a `RetryJobs` command with these changes. `old` is the job that they apply to, if
+    `job_ids` does not name it. Raises ProblemError if a change is not possible."""
+    payload = None if changes.payload is UNSET else payload_of(changes.payload, services.settings)
+    if payload is not None and has_text_reference(payload):
+        old = views.job(services.raft.state, job_ids[0]) if job_ids else old
+        if old is not None:
+            payload = respelled(payload, plain(services, old.payload))
+    if changes.queue is not None:
+        require_queue(own(changes.queue))
+    delay_s = changes.delay_seconds
+    run_at_ms = services.clock.now_ms() + ms(delay_s) if delay_s else 0
+    # Below this level, an explicit release is still set, so that the command is rejected instead of
+    # being misread by older members.
+    says_release = changes.release is not None or services.raft.feature_level >= RELAYS
+    return RetryJobs(
+        job_ids,
+        run_at_ms,
+        JobChanges(
+            payload,
+            None if changes.queue is None else own(check_label(changes.queue, "/queue")),
+            None if changes.priority is None else priority_of(changes.priority),
+            changes.max_retries,
+            None if changes.timeout_seconds is None else ms(changes.timeout_seconds),
+        ),
+        release=asked_release(changes) if says_release else None,
+    )
+
+
+@routes.add(
+    "POST",
+    "/v1/jobs/{job_id}/clone",
+    "Submit a copy of a job, optionally changed",
+    need=SUBMIT_JOBS,
+    answer=wire.JobView,
+    status=201,
+    headers=(IDEMPOTENCY_KEY, KEY_TTL),
+    problems=("queue_full", "idempotency_mismatch"),
+)
+async def clone_job(call: Call[RepeatRequest, Query]) -> web.Response:
+    services = call.services
+    key: RequestKey = request_key(call.request, call.raw, services)
+    view = await find_job(services, parse_job_id(call.path("job_id")))
+    group = clone_group(services, view, call.body)
+    steps = None
+    if call.body.from_step is not None:
+        row = await function_of(services, view)
+        queues = view.spec.queue, group.spec.queue
+        steps = await steps_for(services, row, call.body.from_step, queues)
+    return await created(
+        services, await submit(services, [group], key, [extras_of_clone(view, call.body)], steps)
+    )
+
+
+def clone_group(services: Services, view: JobView, changes: JobChangesRequest) -> JobGroup:
+    """Builds the group for a clone of `view`. The unique key, dependencies and follow-up jobs are
+    not copied."""
+    command = retry_command(services, [], changes, view)
+    new = command.changes
+    tenant = tenant_of(view.spec.queue)
+    leaves_tenant = new.queue is not None and tenant_of(new.queue) != tenant
+    if leaves_tenant and services.data_keys.find(tenant) is not None:
+        raise ProblemError(
+            "conflict",
+            f"The payloads of {tenant} are encrypted, so its jobs cannot be cloned into a queue "
+            f"outside that tenant. Choose a queue of {tenant}, or submit a new job.",
+            pointer="/queue",
+        )
+    payload = new.payload if new.payload is not None else plain(services, view.payload)
+    check_payload(payload, services.settings)
+    group = JobGroup(
+        with_current_creator(changed_spec(view.spec, new)), [payload], command.run_at_ms
+    )
+    if not view.locks:
+        return group
+    fields = {name: getattr(group, name) for name in JobGroup.__struct_fields__}
+    return LinkedGroup(**fields, locks=view.locks)

@@ -1,0 +1,146 @@
+"""PATCH /v1/jobs/{job_id}: changes a job that has not started yet."""
+
+from __future__ import annotations
+
+from aiohttp import web
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from cluster.api.access.rights import SUBMIT_QUEUE
+from cluster.api.access.tenants import shown
+from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.jobs.admission import admit, room_for_jobs
+from cluster.api.jobs.intake import due_ms
+from cluster.api.jobs.job_routes import retry_command
+from cluster.api.jobs.lookup import answer, find_job, parse_job_id
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.notes import text_of
+from cluster.api.jobs.placement import asked_release, job_keys_of, wants_of
+from cluster.api.routing import Call, Header, Query, Routes, respond
+from cluster.machine.durable.retrying_steps import has_begun
+from cluster.machine.jobs import wait_reasons
+from cluster.machine.jobs.change_commands import ChangeJob
+from cluster.machine.jobs.keys.table import KeySet
+from cluster.machine.jobs.notes import read_notes
+from cluster.machine.levels import RELAYS, SHARING
+from cluster.machine.results import Rejected
+from cluster.machine.views import JobView
+from cluster.machine.workers.placement import Wants, release_of, with_release
+from cluster.plan import COUNT_MAX
+from quorate.wire import jobs as wire
+from quorate.wire.jobs import JobPatchRequest, JobRequest
+
+routes = Routes("jobs")
+
+IF_MATCH = Header(
+    "If-Match",
+    "The job's ETag from an earlier read. The response is 412 if the job has changed since.",
+)
+REFUSED = {
+    Rejected.NOT_READY: "the job has started, and only a pending job can be changed",
+    Rejected.FINISHED: "the job has ended; clone it to run it with other options",
+    Rejected.IN_USE: (
+        "the queue and start time of a job cannot be changed while it waits for other jobs "
+        "or for locks"
+    ),
+}
+BEGUN = (
+    "The job has started: its function counts as running, also while it waits, so nothing was "
+    "changed. To run it with another payload, cancel it and submit a new job."
+)
+
+WANTS = Wants.__struct_fields__
+
+
+def _version_asked(request: web.Request) -> int:
+    """Returns the version in If-Match, or 0 for any. Raises ProblemError if it is malformed."""
+    text = request.headers.get("If-Match", "*").strip()
+    digits = text.removeprefix("W/").strip('"')
+    if text == "*":
+        return 0
+    if not (digits.isascii() and digits.isdigit() and 0 < int(digits[:11]) <= COUNT_MAX):
+        raise ProblemError("validation", "If-Match must be the ETag of the job, or *")
+    return int(digits)
+
+
+def _changes_needs(patch: JobPatchRequest) -> bool:
+    parts = (patch.costs, patch.release, *(getattr(patch, name) for name in WANTS))
+    return patch.keys is not UNSET or any(part is not None for part in parts)
+
+
+def _needs(patch: JobPatchRequest, old: JobView) -> KeySet | None:
+    """Merges the patch into the job's keys and worker requirements. Fields that the patch omits
+    keep their values. Raises ProblemError."""
+    named = {shown(key.name): key for key in old.keys}
+    values = {name: key.value for name, key in named.items()} if patch.keys is UNSET else patch.keys
+    costs = {name: key.cost for name, key in named.items() if name in (values or {})}
+    keys = job_keys_of(values or {}, costs | (patch.costs or {}))
+    wants = wants_of(patch) or Wants()
+    kept = [name for name in WANTS if getattr(patch, name) is None]
+    if old.wants is not None and kept:
+        wants = replace(wants, **{name: getattr(old.wants, name) for name in kept})
+    release = release_of(old.wants) if patch.release is None else asked_release(patch)
+    if release != release_of(wants):
+        wants = with_release(wants, release) or Wants()
+    if old.wants is not None and (both := set(wants.requires) & set(wants.avoids)):
+        raise refuse(
+            f"/avoids/{min(both)[0]}",
+            "the job both requires and avoids this label; change `requires` or `avoids`",
+        )
+    return KeySet(keys, wants if wants != Wants() else None) if keys or wants != Wants() else None
+
+
+def _notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
+    """Merges the patch into the job's description and metadata. Returns None if it sets neither."""
+    if patch.description is UNSET and patch.metadata is UNSET:
+        return None
+    notes = read_notes(old.notes)
+    return text_of(
+        notes.description if patch.description is UNSET else patch.description,
+        notes.metadata if patch.metadata is UNSET else patch.metadata,
+    )
+
+
+@routes.add(
+    "PATCH",
+    "/v1/jobs/{job_id}",
+    "Change a job before it runs",
+    need=SUBMIT_QUEUE,
+    answer=wire.JobView,
+    changes=True,
+    headers=(IF_MATCH,),
+    problems=("conflict", "version_mismatch", "feature_level"),
+)
+async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
+    services, patch, job_id = call.services, call.body, parse_job_id(call.path("job_id"))
+    expected = _version_asked(call.request)
+    old = await find_job(services, job_id)  # also checks that the caller may see the job
+    changes = retry_command(services, [], patch, old).changes
+    wanted = {changes.queue: 1} if changes.queue and changes.queue != old.spec.queue else {}
+    admit(services, wanted)
+    times = JobRequest(delay_seconds=patch.delay_seconds, run_at=patch.run_at)
+    changes_needs = _changes_needs(patch)
+    keys = _needs(patch, old) if changes_needs else None
+    notes = _notes(patch, old)
+    if notes is not None:
+        require_level(
+            services.raft.feature_level, RELAYS, "changing descriptions and metadata needs"
+        )
+    moved = patch.delay_seconds is not None or patch.run_at is not None
+    require_level(services.raft.feature_level, SHARING, "changing jobs needs")
+    now_ms = services.clock.now_ms()
+    command = ChangeJob(
+        job_id, changes, due_ms(times, now_ms) or now_ms if moved else None,
+        keys, changes_needs and keys is None, expected, notes,
+    )  # fmt: skip
+    async with room_for_jobs(services, 0, wanted):
+        result = await services.proposer.propose(command)
+    if result is Rejected.NOT_READY and has_begun(services.raft.state, job_id):
+        raise ProblemError("conflict", BEGUN)
+    if isinstance(result, Rejected):
+        if result in REFUSED:
+            raise ProblemError("conflict", f"{REFUSED[result]}; nothing was changed")
+        raise refusal(result)
+    view = await find_job(services, job_id)
+    version = wait_reasons.version(services.raft.state, job_id)
+    return respond(answer(services, view), 200, {"ETag": f'"{version}"'} if version else None)

@@ -1,0 +1,175 @@
+"""Asks other nodes for finished jobs that are missing from this node's history.
+
+A node that caught up through a snapshot did not see the jobs that finished in the meantime. Until
+it has fetched them, it answers a request for one job by asking its peers. It never reports a job as
+unknown while a member that may have the job is unreachable. Lists are not completed this way; they
+are marked as incomplete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import aiohttp
+import msgspec
+from aiohttp import web
+from yarl import URL
+
+from cluster.actors.services import Services
+from cluster.api.access.principals import KEY_HEADERS
+from cluster.api.errors import ProblemError, outcome_unknown
+from cluster.api.http.codec import encode_json
+from cluster.consensus import PeerStatus
+from cluster.consensus_settings import api_url
+from cluster.history.transfer.gaps import without
+from quorate.wire.many_jobs import BulkAnswer, ItemResult
+
+ARCHIVE_SECONDS = 3.0  # enough for a linearizable read and one disk lookup
+ASKED_BY = "X-Quorate-Archive-Of"  # marks a peer's request, which is not forwarded again
+SAFE_METHODS = frozenset(("GET", "HEAD"))
+
+_decode_items = msgspec.json.Decoder(BulkAnswer).decode
+
+
+class NotInLocalHistoryError(ProblemError):
+    """The job existed, is not live, and is not in this node's history."""
+
+
+class AppliedButNotLocalError(NotInLocalHistoryError):
+    """The request succeeded, but the job to show in the response is not in this node's history. The
+    response is fetched from a peer at `path` and sent with this status and these headers."""
+
+    def __init__(self, path: str, status: int, headers: Mapping[str, str]) -> None:
+        super().__init__(
+            "unknown_job",
+            f"the job at {path} ended long ago and is no longer in any node's history",
+        )
+        self.path = path
+        self.status = status
+        self.shown_with = headers
+
+
+class PeerResponse(NamedTuple):
+    """The HTTP response of another member. Status 0 means that it did not respond."""
+
+    member_id: str
+    status: int
+    kind: str = ""
+    body: bytes = b""
+
+
+async def answer_from_peers(
+    request: web.Request,
+    services: Services,
+    session: aiohttp.ClientSession,
+    missing: NotInLocalHistoryError,
+) -> web.Response:
+    """Builds the response from another node's history. Raises `missing` if no node has the job, and
+    history_unavailable if a node that may have it does not respond."""
+    if ASKED_BY in request.headers:
+        raise missing
+    path = request.rel_url.raw_path_qs
+    if isinstance(missing, AppliedButNotLocalError):
+        path = missing.path
+    elif request.method not in SAFE_METHODS:
+        path = f"/v1/jobs/{request.match_info['job_id']}"
+    silent = []
+    for peer in services.raft.consensus.peers():
+        reply = await _ask(request, services, session, peer, "GET", path)
+        if reply.status == 200:
+            return _response_from_peer(request, missing, reply)
+        if reply.status != 404:
+            silent.append(reply.member_id)
+    if who := _who_may_have(services, silent):
+        if isinstance(missing, AppliedButNotLocalError):
+            raise outcome_unknown()
+        raise _unsure(who)
+    raise missing
+
+
+def _response_from_peer(
+    request: web.Request, missing: NotInLocalHistoryError, reply: PeerResponse
+) -> web.Response:
+    headers = {"Content-Type": reply.kind}
+    if isinstance(missing, AppliedButNotLocalError):
+        headers.update(missing.shown_with)
+        return web.Response(body=reply.body, status=missing.status, headers=headers)
+    if request.method in SAFE_METHODS:
+        return web.Response(body=reply.body, headers=headers)
+    raise ProblemError(
+        "history_unavailable",
+        "the job has ended, and this node is still fetching it from the other nodes; "
+        "nothing was changed, so try again shortly",
+    )
+
+
+async def statuses(
+    request: web.Request, services: Services, session: aiohttp.ClientSession, ids: Sequence[str]
+) -> dict[str, ItemResult]:
+    """Asks the other nodes for the status of jobs that this node lacks. Jobs that no node has are
+    omitted, or get history_unavailable if a node that may have them does not respond."""
+    found: dict[str, ItemResult] = {}
+    if ASKED_BY in request.headers:
+        return found
+    left, silent = list(ids), []
+    for peer in services.raft.consensus.peers():
+        body = encode_json({"ids": left})
+        reply = await _ask(request, services, session, peer, "POST", "/v1/jobs/status", body)
+        if reply.status != 200:
+            silent.append(reply.member_id)
+            continue
+        found |= {item.id: item for item in _decode_items(reply.body).items if item.ok}
+        left = [job_id for job_id in left if job_id not in found]
+        if not left:
+            return found
+    if who := _who_may_have(services, silent):
+        why = _unsure(who)
+        found |= {i: ItemResult(i, False, None, why.code, why.detail) for i in left}
+    return found
+
+
+async def _ask(
+    request: web.Request,
+    services: Services,
+    session: aiohttp.ClientSession,
+    peer: PeerStatus,
+    method: str,
+    path: str,
+    body: bytes | None = None,
+) -> PeerResponse:
+    nothing = PeerResponse(peer.id, 0)
+    if not (peer.connected and "http" in peer.meta):
+        return nothing
+    # The peer authenticates the caller's API key too, and applies its permissions.
+    headers = {name: request.headers[name] for name in KEY_HEADERS if name in request.headers}
+    headers[ASKED_BY] = services.raft.node_id
+    if body is not None:
+        headers["Content-Type"] = "application/json"
+    # The read must be linearizable, or a lagging peer would show the job as unfinished.
+    url = URL(api_url(peer.meta) + path, encoded=True)
+    url = url.update_query(consistency="linearizable")
+    timeout = aiohttp.ClientTimeout(total=ARCHIVE_SECONDS)
+    try:
+        async with session.request(
+            method, url, data=body, headers=headers, timeout=timeout
+        ) as answer:
+            kind = answer.headers.get("Content-Type", "application/json")
+            return PeerResponse(peer.id, answer.status, kind, await answer.read())
+    except (aiohttp.ClientError, TimeoutError, OSError):
+        return nothing
+
+
+def _who_may_have(services: Services, silent: Sequence[str]) -> str:
+    """Names the unresponsive members that may have the history which this node lacks."""
+    lacks = [gap.entries for gap in services.history.lacks]
+    known = services.fetcher.known_to_lack
+    return ", ".join(member for member in silent if without(lacks, known(member)))
+
+
+def _unsure(who: str) -> ProblemError:
+    return ProblemError(
+        "history_unavailable",
+        f"this node's history is incomplete, and {who}, which may have the job, does not "
+        "answer; try again later",
+    )

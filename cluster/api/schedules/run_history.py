@@ -1,0 +1,233 @@
+"""Routes that show a schedule's runs, and its skipped occurrences with their reasons.
+
+Both merge the replicated state (unfinished jobs) with this node's history, newest first.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.actors.services import Services
+from cluster.api.access.rights import READ_QUEUE
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.intake import instant_ms
+from cluster.api.jobs.lookup import answer, decode_cursor, encode_cursor, finished_view, fitting
+from cluster.api.render import time_field
+from cluster.api.routing import Call, Routes
+from cluster.api.schedules.queries import RunsQuery, TimelineQuery
+from cluster.api.schedules.storing import unknown_schedule
+from cluster.history import PastEvent
+from cluster.machine import views
+from cluster.machine.model import ScheduleEvent
+from cluster.machine.schedules.recent_history import LAUNCHES, OMISSIONS
+from cluster.machine.views import JobView
+from quorate.wire import schedules as wire
+
+routes = Routes("schedules")
+
+REASONS = {
+    "overlap": "another run was still active",
+    "buffer_full": "the buffer of waiting runs was full",
+    "replaced": "a newer occurrence took its place",
+    "max_executions": "the last allowed run had started",
+    "backlog_full": "the backlog of late runs was full",
+    "deleted": "the schedule was deleted",
+    "too_old": "older than catchup_window_seconds",
+    "catchup_skip": "missed while the cluster could not start it",
+    "merged": "one run for several that were missed",
+    "bound": "more were missed than catchup_max_runs",
+    "gap": "this local time did not exist",
+    "holiday": "the day is in the schedule's calendar",
+    "blackout": "in a blackout",
+    "window": "outside its windows",
+    "excluded": "excluded by `except`",
+    "paused": "the schedule was paused",
+    "quota": "the tenant had reached its quota of pending jobs",
+    "ran_ahead": "it had run already, while the cluster's time was wrong",
+    "uncounted": "at least one, in a period too long to count",
+    "exhausted": "the schedule has no further occurrences",
+    "asked": "asked to stop",
+    "terminated": "stopped at once",
+}
+KINDS = {
+    "launched": "started",
+    "skipped": "left out",
+    "missed": "left out",
+    "merged": "left out",
+    "buffered": "waits for a run to end",
+    "catchup": "late, waits for its turn",
+    "cancelled_other": "cancelled older runs",
+    "replanned": "replanned",
+    "changed": "definition changed",
+    "backfill_started": "backfill started",
+    "backfill_stopped": "backfill stopped",
+    "backfill_finished": "backfill finished",
+}
+
+
+async def runs_of(
+    services: Services, schedule_id: str, nominal_ms: int | None, before_id: int, limit: int
+) -> list[JobView]:
+    """Returns up to `limit` runs with ids below `before_id` (0 for no bound), newest first."""
+    state = services.raft.state
+    # Read the state before and after the history, so that a run that finishes in between is not
+    # missed.
+    asked = state, schedule_id, nominal_ms, before_id, limit
+    found = {view.id: view for view in views.schedule_runs(*asked)}
+    rows = await services.history.runs(schedule_id, nominal_ms, before_id or None, limit)
+    found |= {row.job_id: finished_view(row) for row in rows}
+    found |= {view.id: view for view in views.schedule_runs(*asked)}
+    return [found[job_id] for job_id in sorted(found, reverse=True)[:limit]]
+
+
+def _require_known(services: Services, schedule_id: str, found: object) -> None:
+    """Raises ProblemError if the schedule neither exists nor has any history."""
+    if not found and views.schedule(services.raft.state, schedule_id) is None:
+        raise unknown_schedule(schedule_id)
+
+
+@routes.add(
+    "GET",
+    "/v1/schedules/{schedule_id}/runs",
+    "List the jobs of a schedule, newest first",
+    need=READ_QUEUE,
+    past=True,
+    problems=("history_unavailable",),
+)
+async def list_runs(call: Call[None, RunsQuery]) -> wire.RunsPage:
+    """`nominal` selects the runs of one occurrence, which has a single run unless it was
+    backfilled. The runs of a deleted schedule stay until the history prunes them."""
+    services, query, schedule_id = call.services, call.query, call.path("schedule_id")
+    nominal_ms = None if query.nominal is None else instant_ms(query.nominal, "/nominal")
+    before_id = decode_cursor(query.cursor)
+    found = await runs_of(services, schedule_id, nominal_ms, before_id, query.limit + 1)
+    _require_known(services, schedule_id, found)
+    shown = found[: fitting(found[: query.limit])]
+    more = len(found) > len(shown)
+    return wire.RunsPage(
+        [answer(services, view) for view in shown], encode_cursor(shown[-1].id) if more else None
+    )
+
+
+class TimelineCursor(NamedTuple):
+    """A position in a timeline. The next page has the events below `seq` and the jobs below
+    `job_id`."""
+
+    seq: int = 0
+    job_id: int = 0
+
+    @property
+    def cursor(self) -> str:
+        return f"{self.seq}.{self.job_id}"
+
+    @classmethod
+    def read(cls, cursor: str) -> TimelineCursor:
+        if not cursor:
+            return cls()
+        seq, dot, job_id = cursor.partition(".")
+        if not (dot and seq.isascii() and seq.isdigit() and job_id.isascii() and job_id.isdigit()):
+            raise ProblemError(
+                "validation", "query parameter: this cursor did not come from a page",
+                pointer="/cursor",
+            )  # fmt: skip
+        return cls(int(seq[:19]), int(job_id[:19]))
+
+
+class TimelineEntry(NamedTuple):
+    """One timeline entry, with the values from which the next cursor is built."""
+
+    at_ms: int
+    answer: wire.ScheduleEvent
+    seq: int
+    job_id: int
+
+
+@routes.add(
+    "GET",
+    "/v1/schedules/{schedule_id}/timeline",
+    "Show a schedule's timeline, newest first",
+    need=READ_QUEUE,
+    past=True,
+    problems=("history_unavailable",),
+)
+async def schedule_timeline(call: Call[None, TimelineQuery]) -> wire.ScheduleTimeline:
+    """Lists the started runs, and every skipped occurrence with its reason."""
+    services, limit, schedule_id = call.services, call.query.limit, call.path("schedule_id")
+    place = TimelineCursor.read(call.query.cursor)
+    events = await services.history.schedule_events(schedule_id, place.seq or None, limit + 1)
+    runs = await runs_of(services, schedule_id, None, place.job_id, limit + 1)
+    view = views.schedule(services.raft.state, schedule_id)
+    entries = [_of_event(event) for event in events] + [_of_run(run) for run in runs]
+    if not events and not call.query.cursor and view is not None:
+        # A node that joined recently has no history yet.
+        entries += [_of_ring(event) for event in view.events]
+    _require_known(services, schedule_id, entries)
+    entries.sort(key=lambda each: (each.at_ms, each.seq, each.job_id), reverse=True)
+    shown = entries[:limit]
+    behind = TimelineCursor(
+        min((each.seq for each in shown if each.seq), default=place.seq),
+        min((each.job_id for each in shown if each.job_id), default=place.job_id),
+    )
+    more = len(entries) > limit
+    return wire.ScheduleTimeline(_folded(shown), behind.cursor if more else None)
+
+
+def _folded(entries: list[TimelineEntry]) -> list[wire.ScheduleEvent]:
+    """Merges consecutive skips with the same reason into one entry with a count. The list is newest
+    first, so older entries are merged into the newer one."""
+    folded: list[wire.ScheduleEvent] = []
+    for _, event, _, _ in entries:
+        newer = folded[-1] if folded else None
+        if (
+            newer is not None
+            and event.kind in OMISSIONS
+            and (newer.kind, newer.reason) == (event.kind, event.reason)
+        ):
+            folded[-1] = replace(
+                newer,
+                last_nominal_at=newer.last_nominal_at or newer.nominal_at,
+                nominal_at=event.nominal_at,
+                count=newer.count + event.count,
+            )
+        else:
+            folded.append(event)
+    return folded
+
+
+def _of_event(event: PastEvent) -> TimelineEntry:
+    return TimelineEntry(event.at_ms, _answer(event), event.seq, 0)
+
+
+def _of_ring(event: ScheduleEvent) -> TimelineEntry:
+    return TimelineEntry(event.at_ms, _answer(event), 0, 0)
+
+
+def _of_run(view: JobView) -> TimelineEntry:
+    launched = ScheduleEvent(
+        view.created_ms, "launched", view.nominal_ms, view.nominal_ms, job_id=view.id
+    )
+    return TimelineEntry(view.created_ms, _answer(launched), 0, view.id)
+
+
+def _answer(event: PastEvent | ScheduleEvent) -> wire.ScheduleEvent:
+    return wire.ScheduleEvent(
+        at=time_field(event.at_ms),
+        kind=event.kind,
+        reason=event.reason or None,
+        nominal_at=time_field(event.nominal_ms),
+        last_nominal_at=time_field(event.last_ms) if event.last_ms != event.nominal_ms else None,
+        count=event.count,
+        job_id=str(event.job_id) if event.job_id else None,
+        text=_text(event),
+    )
+
+
+def _text(event: PastEvent | ScheduleEvent) -> str:
+    """Describes an event for people, such as `left out: another run was still active`."""
+    what = KINDS.get(event.kind, event.kind)
+    if event.kind in LAUNCHES:
+        return f"{what}: job {event.job_id}"
+    why = REASONS.get(event.reason, event.reason)
+    return f"{what}: {why}" if why else what

@@ -1,0 +1,316 @@
+"""Migrates waiting jobs, dead letters and schedules to a chosen version of their template.
+
+Jobs are migrated in batches, starting with those that run next. Each job changes atomically, and
+repeating the request continues with the remaining jobs.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cluster.actors.payloads.data_keys import TenantsMixed, tenant_of
+from cluster.actors.proposals.audit_context import one_entry
+from cluster.actors.services import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.creators import with_creator_of
+from cluster.api.access.decryption import plain
+from cluster.api.access.principals import WHO
+from cluster.api.access.queue_scope import only_own, queue_problem, queue_scoped_key, unique_key_of
+from cluster.api.access.tenants import shown
+from cluster.api.errors import ProblemError, refusal
+from cluster.api.http.codec import encode_json
+from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.lookup import kinds_of, live_ids
+from cluster.api.jobs.submission import propose
+from cluster.api.jobs.unique_key_format import shown_key, stored_key
+from cluster.api.schedules.follow_up_jobs import opened
+from cluster.api.schedules.inherited_options import changed_options
+from cluster.api.schedules.render import definition_of
+from cluster.api.schedules.storing import Condition, partly, update
+from cluster.api.templates.content import content_in, tag_of
+from cluster.api.templates.version_conversion import Remaking, Versions, decode_value
+from cluster.machine import views
+from cluster.machine.jobs.change_commands import HoldJobs, Remade, RemakeJobs
+from cluster.machine.jobs.redefinition import Made, made, spec_of
+from cluster.machine.model import JobSpec
+from cluster.machine.results import PerJob, Rejected
+from cluster.machine.templates import Template, TemplateVersion
+from cluster.machine.views import JobFilter, ScheduleView
+from quorate.wire.parsing.origins import split_origin
+from quorate.wire.parsing.payload import mark_of, marked
+from quorate.wire.placeholders import Unfit
+from quorate.wire.templates import LeftAlone, kind_of
+
+PART_JOBS, HELD_JOBS = 500, 2_000  # The most jobs changed, or held, per log entry.
+JOBS_MAX = 50_000  # The most jobs that one request changes.
+# Jobs are held for at most HOLD_MS plus their number divided by JOBS_PER_MS, which allows for a
+# busy leader.
+HOLD_MS, JOBS_PER_MS = 5_000, 2
+LOOKED_AT_MAX = 1_000_000
+LEFT_TOLD_MAX = 100
+SCHEDULES_AT_ONCE = 500
+YIELD_EVERY = 8  # The jobs processed between chances to yield to the event loop.
+# These rejections mean that the job changed concurrently. They are not reported.
+OVERTAKEN = frozenset(
+    (Rejected.FINISHED, Rejected.UNKNOWN_JOB, Rejected.NOT_READY, Rejected.STALE_VERSION)
+)
+
+
+class Followed:
+    """The counts of what a migration changed, and the items that it had to skip."""
+
+    def __init__(self) -> None:
+        self.pending = self.replayed = self.schedules = self.left_count = self.running = 0
+        self.left: list[LeftAlone] = []
+        self.more = False
+
+    def leave(self, kind: str, name: str, reason: str) -> None:
+        self.left_count += 1
+        if len(self.left) < LEFT_TOLD_MAX:
+            self.left.append(LeftAlone(kind, name, reason))
+
+
+class Chosen(NamedTuple):
+    """The target version of a migration. `label` is the template's name as the caller knows it."""
+
+    row: Template
+    version: TemplateVersion
+    label: str
+
+
+def failed_since_ms(row: Template, number: int) -> int:
+    """Returns when this version last stopped being active. If it never was active before, returns
+    when the most recent other version was activated."""
+    activations = [*row.activations]
+    while activations and activations[-1].number == number:
+        activations.pop()  # Ignore the activation that is being requested.
+    since_ms = activations[-1].at_ms if activations else 0
+    for place, each in enumerate(activations):
+        if each.number == number:
+            since_ms = activations[place + 1].at_ms
+    return since_ms
+
+
+class Following:
+    """Migrates jobs and schedules to the chosen version, for one request."""
+
+    def __init__(self, services: Services, chosen: Chosen) -> None:
+        self._services, self._chosen = services, chosen
+        self._slices = Slices(services.clock)
+        last, number = chosen.row.versions[-1].number, chosen.version.number
+        self._tag = tag_of(chosen.label, number)
+        others = (n for n in range(1, last + 1) if n != number)
+        self._tags = {tag_of(chosen.label, n): n for n in others}
+        self._content = content_in(services, chosen.row, chosen.version)
+        self._converters: dict[int, Remaking | str] = {}
+        # Cache by spec, because thousands of jobs share a few specs.
+        self._numbers: dict[JobSpec, int] = {}
+        self._specs: dict[tuple[JobSpec, JobSpec], JobSpec] = {}
+        self._held, self._held_ms = set[int](), 0
+        self.done = Followed()
+
+    async def pending(self) -> None:
+        """Migrates the pending jobs and the schedules."""
+        if not self._tags:
+            return
+        wanted = only_own(JobFilter("pending", tags=frozenset(self._tags)))
+        kinds = await kinds_of(self._services, wanted)
+        ids = await live_ids(self._services, wanted, kinds, 0, LOOKED_AT_MAX)
+        ids = ids[::-1]
+        if len(ids) > PART_JOBS:
+            await self._hold(ids[:JOBS_MAX])
+        self.done.pending += await self._remake(ids)
+        await self._release()
+        if kind_of(self._content) == "schedule":
+            await self._schedules()
+
+    async def failed(self) -> None:
+        """Migrates and replays the dead letters that failed while another version was active."""
+        since_ms = failed_since_ms(self._chosen.row, self._chosen.version.number)
+        wanted, ids = only_own(JobFilter("failed", tags=frozenset(self._tags))), list[int]()
+        for part in views.failures(self._services.raft.state, wanted) if self._tags else ():
+            ids += [each.id for each in part if each.finished_ms >= since_ms]
+            await self._slices.step()
+        ids.reverse()
+        for start in range(0, len(ids), PART_JOBS):
+            part_ids = ids[start : start + PART_JOBS]
+            try:
+                async with room_for_jobs(self._services, len(part_ids)):
+                    self.done.replayed += await self._remake(part_ids)
+            except ProblemError as problem:
+                if problem.code != "quota_exceeded":
+                    raise
+                for job_id in part_ids:
+                    self.done.leave("job", str(job_id), problem.detail)
+
+    async def running(self) -> None:
+        """Counts the running jobs of other versions. They keep their version even when retried,
+        which a user who rolls back needs to know."""
+        if not self._tags:
+            return
+        wanted = only_own(JobFilter("running", tags=frozenset(self._tags)))
+        kinds, state = await kinds_of(self._services, wanted), self._services.raft.state
+        ids = await live_ids(self._services, wanted, kinds, 0, LOOKED_AT_MAX)
+        specs = [spec_of(state, job_id) for job_id in ids]
+        self.done.running = sum(spec is not None and self._is_ours(spec) for spec in specs)
+
+    async def _hold(self, ids: list[int]) -> None:
+        """Keeps these jobs from starting with the old version while thousands are being
+        migrated."""
+        self._held_ms = self._services.clock.now_ms() + HOLD_MS + len(ids) // JOBS_PER_MS
+        state = self._services.raft.state
+        for start in range(0, len(ids), HELD_JOBS):
+            part = ids[start : start + HELD_JOBS]
+            if not WHO.get().tenant:
+                part = [i for i in part if (spec := spec_of(state, i)) and self._is_ours(spec)]
+            result: PerJob = await propose(self._services, HoldJobs(part, self._held_ms))
+            self._held.update(i for i, code in zip(part, result.codes, strict=True) if not code)
+
+    async def _release(self) -> None:
+        """Releases the held jobs that could not be migrated."""
+        left = sorted(self._held)
+        for start in range(0, len(left), HELD_JOBS):
+            part = left[start : start + HELD_JOBS]
+            await propose(self._services, HoldJobs(part, 0, self._held_ms))
+
+    # -- jobs ------------------------------------------------------------------------------------
+
+    async def _remake(self, ids: list[int]) -> int:
+        """Migrates these jobs in batches, and returns how many were changed."""
+        changed = 0
+        asked = len(ids) if len(ids) > PART_JOBS else 0
+        with one_entry(asked, self._services.raft.feature_level) as tell:
+            for start in range(0, len(ids), PART_JOBS):
+                if self.done.pending + self.done.replayed + changed >= JOBS_MAX:
+                    self.done.more = True
+                    break
+                command = await self._command(ids[start : start + PART_JOBS])
+                if not command.jobs:
+                    continue
+                # After a failover, the request starts again on the new leader.
+                result: PerJob = await propose(self._services, command)
+                tell(result.codes)
+                changed += result.codes.count(0)
+                for job_id, code in zip(command.job_ids, result.codes, strict=True):
+                    if not code:
+                        self._held.discard(job_id)
+                    elif code not in OVERTAKEN:
+                        why = refusal(Rejected(code)).detail
+                        self.done.leave("job", str(job_id), why)
+        return changed
+
+    async def _command(self, ids: list[int]) -> RemakeJobs:
+        jobs, specs = list[Remade](), dict[JobSpec, int]()
+        now_ms = self._services.clock.now_ms()
+        for count, job_id in enumerate(ids):
+            if count % YIELD_EVERY == 0:
+                await self._slices.step()
+            job = made(self._services.raft.state, job_id)
+            if job is None or not self._is_ours(job.spec):
+                continue
+            try:
+                jobs.append(self._remade(job_id, job, specs, now_ms))
+            except (Unfit, ProblemError) as error:
+                self.done.leave("job", str(job_id), _reason_of(error))
+        return RemakeJobs(jobs, [*specs])
+
+    def _remade(self, job_id: int, job: Made, specs: dict[JobSpec, int], now_ms: int) -> Remade:
+        before = plain(self._services, job.payload)
+        shape = self._remaking(job.spec).job(job, before, now_ms, self._services)
+        spec = self._specs.get((shape.spec, job.spec))
+        if spec is None:
+            spec = self._specs[shape.spec, job.spec] = _moved(shape.spec, job.spec)
+        text, _ = split_origin(before)
+        payload: bytes | None = marked(shape.payload, mark_of(text)) + before[len(text) :]
+        if spec.name == job.spec.name and _is_same(shape.payload, text):
+            payload = None
+        place = specs.setdefault(spec, len(specs))
+        return Remade(
+            job_id, job.version, place, payload, shape.keys, _renamed(job, spec),
+            job_id in self._held, shape.notes,
+        )  # fmt: skip
+
+    def _remaking(self, spec: JobSpec) -> Remaking:
+        """Returns the converter for the version that created this spec. Raises ProblemError if that
+        version cannot be migrated."""
+        number = self._numbers.get(spec)
+        if number is None:
+            number = next(self._tags[tag] for tag in spec.tags if tag in self._tags)
+            self._numbers[spec] = number
+        converter = self._converters.get(number)
+        if converter is None:
+            version = self._chosen.row.version(number)
+            old = tag_of(self._chosen.label, number)
+            converter = f"{old} is no longer kept, so its parameters are not known"
+            if version is not None:
+                content = content_in(self._services, self._chosen.row, version)
+                remaking = Remaking(Versions(content, self._content, (old, self._tag)))
+                converter = remaking.problem or remaking
+            self._converters[number] = converter
+        if isinstance(converter, str):
+            raise ProblemError("conflict", converter)
+        return converter
+
+    def _is_ours(self, spec: JobSpec) -> bool:
+        """Whether this job belongs to the migration. Operators see the jobs of all tenants, and a
+        tenant may have a template of the same name or use this one for itself."""
+        if WHO.get().tenant:
+            return True
+        said = getattr(self._content, kind_of(self._content)).get("queue") or "default"
+        return not isinstance(said, str) or tenant_of(spec.queue) == tenant_of(said)
+
+    # -- schedules -------------------------------------------------------------------------------
+
+    async def _schedules(self) -> None:
+        after_id, seen = "", WHO.get().seen
+        while found := views.schedules(
+            self._services.raft.state, after_id, SCHEDULES_AT_ONCE, seen
+        ):
+            for view in found:
+                await self._slices.step()
+                if not self._tags.keys().isdisjoint(view.spec.tags) and self._is_ours(view.spec):
+                    await self._schedule(view)
+            after_id = found[-1].id
+
+    async def _schedule(self, view: ScheduleView) -> None:
+        try:
+            said = decode_value(encode_json(definition_of(opened(self._services, view))))
+            request = self._remaking(view.spec).schedule(said, self._services.settings)
+            names = changed_options(view, request) | {*(self._content.schedule or ())}
+            wanted = partly(self._services, view, request, names)
+            await update(self._services, view.id, lambda _: wanted, Condition(view.version, True))
+            self.done.schedules += 1
+        except (Unfit, ProblemError) as error:
+            self.done.leave("schedule", shown(view.id), _reason_of(error))
+        except TenantsMixed as error:
+            self.done.leave("schedule", shown(view.id), str(error))
+
+
+def _moved(spec: JobSpec, before: JobSpec) -> JobSpec:
+    """Checks a job's new queue, and returns the new spec with the old creator. Raises
+    ProblemError."""
+    if (problem := queue_problem(spec.queue)) is not None:
+        raise problem
+    if tenant_of(spec.queue) != tenant_of(before.queue):
+        raise ProblemError("conflict", "its new queue would belong to another tenant")
+    return with_creator_of(spec, before)
+
+
+def _reason_of(error: Unfit | ProblemError) -> str:
+    return f"{error.name:.64}: {error}" if isinstance(error, Unfit) else error.detail
+
+
+def _is_same(payload: bytes, before: bytes) -> bool:
+    return payload == before or decode_value(payload) == decode_value(before or b"null")
+
+
+def _renamed(job: Made, spec: JobSpec) -> str:
+    """Returns the job's new stored unique key, or "" if it is unchanged. The stored key includes
+    the task and, for queue-scoped API keys, the queue."""
+    if not job.unique_key:
+        return ""
+    key = shown_key(job.unique_key)
+    if (given := unique_key_of(job.spec.queue, key)) != key:
+        key = queue_scoped_key(spec.queue, given)
+    stored = stored_key(key, spec.name)
+    return stored if stored != job.unique_key else ""

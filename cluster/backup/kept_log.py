@@ -1,0 +1,378 @@
+"""The kept log: a copy of every applied entry, stored with the backups for point-in-time restore.
+
+Each entry is stored with the state's digest after it. A replay compares the digests, so it detects
+a gap, or a release that applies an entry differently, instead of restoring a wrong state.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import os
+import re
+import secrets
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from cluster.consensus.log.storage import FILES
+from cluster.machine.apply import apply
+from cluster.machine.commands import decode_batch
+from cluster.machine.effects import Effects
+from cluster.machine.state import State
+from quorate.wire.kept_log import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCED, record, synced
+
+from .atomic_files import make_folder
+from .errors import BackupError
+from .replay_check import follows
+from .unpacking import DAMAGED, opened
+
+# In an object store, the name also has the last index.
+NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")
+# Matches inside the name of a renamed copy.
+COPY = re.compile(r"log-(\d{20})(?:-\d{20})?-[0-9a-f]{16}")
+INDEX_MAX = 1 << 40  # Above any real index, so most random bytes cannot pass for an entry header.
+FILE_BYTES = 64 << 20
+
+
+@dataclass(frozen=True)
+class Target:
+    """The kept log to replay, and the index or time at which to stop (0 means no limit).
+    `fetched_from` is the URL from which `folder` was downloaded, if any."""
+
+    folder: Path
+    index: int = 0
+    at_ms: int = 0
+    fetched_from: str = ""
+
+    @property
+    def where(self) -> str:
+        return self.fetched_from or str(self.folder)
+
+
+class _Stamp(msgspec.Struct, array_like=True, frozen=True):
+    """A batch with its commands left undecoded."""
+
+    epoch: int
+    now_ms: int
+    commands: msgspec.Raw
+    setbacks: int = 0
+
+
+_decode_stamp = msgspec.msgpack.Decoder(_Stamp).decode
+
+
+def stamp_ms(entry: bytes) -> int:
+    """Return the time at which an entry was proposed, without decoding its commands."""
+    return _decode_stamp(entry).now_ms
+
+
+class KeptLog:
+    """Appends entries to the kept log files in one folder. It is thread-safe."""
+
+    def __init__(self, folder: Path, writer: str = "") -> None:
+        """Create a writer. `writer` (16 hex digits, random by default) separates the files of
+        different nodes and of restarts of one node. A restarted node writes the entries that it
+        replays again, possibly not all of them, so it must not overwrite its earlier files."""
+        self._folder = folder
+        self._writer = writer or secrets.token_hex(8)
+        self._file = -1
+        self._path = folder
+        self._size = 0
+        self._lock = threading.RLock()
+
+    def append(self, entries: list[tuple[int, int, bytes]]) -> None:
+        """Durably append (index, digest, entry) tuples, in log order. After an OSError, the file is
+        abandoned and the next call opens a new one."""
+        with self._lock:
+            try:
+                is_gone = self._write(entries)
+            except OSError:
+                # The retry starts at the same index, so it needs a new file name.
+                self._writer = secrets.token_hex(8)
+                with contextlib.suppress(OSError):
+                    self.close()
+                raise
+            if is_gone or self._size >= FILE_BYTES:
+                self.close()
+            if is_gone:  # The leader pruned the file, or the backup folder was moved.
+                self.append(entries)
+
+    def _write(self, entries: list[tuple[int, int, bytes]]) -> bool:
+        """Write and sync the entries. Return True if the file has been deleted or moved."""
+        if self._file < 0:
+            self._open(entries[0][0])
+        data = b"".join(record(*entry) for entry in entries)
+        _write_all(self._file, data)
+        os.fdatasync(self._file)
+        _write_all(self._file, synced(entries[-1][0]))
+        self._size += len(data)
+        return not self._path.exists()
+
+    def _open(self, index: int) -> None:
+        make_folder(self._folder)
+        path = self._folder / f"log-{index:020d}-{self._writer}.kept"
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        self._file, self._path, self._size = os.open(path, flags, 0o600), path, 0
+        _write_all(self._file, MAGIC + synced(0))
+        os.fdatasync(self._file)
+        FILES.sync_folder(self._folder)
+
+    def close(self) -> None:
+        """Close the current file; the next entries start a new one. Raises OSError."""
+        with self._lock:
+            # Forget the descriptor even if closing fails, because its number will be reused.
+            file, self._file = self._file, -1
+            if file >= 0:
+                os.close(file)
+
+
+def _write_all(file: int, data: bytes) -> None:
+    view = memoryview(data)
+    while view:
+        view = view[os.write(file, view) :]
+
+
+class KeptFile(NamedTuple):
+    """A kept log file, with the first index and writer id from its name."""
+
+    first: int
+    writer: str
+    path: Path
+
+
+def kept_files(folder: Path) -> list[KeptFile]:
+    """List the kept log files, sorted by first index. Raises OSError."""
+    matches = ((NAME.fullmatch(path.name), path) for path in folder.iterdir())
+    return sorted(KeptFile(int(match[1]), match[2], path) for match, path in matches if match)
+
+
+def readable_files(folder: Path) -> list[KeptFile]:
+    """List the kept log files, including copies such as `log-... (1).kept` and `log-....kept.gz`.
+    Each copy counts as a separate writer, because it may be incomplete. Raises OSError."""
+    files = kept_files(folder)
+    known = {file.path for file in files}
+    matches = ((COPY.search(path.name), path) for path in folder.iterdir() if path not in known)
+    copies = [KeptFile(int(match[1]), path.name, path) for match, path in matches if match]
+    return sorted([*files, *copies])
+
+
+def read_entries(path: Path) -> Iterator[tuple[int, int, bytes]]:
+    """Yield (index, digest, entry) from a file, stopping at the first torn or damaged record."""
+    return (record for record in _records(path) if record[0])
+
+
+def _records(path: Path) -> Iterator[tuple[int, int, bytes]]:
+    with opened(path) as file, contextlib.suppress(*DAMAGED):
+        if file.read(len(MAGIC)) != MAGIC:
+            return
+        while True:
+            head = file.read(HEAD.size)
+            if len(head) < HEAD.size:
+                return
+            index, digest, length, _ = HEAD.unpack(head)
+            entry = file.read(min(length, ENTRY_BYTES_MAX))
+            if head + entry != record(index, digest, entry):
+                return
+            yield index, digest, entry
+
+
+def last_index(path: Path) -> int:
+    """Return the index of the last intact entry in a file, or 0 if it has none."""
+    return max((index for index, _, _ in read_entries(path)), default=0)
+
+
+def last_kept(folder: Path) -> tuple[int, int]:
+    """Return the index and digest of the folder's last entry, or (0, 0). Raises OSError."""
+    newest = {file.writer: file.path for file in kept_files(folder)} if folder.is_dir() else {}
+    heads = ((index, digest) for path in newest.values() for index, digest, _ in read_entries(path))
+    return max(heads, default=(0, 0))
+
+
+class Replayed(NamedTuple):
+    """One replayed entry: its log index (`position`), epoch and effects."""
+
+    position: int
+    epoch: int
+    effects: Effects
+
+
+def check_target(target: Target, index: int, now_ms: int) -> None:
+    """Raise BackupError if the target is earlier than the backup, which is at `index` and
+    `now_ms`."""
+    if 0 < target.index < index:
+        wanted, reached = f"log index {target.index}", f"log index {index}"
+    elif 0 < target.at_ms < now_ms:
+        wanted, reached = utc(target.at_ms), utc(now_ms)
+    else:
+        return
+    raise BackupError(f"the backup is of {reached}, after {wanted}: restore from an earlier one")
+
+
+def utc(at_ms: int) -> str:
+    """Format a timestamp as RFC 3339 in UTC, which `--to-time` accepts."""
+    moment = datetime.fromtimestamp(at_ms / 1000, UTC)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
+    """Apply the kept log to `state`, which is at `index`, up to the target, and yield each entry.
+
+    Raises BackupError if the log has a gap or does not reach the target.
+    """
+    rewound_at = 0  # Before this index, cluster time ran ahead and was later set back.
+    for position, digest, entry in kept_entries(target.folder, index):
+        if 0 < target.index < position:
+            _require_next(state, index, target, position, digest, entry)
+            return
+        batch = decode_batch(entry)
+        if 0 < target.at_ms < batch.now_ms and position > rewound_at:
+            rewound_at = _set_back_after(target, position, batch.setbacks)
+            if not rewound_at:
+                _require_next(state, index, target, position, digest, entry)
+                return
+        _, effects = apply(state, batch)
+        if state.digest != digest:
+            raise BackupError(
+                f"the kept log in {target.where} does not go on from index {index}: at "
+                f"{position} the digest is {state.digest:08x} instead of {digest:08x}; an "
+                f"entry is missing, or another release wrote it; restore to index {index} "
+                "or earlier"
+            )
+        index = position
+        yield Replayed(position, batch.epoch, effects)
+    if target.index > index or target.at_ms:
+        wanted = f"index {target.index}" if target.index else "that time"
+        raise BackupError(
+            f"the kept log in {target.where} ends at index {index}, before {wanted}: give "
+            "an earlier index or time, or neither to replay the whole log"
+        )
+    if not target.index:
+        _require_undamaged(target, index)
+
+
+def _set_back_after(target: Target, position: int, setbacks: int) -> int:
+    """Return the index of the first later entry that a rewind of cluster time put back at or before
+    the target, or 0 if there is none."""
+    for later, _, entry in kept_entries(target.folder, position):
+        stamp = _decode_stamp(entry)
+        if stamp.setbacks > setbacks and stamp.now_ms <= target.at_ms:
+            return later
+    return 0
+
+
+def _require_next(
+    state: State, index: int, target: Target, position: int, digest: int, entry: bytes
+) -> None:
+    """Raise BackupError if entries are missing between `index`, the last one before the target, and
+    `position`, the first one after it. The indexes alone do not show this, because no-ops and
+    membership changes are not kept."""
+    if index == target.index or position == index + 1 or follows(state, entry, digest):
+        return
+    raise BackupError(
+        f"the kept log in {target.where} lacks entries between {index} and {position}, "
+        "where the restore target lies: add the files of another node, or restore to "
+        f"index {index}"
+    )
+
+
+def _require_undamaged(target: Target, reached: int) -> None:
+    """Raise BackupError if the log continued after `reached` but is damaged there."""
+    files = readable_files(target.folder)
+    wanted = set(needed(files, reached))
+    for file in files:
+        if file.path in wanted and _hides_entries(file, reached):
+            raise BackupError(
+                f"the kept log in {target.where} is damaged after index {reached}, in "
+                f"{file.path.name}: add the files of another node, or restore to index {reached}"
+            )
+
+
+def _hides_entries(file: KeptFile, reached: int) -> bool:
+    """Return whether the unreadable part of a file held durable entries after `reached`.
+
+    An append cut off by power loss does not count. Its sectors reach the disk in any order, so
+    intact entries may follow a hole. Files from earlier releases have no sync markers; in those,
+    only a single partial entry at the end counts as a torn write.
+    """
+    end, last, is_marked = len(MAGIC), file.first - 1, False
+    for index, _, entry in _records(file.path):
+        end, last = end + HEAD.size + len(entry), index or last
+        is_marked |= index == 0
+    try:
+        with opened(file.path) as content:
+            content.seek(end)
+            rest = content.read()
+    except DAMAGED:
+        return True
+    if is_marked:
+        return _durable_in(rest) > reached
+    for at in range(len(rest) - HEAD.size + 1):
+        index, digest, length, _ = HEAD.unpack_from(rest, at)
+        stop = at + HEAD.size + length
+        if at == 0 and stop == len(rest) and last >= reached:
+            return True  # The last entry has its full length but is corrupt.
+        if reached < index < INDEX_MAX and stop <= len(rest):
+            whole = rest[at:stop]
+            if whole == record(index, digest, whole[HEAD.size :]):
+                return True
+    return False
+
+
+def _durable_in(rest: bytes) -> int:
+    """Return the highest index among the sync markers in `rest`, or 0 if it has none."""
+    head, found, at = synced(0)[: HEAD.size - 4], 0, -1
+    while (at := rest.find(head, at + 1)) >= 0:
+        mark = rest[at : at + HEAD.size + SYNCED.size]
+        if len(mark) == HEAD.size + SYNCED.size:
+            (index,) = SYNCED.unpack(mark[HEAD.size :])
+            if mark == synced(index):
+                found = max(found, index)
+    return found
+
+
+def kept_entries(folder: Path, after: int) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the entries after the index `after`, each once, merged from all writers' files."""
+    try:
+        files = readable_files(folder)
+    except OSError as error:
+        raise BackupError(f"{folder} cannot be read: {error.strerror}") from error
+    last, wanted = after, set(needed(files, after))
+    for index, digest, entry in _merged([file for file in files if file.path in wanted]):
+        if index > last:
+            yield index, digest, entry
+            last = index
+
+
+def _merged(files: list[KeptFile]) -> Iterator[tuple[int, int, bytes]]:
+    """Merge the files' entries by index. Files are opened only when needed, because months of log
+    can exceed the limit on open files."""
+    files, number = files[::-1], count()
+    heads: list[tuple[int, int, tuple[int, int, bytes], Iterator[tuple[int, int, bytes]]]] = []
+    while heads or files:
+        if files and (not heads or files[-1].first <= heads[0][0]):
+            entries = read_entries(files.pop().path)
+        else:
+            _, _, head, entries = heapq.heappop(heads)
+            yield head
+        following = next(entries, None)
+        if following is not None:
+            heapq.heappush(heads, (following[0], next(number), following, entries))
+
+
+def needed(files: list[KeptFile], after: int) -> list[Path]:
+    """Return the files that may have entries after `after`. A file is skipped if its writer's next
+    file starts at `after + 1` or earlier."""
+    following: dict[str, int] = {}
+    found = []
+    for file in reversed(files):
+        if file.first > after or following.get(file.writer, after + 2) > after + 1:
+            found.append(file.path)
+        following[file.writer] = file.first
+    return found[::-1]

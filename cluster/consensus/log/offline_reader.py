@@ -1,0 +1,134 @@
+"""Reads the log and snapshots in a data folder from outside the node.
+
+The node may be running. Nothing is modified, and an incomplete final write is ignored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from cluster.consensus.interface import ConsensusStartError
+from cluster.consensus.members.identity import decode_identity
+from cluster.consensus.replication.applier import COMMAND
+from cluster.consensus.snapshots.file import SnapshotFile, read_copy
+from cluster.consensus.snapshots.store import SnapshotStore
+from quorate.wire.own_folders import OwnFolder
+
+from . import records
+from .archive import FIRST_INDEX, FOLDER, ArchivedSegment, Kept, kept_in
+from .folder import IDENTITY_FILE, JOURNAL_FOLDER, SNAPSHOT_FOLDER
+from .recovery import NAME, Entry, Recovered, read_journal, read_segment
+from .storage import FILES
+
+TRIES = 5  # The node may remove files while they are being read.
+CUT_MAX = 25_000  # A leader has no more uncommitted entries than this, so no more can be truncated.
+
+
+class FolderLog(NamedTuple):
+    """The log and snapshots (oldest first) found in a data folder. `is_whole` is true if the log
+    starts at the first entry, so that it can be replayed from the empty state."""
+
+    cluster: bytes
+    cluster_id: str
+    past: list[ArchivedSegment]
+    journal: Recovered
+    snapshots: list[SnapshotFile]
+    is_whole: bool
+
+    def entries(self, after: int) -> Iterator[tuple[int, bytes]]:
+        """Yield (index, command) for each state machine entry after the index `after`. Raises
+        ConsensusStartError or OSError."""
+        base = self.journal.base_index
+        old = _entries_of(self.past, self.cluster, after) if after < base else iter(())
+        for command, index, _ in old:
+            if after < index <= base and command[:1] == COMMAND:
+                yield index, command[1:]
+        for command, index, _ in self.journal.entries:
+            if after < index and command[:1] == COMMAND:
+                yield index, command[1:]
+
+
+def read_folder(root: Path) -> FolderLog:
+    """Read a data folder. Raises ConsensusStartError or OSError, naming the file."""
+    identity_file = root / IDENTITY_FILE
+    if not identity_file.is_file():
+        raise ConsensusStartError(f"{root} is not a node's data folder: it has no {IDENTITY_FILE}")
+    identity = decode_identity(identity_file.read_bytes(), str(identity_file))
+    store = SnapshotStore(FILES, root / SNAPSHOT_FOLDER, identity.cluster)
+    for tries_left in reversed(range(TRIES)):
+        try:
+            # List snapshots first. If the node compacts meanwhile, the unusable ones are filtered
+            # out below.
+            snapshots = store.all()[::-1]
+            found = _read_copy(root / JOURNAL_FOLDER, identity.cluster)
+            past = _leading_to(found, kept_in(root / FOLDER))
+            break
+        except FileNotFoundError:
+            if not tries_left:
+                raise
+    base = past.segments[0].base_index if past.segments else found.base_index
+    usable = {each.index: each for each in (*past.snapshots, *snapshots) if each.index >= base}
+    return FolderLog(
+        identity.cluster, identity.cluster_id, past.segments, found,
+        [usable[index] for index in sorted(usable)], base == FIRST_INDEX,
+    )  # fmt: skip
+
+
+def _leading_to(journal: Recovered, past: Kept) -> Kept:
+    """Return the archive if the journal continues it without a gap, or else an empty archive."""
+    first = journal.segments[0] if journal.segments else None
+    while first is not None and past.segments and past.segments[-1].sequence >= first.sequence:
+        past.segments.pop()  # Archived after the journal was read.
+    is_next = (
+        first is not None
+        and bool(past.segments)
+        and past.segments[-1].sequence + 1 == first.sequence
+        and journal.base_index <= first.base_index  # else a snapshot has replaced the log
+    )
+    return past if is_next else Kept([], [])
+
+
+def _entries_of(segments: list[ArchivedSegment], cluster: bytes, after: int) -> Iterator[Entry]:
+    """Stream entries from segments that may not fit in memory. The last CUT_MAX entries are held
+    back, because a later truncation may replace them."""
+    found = Recovered()
+    place = max((n for n, each in enumerate(segments) if each.base_index <= after), default=0)
+    for segment in segments[place:]:
+        data = segment.path.read_bytes()
+        read_segment(found, segment.path, data, cluster, is_last=False, checked=True)
+        ready = found.entries[:-CUT_MAX]
+        if ready:
+            del found.entries[: len(ready)]
+            _, found.base_index, found.base_term = ready[-1]
+            yield from ready
+    yield from found.entries
+
+
+def _read_copy(journal: Path, cluster: bytes) -> Recovered:
+    """Read the journal through a temporary copy. The durability mark is not copied, because it may
+    be newer than the copied segments."""
+    with OwnFolder("quorate-log-") as copy:
+        names = [name for name in FILES.list_names(journal) if NAME.fullmatch(name)]
+        for name in names[:-1]:
+            (copy / name).symlink_to((journal / name).resolve())
+        for name in names[-1:]:
+            (copy / name).write_bytes(_whole_batches((journal / name).read_bytes()))
+        return read_journal(FILES, copy, cluster)
+
+
+def _whole_batches(data: bytes) -> bytes:
+    header = records.SegmentHeader.decode(data)
+    if header is None:
+        return data  # `read_journal` reports the damage.
+    view, end = memoryview(data), records.SEGMENT_HEADER.size
+    while (batch := records.batch_at(view, end, header.nonce)) is not None:
+        end += records.BATCH_HEADER.size + len(batch[1])
+    return data[:end]
+
+
+def chunks_of(snapshot: SnapshotFile) -> Iterator[bytes]:
+    """Yield the state machine's chunks from a snapshot. Raises SnapshotFileError or OSError."""
+    with snapshot.path.open("rb") as file:
+        yield from read_copy(file)[3]

@@ -1,0 +1,44 @@
+"""Excludes queues, tasks and schedules from a forecast, as if they had no jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Set as AbstractSet
+
+from cluster.insight.forecast.arrivals import Lane
+from cluster.insight.forecast.run_statistics import Usual
+from cluster.insight.forecast.workforce import Viewer
+from cluster.machine.access.tenant_task_names import own_task, told
+from cluster.machine.state import State
+
+LeftOut = tuple[str, str]  # queue, task or schedule, and its name
+LISTS = {"queue": "queues list", "task": "report --by task", "schedule": "schedules list"}
+
+
+class UnknownNameError(Exception):
+    """A name to exclude matches nothing and is probably misspelled."""
+
+
+def leaves_out(without: AbstractSet[LeftOut], lane: Lane) -> bool:
+    """Whether a lane is excluded. A task name with a tenant prefix matches only that tenant's
+    jobs."""
+    tasks = ("task", lane[1]), ("task", own_task(lane))
+    return ("queue", lane[0]) in without or not without.isdisjoint(tasks)
+
+
+def require_known(
+    state: State, usual: Usual, without: AbstractSet[LeftOut], viewer: Viewer
+) -> None:
+    """Raises UnknownNameError for an excluded name without recent, current or scheduled jobs."""
+    if not without:
+        return
+    tables = state.tables
+    lanes = {row.lane for row in tables.specs.values()}.union(usual.lanes())
+    lanes.update((row.spec.queue, row.spec.name) for row in tables.schedules.values())
+    for kind, name in sorted(without):
+        is_known = name in {"schedule": tables.schedules, "queue": tables.queues}.get(kind, ())
+        if not is_known and not any(leaves_out({(kind, name)}, lane) for lane in lanes):
+            shown = told(name).removeprefix(viewer.prefix)
+            raise UnknownNameError(
+                f"no {kind} {shown} has had jobs lately, so there is nothing to leave "
+                f"out: check the name with `quorate {LISTS[kind]}`"
+            )

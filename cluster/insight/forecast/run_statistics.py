@@ -1,0 +1,93 @@
+"""Historical statistics for the forecast: run times, retry rates and arrivals by time of day."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from cluster.history.retry_totals import Tries
+from cluster.history.totals import Stored, Total
+from cluster.insight.forecast.arrivals import Arrivals, Lane
+
+DAYS = 30  # fallback period for tasks that have not run recently
+ENOUGH = 20  # runs in the last two days needed to use their run times
+FEW = 100  # with fewer runs, the share of long runs is unreliable
+SURE = 1.645 / 0.1  # the mean is within 10 % with 90 % confidence
+SAMPLES = 64  # quantiles kept; a workflow step ends with its slowest job, so the tail matters
+# Bit-reversed order, median first, so that any prefix of the samples is representative.
+ORDER = (*(int(f"{n:06b}"[::-1], 2) for n in range(1, SAMPLES)), 0)
+
+
+class Habit(NamedTuple):
+    """The run time distribution and retry rate of one queue and task. `runs_ms` are equally likely
+    attempt durations, empty if unknown. The share `again` of attempts is retried after `pause_ms`.
+    `ran` is the sample size."""
+
+    runs_ms: tuple[float, ...] = ()
+    again: float = 0.0
+    pause_ms: float = 0.0
+    ran: int = 0
+
+    @property
+    def is_vague(self) -> bool:
+        """Whether the sample is too small for its variance."""
+        mean = sum(self.runs_ms) / SAMPLES
+        variance = sum((each - mean) ** 2 for each in self.runs_ms) / SAMPLES
+        return self.ran < FEW or self.ran * mean**2 < SURE**2 * variance
+
+
+class Usual:
+    """Statistics from the hourly totals of the last two days and the daily totals of recent
+    weeks."""
+
+    def __init__(self, hours: Iterable[Stored], days: Iterable[Stored], now_ms: int) -> None:
+        self._recent: dict[Lane, Total] = defaultdict(Total)
+        self._long: dict[Lane, Total] = defaultdict(Total)
+        self._tasks: dict[str, Total] = defaultdict(Total)
+        self._habits: dict[Lane, Habit] = {}
+        self.arrivals = Arrivals(now_ms)
+        for step in hours:
+            for lane, total in _lanes(step):
+                self._recent[lane].add(total)
+                if total.due is not None:  # totals from earlier releases have no arrival times
+                    self.arrivals.since_ms = min(self.arrivals.since_ms, step.start_ms)
+                    self.arrivals.add(lane, total.due)
+        for step in days:
+            for lane, total in _lanes(step):
+                self._long[lane].add(total)
+                self._tasks[lane[1]].add(total)
+
+    def lanes(self) -> Iterator[Lane]:
+        """Yields the lanes with jobs that finished in the last two days."""
+        yield from self._recent
+
+    def habit(self, queue: str, task: str) -> Habit:
+        """Returns a lane's statistics for the last two days if it had ENOUGH runs, or else for
+        recent weeks."""
+        lane = queue, task
+        if lane not in self._habits:
+            recent = self._recent.get(lane)
+            is_enough = recent is not None and recent.ran >= ENOUGH
+            known = (recent if is_enough else None, self._long.get(lane), recent)
+            found = next((total for total in (*known, self._tasks.get(task)) if total), None)
+            self._habits[lane] = _habit(found) if found is not None and found.ran else Habit()
+        return self._habits[lane]
+
+
+def _lanes(step: Stored) -> Iterator[tuple[Lane, Total]]:
+    for (queue, task, _), total in step.sums():
+        if task:
+            yield (queue, task), total
+
+
+def _habit(total: Total) -> Habit:
+    """Builds a `Habit`. The histogram is accurate to 9 %, so it is scaled to the exact total."""
+    tries = total.tries or Tries()
+    found = total.quantiles_ms([(place + 0.5) / SAMPLES for place in ORDER])
+    attempts = max(total.ran + tries.attempts, 1)  # undo can make the count 0 or negative
+    factor = total.busy_ms / attempts / max(sum(found) / SAMPLES, 1e-3)
+    return Habit(
+        tuple(max(each, 1e-3) * factor for each in found),
+        tries.attempts / attempts, tries.pauses_ms / max(tries.jobs, 1), total.ran,
+    )  # fmt: skip

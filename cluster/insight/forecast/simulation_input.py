@@ -1,0 +1,354 @@
+"""Builds the forecast's input: all waiting, running and expected jobs, counted by kind.
+
+It runs in a forked child, so it may be slow but must not change anything outside the process.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from itertools import pairwise
+
+from msgspec import Struct
+
+from cluster.insight.forecast.arrivals import HOUR, STEP_MS, Lane
+from cluster.insight.forecast.child_jobs import Traces
+from cluster.insight.forecast.child_waits import Awaiting
+from cluster.insight.forecast.exclusions import leaves_out
+from cluster.insight.forecast.job_mix import Mix
+from cluster.insight.forecast.key_groups import PLAIN, Apart
+from cluster.insight.forecast.kinds import Kinds
+from cluster.insight.forecast.parts import Named, Parts
+from cluster.insight.forecast.run_statistics import Usual
+from cluster.insight.forecast.workforce import Workforce
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.table import KeyRow
+from cluster.machine.state import State
+from cluster.machine.tables import Block, Job, SpecRow
+from cluster.policy.forecast import Lot, Outlook, Running
+
+MOMENTS = 1_440  # time buckets over the horizon; jobs due in the same bucket are counted together
+PARTS = 4  # batches into which a step's arrivals are split, unless they come in a burst
+
+
+class Sight(Struct):
+    """The simulation's input (`outlook`) and the facts needed to explain its result.
+
+    * `unlike`: (actual, expected) arrivals for queues whose last hour differs from the day before.
+    * `unknown`: tasks without a known run time, by queue.
+    * `steady`: queues with continuous arrivals but too little history to predict them.
+    * `doubts_ms`: the time from which a pool's size is unknown.
+    * `few`: the number of known runs for lanes that have too few.
+    * `waiting`: the number of due jobs by queue.
+    """
+
+    outlook: Outlook
+    named: list[Named]
+    knows_day: bool
+    unlike: dict[str, tuple[int, int]]
+    unknown: dict[str, set[str]]
+    later: dict[str, dict[float, int]]  # existing jobs that are not due yet, by queue and time
+    is_cut: bool
+    steady: set[str]
+    doubts_ms: dict[int, float]
+    few: dict[tuple[str, str], int]
+    waiting: Counter[str]
+
+
+class _Reader:
+    def __init__(
+        self,
+        state: State,
+        usual: Usual,
+        force: Workforce,
+        now_ms: int,
+        horizon_ms: float,
+        without: frozenset[tuple[str, str]],
+    ) -> None:
+        self._state, self._usual, self._force = state, usual, force
+        self._now_ms, self._horizon_ms, self._without = now_ms, horizon_ms, without
+        self.kinds = Kinds(state, force, usual, now_ms)
+        self.parts = Parts(state, self.kinds, now_ms, horizon_ms)
+        self._awaiting = Awaiting(state, self.kinds, self.parts, now_ms, without)
+        self._moment_ms = max(horizon_ms / MOMENTS, 1.0)
+        self._specs: dict[int, SpecRow] = {}
+        self._aparts: dict[int, Apart] = {}
+        self._left_out: set[int] = set()
+        # keyed by (spec, constraints, part, time bucket)
+        self._waiting: Counter[tuple[int, Apart, int, int]] = Counter()
+        self._again: Counter[tuple[int, int]] = Counter()  # the retries among them
+        self._running: list[tuple[Job, Apart]] = []
+        # known future jobs, by step
+        self._known: defaultdict[Lane, Counter[int]] = defaultdict(Counter)
+        self._dependent: Counter[Lane] = Counter()  # jobs that wait for other jobs
+        tables = state.tables
+        keyed = tables.job_keys
+        matters = bool(tables.limits.keys or tables.breakers.open or keyed.placed)
+        self._keyed = keyed.jobs if matters else {}
+        self._turns = tables.turns.by_job
+        self._mix = Mix()
+        self.lots: list[Lot] = []
+        self.due: Counter[str] = Counter()
+        self.later: dict[str, dict[float, int]] = {}
+
+    def read(self, priorities: Mapping[Lane, int], traces: Traces) -> None:
+        parts, tables = self.parts, self._state.tables
+        for spec in tables.specs:
+            self.kinds.learn_priority(spec.queue, spec.name, spec.priority)
+        parts.read_schedules(self._without)
+        parts.read_workflows()
+        parts.read_dependents()
+        for lane, priority in priorities.items():
+            self.kinds.learn_priority(*lane, priority)
+        self._awaiting.read(traces)
+        self._left_out = {
+            id(row)
+            for row in tables.specs.values()
+            if self._without and leaves_out(self._without, row.lane)
+        }
+        self._read_rows([*tables.jobs.all_rows()])
+        edges = sorted({*parts.edges(), *self._turns, *(job_id + 1 for job_id in self._turns)})
+        for block in tables.jobs.blocks.values():
+            if id(block.kind) not in self._left_out:
+                inside = edges[bisect_right(edges, block.id) : bisect_left(edges, block.end)]
+                for start, end in pairwise([block.id, *inside, block.end]):
+                    self._read_range(block, start, end)
+
+    # -- jobs ------------------------------------------------------------------------------------
+
+    def _apart(self, job_id: int, row: KeyRow | None) -> Apart:
+        turn = self._turns.get(job_id)
+        if turn is None:
+            if row is None:
+                return PLAIN
+            if id(row) not in self._aparts:  # jobs with the same keys share a row
+                self._aparts[id(row)] = self.kinds.relevant(row.asks), row.wants, ()
+            return self._aparts[id(row)]
+        asks = self.kinds.relevant(row.asks) if row is not None else ()
+        return asks, row.wants if row is not None else None, turn.locks
+
+    def _read_rows(self, jobs: list[Job]) -> None:
+        """Counts jobs that have rows. There may be millions, so ordinary jobs are counted in
+        bulk."""
+        special = [self._keyed, self._turns, self.parts.of_job]
+        if any(special) or self.parts.has_ranges:
+            keyed, turns, find = self._keyed, self._turns, self.parts.find
+            plain = list[Job]()
+            for job in jobs:
+                if job.id in keyed or job.id in turns or find(job.id) >= 0:
+                    self._read_job(job)
+                else:
+                    plain.append(job)
+            jobs = plain
+        running, moment_ms = lifecycle.RUNNING, self._moment_ms
+        self._running += [(job, PLAIN) for job in jobs if job.state == running]
+        self._specs.update({id(job.kind): job.kind for job in jobs})
+        now_ms = self._now_ms
+        counts = Counter(
+            [
+                (
+                    id(job.kind),
+                    (job.run_at_ms - now_ms) // moment_ms
+                    or job.run_at_ms > now_ms,  # as in `_wait`
+                    job.attempt > 0,
+                )
+                for job in jobs
+                if job.state != running and job.run_at_ms != lifecycle.FOR_JOBS_MS
+            ]
+        )
+        for (spec_id, moment, is_again), count in counts.items():
+            if spec_id not in self._left_out:
+                self._waiting[spec_id, PLAIN, -1, int(moment)] += count
+                self._again[spec_id, int(moment)] += count * is_again
+
+    def _read_job(self, job: Job) -> None:
+        if job.id in self._awaiting.waiting:
+            return
+        spec, apart = job.kind, self._apart(job.id, self._keyed.get(job.id))
+        if job.state == lifecycle.RUNNING:
+            self._running.append((job, apart))
+        elif id(spec) not in self._left_out:
+            self._wait(spec, apart, job.id, job.run_at_ms, 1)
+
+    def _read_range(self, block: Block, start: int, end: int) -> None:
+        """Counts a range of a block's jobs that differ at most in their keys. Working by range
+        keeps one workflow or lock from forcing a per-job pass over a million others."""
+        by_keys: Mapping[KeyRow | None, int] = {None: block.count(start, end)}
+        if self._keyed:
+            by_keys = Counter(map(self._keyed.get, block.ids_between(start, end)))
+        for row, jobs in by_keys.items():
+            if jobs:
+                self._wait(block.kind, self._apart(start, row), start, block.run_at_ms, jobs)
+
+    def _wait(self, spec: SpecRow, apart: Apart, job_id: int, due_ms: int, jobs: int) -> None:
+        part = self.parts.find(job_id)
+        if due_ms == lifecycle.FOR_JOBS_MS:
+            if not apart[2] or self._state.tables.dependents.of(job_id) is not None:
+                return  # already counted in a part that waits for other jobs
+            due_ms = self._now_ms  # it is waiting for a lock
+        self._specs[id(spec)] = spec
+        # A job that is due in a few seconds goes into the next bucket, because it is not waiting
+        # yet.
+        moment = int((due_ms - self._now_ms) // self._moment_ms or due_ms > self._now_ms)
+        self._waiting[id(spec), apart, part, moment] += jobs
+
+    def _join(self) -> None:
+        """Replaces rare keys and locks with their groups in all counts."""
+        asked = Counter(apart for _, apart in self._running)
+        for (_, apart, _, _), jobs in self._waiting.items():
+            asked[apart] += jobs
+        if joined := self.kinds.join(asked):
+            waiting, self._waiting = self._waiting, Counter()
+            for (spec_id, apart, part, moment), jobs in waiting.items():
+                self._waiting[spec_id, joined[apart], part, moment] += jobs
+            self._running = [(job, joined[apart]) for job, apart in self._running]
+
+    def count(self) -> list[Running]:
+        """Converts the counted jobs into simulation input by kind, and returns the running jobs."""
+        self._join()
+        for (spec_id, apart, part, moment), jobs in self._waiting.items():
+            spec = self._specs[spec_id]
+            kind = self.kinds.of(*spec.lane, spec.spec.priority, apart)
+            due_ms = moment * self._moment_ms
+            new = jobs - (self._again[spec_id, moment] if apart == PLAIN and part < 0 else 0)
+            self._see_new(spec.lane, kind, new, due_ms)
+            if part >= 0:
+                self.parts.all[part].jobs += jobs
+            self.lots.append(Lot(kind, jobs, due_ms, part))
+            if moment > 0:
+                self._come(spec.lane, due_ms, jobs)
+                later = self.later.setdefault(spec.lane[0], {})
+                later[due_ms] = later.get(due_ms, 0) + jobs
+            else:
+                self.due[spec.lane[0]] += jobs
+        busy, found = Counter[int](), list[Running]()
+        for job, apart in self._running:
+            if id(job.kind) in self._left_out:
+                continue
+            kind = self.kinds.of(*job.kind.lane, job.kind.spec.priority, apart)
+            is_first = job.attempt <= self._state.first_attempt(job.id)
+            came_ms = job.run_at_ms if is_first else job.created_ms
+            self._see_new(job.kind.lane, kind, 1, came_ms - self._now_ms)
+            pool = self._force.of_worker.get(job.worker_id, -1)
+            if pool >= 0 and busy[pool] >= self._force.pools[pool].slots:
+                # The scenario has fewer workers, so this job starts again.
+                self.lots.append(Lot(kind, 1, job.run_at_ms - self._now_ms, self._part(job)))
+            else:
+                found.append(self._run(job, kind, pool))
+            busy[pool] += 1
+        return found
+
+    def _see_new(self, lane: Lane, kind: int, jobs: int, due_ms: float) -> None:
+        """Records existing first attempts as evidence for the kinds and times of future
+        arrivals."""
+        if jobs > 0:
+            self._mix.see(lane, kind, jobs, due_ms)
+            if due_ms <= 0:
+                self._usual.arrivals.add(lane, {int(self._now_ms + due_ms) // STEP_MS: jobs})
+
+    def _part(self, job: Job) -> int:
+        part = self.parts.find(job.id)
+        if part >= 0:
+            self.parts.all[part].jobs += 1
+        return part
+
+    def _run(self, job: Job, kind: int, pool: int) -> Running:
+        runs_ms, ran_ms = self.kinds.all[kind].runs_ms, self._now_ms - job.started_ms
+        longer = [each for each in runs_ms if each > ran_ms]
+        # A job that has outlasted all known run times is assumed to end soon.
+        left_ms = longer[job.id % len(longer)] - ran_ms if longer else self._moment_ms
+        left_ms = min(left_ms, job.kind.spec.timeout_ms)
+        return Running(kind, pool, left_ms, 1, self._part(job), max(ran_ms, 0.0))
+
+    # -- what will come --------------------------------------------------------------------------
+
+    def _come(self, lane: Lane, due_ms: float, jobs: int) -> None:
+        self._known[lane][int(self._now_ms + due_ms) // STEP_MS] += jobs
+
+    def expect(self) -> None:
+        """Adds the jobs that the daily pattern predicts, minus those already known to be coming."""
+        for usual in self._awaiting.usual:
+            self._come(*usual)
+        for number, part in enumerate(self.parts.all):
+            for kind, jobs in part.lots if number not in self._awaiting.stages else ():
+                spec = self.kinds.all[kind]
+                if part.after:
+                    self._dependent[spec.queue, spec.task] += jobs
+                else:
+                    self._come((spec.queue, spec.task), part.due_ms, jobs)
+        for kind, first_ms, every_ms in self.parts.more:
+            spec, at_ms = self.kinds.all[kind], first_ms
+            step_ms = max(every_ms, self._moment_ms)
+            while at_ms < self._horizon_ms:
+                jobs = max(round(step_ms / every_ms), 1)
+                self.lots.append(Lot(kind, jobs, at_ms))
+                self._come((spec.queue, spec.task), at_ms, jobs)
+                at_ms += step_ms
+        arrivals = self._usual.arrivals
+        for lane in [*arrivals.lanes()] if arrivals.knows_day else ():
+            if not leaves_out(self._without, lane):
+                self._expect_lane(lane)
+
+    def _expect_lane(self, lane: Lane) -> None:
+        arrivals, known, rest = self._usual.arrivals, self._known.get(lane, Counter()), 0.5
+        now, early = arrivals.now, arrivals.early(lane)
+        for step in range(now, int(self._now_ms + self._horizon_ms) // STEP_MS + 1):
+            is_burst = arrivals.is_burst(lane, step)
+            there = known[step] + (arrivals.came(lane, now) if step == now else 0)
+            left = max(arrivals.expected(lane, step) - there, 0.0)
+            if is_burst and step < now + HOUR:
+                left, early = max(left - early, 0.0), max(early - left, 0.0)
+            if is_burst and (behind := min(self._dependent[lane], int(left))):
+                left -= behind  # the next step of a workflow that runs every day
+                self._dependent[lane] -= behind
+            rest += left
+            if rest < 1:
+                continue
+            parts = 1 if is_burst else min(int(rest), PARTS)
+            for part in range(parts):
+                due_ms = step * STEP_MS - self._now_ms + part * STEP_MS / parts
+                jobs = int(rest) // parts + (part < int(rest) % parts)
+                self._add_new(lane, jobs, max(due_ms, 0.0))
+            rest %= 1
+
+    def _add_new(self, lane: Lane, jobs: int, due_ms: float) -> None:
+        some = [*self._mix.draw(lane, jobs)] or [(self.kinds.usual(*lane), jobs)]
+        self.lots += [Lot(kind, count, due_ms) for kind, count in some]
+
+    def steady(self) -> set[str]:
+        """Returns the queues with continuous recent arrivals that do not come from schedules."""
+        planned = {(row.spec.queue, row.spec.name) for row in self._state.tables.schedules.values()}
+        planned.update(lane for lane, _, _ in self._awaiting.usual)
+        arrivals = self._usual.arrivals
+        return {
+            lane[0] for lane in arrivals.lanes() if lane not in planned and arrivals.is_steady(lane)
+        }
+
+
+def look(
+    state: State,
+    usual: Usual,
+    force: Workforce,
+    now_ms: int,
+    horizon_ms: float,
+    without: frozenset[tuple[str, str]],
+    priorities: Mapping[Lane, int],
+    traces: Traces,
+) -> Sight:
+    """Builds the forecast's input. `priorities` apply to future jobs."""
+    reader = _Reader(state, usual, force, now_ms, horizon_ms, without)
+    reader.read(priorities, traces)
+    running = reader.count()
+    reader.expect()
+    kinds, parts = reader.kinds, reader.parts
+    outlook = Outlook(
+        horizon_ms, kinds.all, force.pools, kinds.limits, reader.lots, running, parts.all,
+        kinds.shares,
+    )  # fmt: skip
+    knows_day = usual.arrivals.knows_day
+    unlike = dict(usual.arrivals.unlike()) if knows_day else {}
+    return Sight(
+        outlook, parts.named, knows_day, unlike, kinds.unknown, reader.later, parts.is_cut,
+        set() if knows_day else reader.steady(), force.doubts_ms, kinds.few, reader.due,
+    )  # fmt: skip

@@ -1,0 +1,296 @@
+"""Extracts operators' actions from a replayed log, with the queues and tasks that they affected.
+
+With access control, the audit trail names who acted. Without it, the actions are anonymous.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from cluster.machine import views
+from cluster.machine.access.tenant_task_names import own_task, told
+from cluster.machine.audit.signed_commands import AUDITED
+from cluster.machine.audit.trail import Entry, NoteAct, Signed
+from cluster.machine.commands import decode_command
+from cluster.machine.model import WorkerSpec
+from cluster.machine.queues import EVERY
+from cluster.machine.state import State
+from cluster.machine.undo.log import APART, Undo, UndoEntry
+from cluster.machine.undo.schedules import schedule_of
+from cluster.machine.workers.table import RegisterWorker, RemoveWorker
+from quorate.wire.parsing.releases import RELEASE
+
+from .conditions import Thing
+from .recorded_log import Step
+
+ACTS_MAX = 10_000
+SPECS_LOOKED_AT = 10_000
+KEYED_LOOKED_AT = 10_000  # the oldest jobs that have keys
+JOBS_LOOKED_AT = 20  # jobs sampled from a bulk command
+CAME = "register"  # a worker
+CHANGE = "change"
+CLUSTER = "the cluster"  # by itself: it removes lost workers, for instance
+
+
+class Act(Struct, frozen=True):
+    """One action by an operator or the cluster.
+
+    `before` and `after` are JSON values, as in the audit trail. `things` are the queues, tasks and
+    other resources that it affected. `index` is 0 if it predates the replayed log. `deed` is its
+    undo entry, if it has one.
+    """
+
+    index: int
+    at_ms: int
+    by: str
+    action: str
+    target: str
+    before: Any
+    after: Any
+    things: frozenset[Thing]
+    deed: UndoEntry | None = None
+
+    def concerns(self, thing: Thing) -> bool:
+        """Whether the action affects `thing`, directly or through a wildcard such as all queues."""
+        return thing in self.things or Thing(thing.kind, EVERY) in self.things
+
+    @property
+    def settings(self) -> set[tuple[str, str]]:
+        """The settings that the action changed, as (target, field)."""
+        if self.action != CHANGE or self.target.startswith("job"):
+            return set()
+        old, new = (each if isinstance(each, dict) else {} for each in (self.before, self.after))
+        return {
+            (self.target, name) for name in old | new if said(old.get(name)) != said(new.get(name))
+        }
+
+
+def said(value: Any) -> Any:
+    """Normalises empty values, such as a rate of all zeros, to None."""
+    is_nothing = not any(value) if isinstance(value, list) else not value
+    return None if is_nothing else value
+
+
+class _Seen(Struct):
+    """A command that is about to be applied."""
+
+    command: Any
+    is_signed: bool
+    target: str
+    before: Any
+    things: frozenset[Thing]
+    deed: UndoEntry | None = None
+
+
+class Acts:
+    """Collects actions during a replay. Call `look` before each entry and `take` after it."""
+
+    def __init__(self, state: State) -> None:
+        self.found: deque[Act] = deque(maxlen=ACTS_MAX)
+        self._state = state
+        self._number = state.tables.audit.last_number
+        self._seen: list[_Seen] = []
+        self._parted: set[tuple[type, int]] = set()  # bulk requests that span several commands
+        self._offers = {  # the latest worker's spec for each set of queues
+            worker.spec.queues: worker.spec for worker in state.tables.workers.values()
+        }
+        self.found.extend(_of_trail(entry, 0, ()) for entry in state.tables.audit.rows())
+
+    def look(self, step: Step) -> None:
+        """Captures the state that the entry's audited commands are about to change."""
+        self._seen = []
+        for command in step.batch.commands:
+            kind = type(command)
+            if kind is Signed or kind in AUDITED:
+                self._seen.append(self._before(command))
+            elif kind is NoteAct:
+                self._seen.append(_Seen(command, True, "", None, frozenset()))
+            elif isinstance(command, RegisterWorker) and self._is_new_release(command.spec):
+                self._seen.append(_Seen(command, False, "", None, frozenset()))
+
+    def _before(self, command: Any) -> _Seen:
+        is_signed = isinstance(command, Signed)
+        inner = decode_command(msgspec.Raw(command.command)) if is_signed else command
+        if type(inner) not in AUDITED:
+            return _Seen(inner, is_signed, "", None, frozenset())
+        target, before = AUDITED[type(inner)][1](self._state, inner)
+        things = frozenset(_touched(self._state, inner))
+        deed = self._state.tables.undo_log.entries.get(getattr(inner, "undo_id", 0))
+        return _Seen(inner, is_signed, target, _plain(before), things, deed)
+
+    def take(self, step: Step) -> list[Act]:
+        """Records and returns the actions of the entry that was just applied."""
+        if not self._seen:
+            return []
+        state, signed = self._state, [one for one in self._seen if one.is_signed]
+        new = list(state.tables.audit.after(self._number))[::-1]
+        self._number = state.tables.audit.last_number
+        acts = [_of_trail(entry, step.index, signed) for entry in new]
+        for one in self._seen:
+            if isinstance(one.command, RegisterWorker):
+                acts.append(self._registered(step.index, one.command.spec))
+                continue
+            is_part = self._is_part(one.command)
+            if one.is_signed or is_part or not one.target:
+                continue
+            action, look = AUDITED[type(one.command)]
+            after = _plain(look(state, one.command)[1])
+            if one.before == after and after is not None:
+                continue  # it was refused, or changed nothing
+            is_lost = isinstance(one.command, RemoveWorker) and one.command.lost
+            by = CLUSTER if is_lost or views.opening(state) is not None else ""
+            things = one.things | _named(one.target) | _shown(one.before) | _shown(after)
+            what = action, one.target, one.before, after
+            acts.append(Act(step.index, state.now_ms, by, *what, things, one.deed))
+        self.found.extend(acts)
+        return acts
+
+    def _is_new_release(self, spec: WorkerSpec) -> bool:
+        """Whether a worker's tasks or release differ from the previous worker's for the same
+        queues. A rolling restart is thus reported once."""
+        last = self._offers.get(spec.queues)
+        return last is None or (last.tasks, last.labels.get(RELEASE)) != (
+            spec.tasks,
+            spec.labels.get(RELEASE),
+        )
+
+    def _registered(self, index: int, spec: WorkerSpec) -> Act:
+        last = self._offers.get(spec.queues, spec)
+        self._offers[spec.queues] = spec
+        shown = {
+            "release": spec.labels.get(RELEASE),
+            "with": sorted({*spec.tasks} - {*last.tasks}),
+            "without": sorted({*last.tasks} - {*spec.tasks}),
+        }
+        things = {Thing("queue", name) for name in spec.queues}
+        things |= {Thing("task", name) for name in (*spec.tasks, *last.tasks)}
+        target, now_ms = f"worker {spec.name}", self._state.now_ms
+        return Act(index, now_ms, CLUSTER, CAME, target, None, shown, frozenset(things))
+
+    def _is_part(self, command: Any) -> bool:
+        """Whether the command continues a bulk request. Only the first command names its author."""
+        request = (type(command), getattr(command, "undo_id", 0))
+        is_known = request in self._parted
+        if request[1]:
+            self._parted.add(request)
+        return is_known
+
+    def about(self, thing: Thing, limit: int) -> list[Act]:
+        """Returns up to `limit` recent actions that affect `thing`, newest first, plus older
+        setting changes that still apply, up to twice `limit` in all. The cluster's own removals of
+        workers are capped so that they do not crowd out operators' actions."""
+        found, leaving, things = list[Act](), 0, {thing, *_templates(self._state, thing)}
+        holders, changed = set(_holders(self._state, thing)), set[tuple[str, str]]()
+        for act in reversed(self.found):
+            if len(found) == 2 * limit:
+                break
+            is_of_holder = act.action == CHANGE and not holders.isdisjoint(_named(act.target))
+            if not is_of_holder and not any(map(act.concerns, things)):
+                continue
+            still_holds = act.settings - changed
+            changed |= still_holds
+            is_leaving = act.by == CLUSTER and act.action != CAME
+            leaving += is_leaving
+            if still_holds or (len(found) < limit and (not is_leaving or leaving <= limit // 3)):
+                found.append(act)
+        return found
+
+
+def _holders(state: State, thing: Thing) -> Iterator[Thing]:
+    """Yields the queues, tasks, tenants and keys whose pauses and limits apply to `thing`'s
+    jobs."""
+    for spec in islice(state.tables.specs, SPECS_LOOKED_AT):
+        if thing.has(spec):
+            tenant, dot, _ = spec.queue.partition(".")
+            yield from (Thing("queue", spec.queue), Thing("queue", EVERY))
+            yield Thing("tenant", tenant if dot else "default")
+            yield Thing("task", spec.name)
+            yield Thing("task", told(own_task((spec.queue, spec.name))))
+    jobs = state.tables.jobs
+    for job_id, row in islice(state.tables.job_keys.jobs.items(), KEYED_LOOKED_AT):
+        job = jobs.block_of(job_id) or jobs.row(job_id)
+        if job is not None and thing.has(job.kind.spec):
+            for key in row.keys.keys:
+                yield from (Thing("key", key.name), Thing("key", f"{key.name} {key.value}"))
+
+
+def _templates(state: State, thing: Thing) -> Iterator[Thing]:
+    """Yields the templates of `thing`'s jobs, with and without the tenant, which tags omit."""
+    for spec in islice(state.tables.specs, SPECS_LOOKED_AT):
+        if thing.has(spec):
+            tenant, dot, _ = spec.queue.partition(".")
+            for tag in spec.tags:
+                kind, _, version = tag.partition(":")
+                if kind == "template":
+                    name = version.rpartition("@")[0]
+                    yield from (Thing(kind, name), Thing(kind, f"{tenant}{dot}{name}"))
+
+
+def _of_trail(entry: Entry, index: int, seen: Iterable[_Seen]) -> Act:
+    before, after = msgspec.json.decode(entry.before), msgspec.json.decode(entry.after)
+    own = [one for one in seen if one.target == entry.target]
+    things = _named(entry.target).union(_shown(before), _shown(after), *(one.things for one in own))
+    deed = own[0].deed if own else None
+    return Act(
+        index, entry.at_ms, entry.by, entry.action, entry.target, before, after, things, deed
+    )
+
+
+def _plain(shown: Any) -> Any:
+    """Converts a value to plain JSON types, as in the audit trail."""
+    return msgspec.json.decode(msgspec.json.encode(shown))
+
+
+def _named(target: str) -> frozenset[Thing]:
+    """Returns the resource that an audit target names: `limit of queue mail` gives queue `mail`."""
+    kind, _, name = target.removeprefix("limit of ").partition(" ")
+    return frozenset({Thing(kind, name)})
+
+
+def _shown(value: Any) -> frozenset[Thing]:
+    """Returns the queue and task that an audited value, such as a schedule, names."""
+    if not isinstance(value, dict):
+        return frozenset()
+    return frozenset(
+        Thing(kind, value[kind]) for kind in ("queue", "task") if isinstance(value.get(kind), str)
+    )
+
+
+def _touched(state: State, command: Any) -> Iterator[Thing]:
+    """Yields the queues and tasks of the jobs or the worker that a command names."""
+    if (worker_id := getattr(command, "worker_id", None)) is not None:
+        worker = views.worker(state, worker_id)
+        if worker is not None:
+            yield from (Thing("queue", name) for name in worker.spec.queues)
+            yield from (Thing("task", name) for name in worker.spec.tasks)
+    if isinstance(command, Undo):
+        yield from _restored(state, command)
+    job_ids = getattr(command, "job_ids", None) or [getattr(command, "job_id", 0)]
+    for job_id in job_ids[:JOBS_LOOKED_AT]:
+        job = views.job(state, job_id)
+        if job is not None:
+            yield Thing("queue", job.spec.queue)
+            yield Thing("task", job.spec.name)
+
+
+def _restored(state: State, command: Undo) -> Iterator[Thing]:
+    """Yields the queues, tasks and schedule that an undo command restores."""
+    page = state.tables.undo_log.pages.get(command.undo_id, {}).get(command.page)
+    if page is None or page.kind in APART:
+        return
+    if page.kind == "schedule":
+        schedule = schedule_of(page.data)
+        yield Thing("schedule", schedule.id)
+        specs = [schedule.spec]
+    else:
+        letters = islice(page.former().jobs(), JOBS_LOOKED_AT)
+        specs = [letter.job.kind.spec for letter in letters]
+    for spec in specs:
+        yield Thing("queue", spec.queue)
+        yield Thing("task", spec.name)

@@ -1,0 +1,213 @@
+"""Opens and replays a cluster's recorded past: snapshots and the log between them.
+
+The source is a node's data folder, including its archived log, or backups with their log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from msgspec import Struct
+
+from cluster.backup import BackupError
+from cluster.backup.kept_log import kept_entries, stamp_ms, utc
+from cluster.backup.listing import Listed, folder_of, has_log, listed
+from cluster.backup.log_export import BACKUPS, is_log, unpack_log
+from cluster.backup.log_extent import digest_of
+from cluster.backup.restore import load_state
+from cluster.backup.store import fetched, fetched_log, is_address
+from cluster.backup.unpacking import open_bundle
+from cluster.consensus import ConsensusStartError, SnapshotFile, SnapshotFileError
+from cluster.consensus.log.archive import FIRST_INDEX, FOLDER
+from cluster.consensus.log.offline_reader import chunks_of, read_folder
+from cluster.machine import snapshot
+from cluster.machine.apply import apply
+from cluster.machine.commands import Batch, decode_batch
+from cluster.machine.state import State
+from cluster.step_store import StepStore
+
+from .progress_line import told
+
+T = TypeVar("T")
+IDENTITY_FILE = "identity.json"
+
+
+class Start(Struct, frozen=True):
+    """A state from which a replay can start, loaded on demand."""
+
+    index: int
+    at_ms: int
+    load: Callable[[], State]
+    digest: Callable[[], int]
+
+
+class Record(NamedTuple):
+    """Snapshots and the log of one cluster. `entries(index)` yields the entries after an index as
+    (index, digest after it or None, entry). A digest mismatch is an error if `is_strict`, and is
+    otherwise appended to `differs`."""
+
+    where: str
+    starts: list[Start]  # oldest first, never empty
+    entries: Callable[[int], Iterator[tuple[int, int | None, bytes]]]
+    is_strict: bool = True
+    differs: list[int] | None = None
+
+
+class Step(Struct, frozen=True):
+    """A replayed log entry. `digest` is the cluster's digest after it, if that was recorded."""
+
+    index: int
+    batch: Batch
+    digest: int | None
+
+
+def replay(
+    record: Record,
+    start: Start,
+    state: State,
+    look: Callable[[Step], None] = lambda step: None,
+    following: Start | None = None,
+) -> Iterator[Step]:
+    """Applies the entries after `start` to `state`, up to `following` or the end, and yields each.
+    Calls `look` before each entry. Raises BackupError if an entry is missing or, in strict mode, a
+    digest differs."""
+    last = start.index
+    for index, digest, entry in told(record.entries(start.index)):
+        if following is not None and index > following.index:
+            break
+        step = Step(index, decode_batch(entry), digest)
+        look(step)
+        apply(state, step.batch)
+        if digest is not None and state.digest != digest:
+            if record.is_strict:
+                raise _differs(record, last, index, state, digest)
+            if record.differs is not None:
+                record.differs.append(index)
+        yield step
+        last = index
+    if (
+        record.is_strict
+        and following is not None
+        and (wanted := following.digest()) != state.digest
+    ):
+        raise _differs(record, last, following.index, state, wanted)
+
+
+def _differs(record: Record, last: int, index: int, state: State, digest: int) -> BackupError:
+    return BackupError(
+        f"the log in {record.where} does not lead from entry {last} to {index}: the "
+        f"replayed digest is {state.digest:08x}, but the cluster's was {digest:08x}. "
+        "Entries are missing, or this release applies them differently; limit the range "
+        f"to before {utc(state.now_ms)}, or give another log"
+    )
+
+
+def open_record(text: str, scratch: Path) -> Record:
+    """Opens a node's data folder, a log exported by a node, or backups in a folder or at a URL.
+    Downloads go to `scratch`. Raises BackupError."""
+    if not is_address(text) and is_log(Path(text)):
+        folder = scratch / "node"
+        unpack_log(Path(text), folder)
+        backups = folder / BACKUPS
+        sent = _of_backups(str(backups), scratch) if backups.is_dir() else _of_node(folder)
+        return sent._replace(where="the node's data")
+    if not is_address(text) and (Path(text) / IDENTITY_FILE).is_file():
+        return _of_node(Path(text))
+    return _of_backups(text, scratch)
+
+
+def _of_node(root: Path) -> Record:
+    try:
+        found = read_folder(root)
+    except (ConsensusStartError, OSError) as error:
+        raise BackupError(str(error)) from error
+
+    def entries(after: int) -> Iterator[tuple[int, int | None, bytes]]:
+        try:
+            for index, entry in found.entries(after):
+                yield index, None, entry
+        except FileNotFoundError as error:
+            raise BackupError(f"{error.filename} has just been removed: try again") from error
+        except (ConsensusStartError, OSError) as error:
+            raise BackupError(str(error)) from error
+
+    starts = [
+        Start(one.index, _read(one, snapshot.header_in).now_ms, *_readers(one))
+        for one in found.snapshots
+    ]
+    if found.is_whole:
+        first = next((entry for _, _, entry in entries(FIRST_INDEX)), None)
+        at_ms = 0 if first is None else stamp_ms(first)
+        starts.insert(0, Start(FIRST_INDEX, at_ms, State, lambda: 0))
+    if not starts:
+        raise BackupError(f"{root} has no snapshot from which its journal can be replayed")
+    return Record(str(root), starts, entries)
+
+
+def _readers(file: SnapshotFile) -> tuple[Callable[[], State], Callable[[], int]]:
+    return partial(_load, file), partial(_digest, file)
+
+
+def _load(file: SnapshotFile) -> State:
+    return _read(file, partial(snapshot.load, spill=StepStore().spill_now))
+
+
+def _digest(file: SnapshotFile) -> int:
+    return _read(file, snapshot.digest_in)
+
+
+def _read(file: SnapshotFile, how: Callable[[Iterator[bytes]], T]) -> T:
+    # it moves there once two newer snapshots exist
+    moved = file.path.parent.parent / FOLDER / file.path.name
+    try:
+        return how(chunks_of(file if file.path.exists() else replace(file, path=moved)))
+    except FileNotFoundError as error:
+        raise BackupError(
+            f"{file.path} has just been replaced by a newer one: try again"
+        ) from error
+    except (SnapshotFileError, ValueError, OSError) as error:
+        raise BackupError(f"{file.path} cannot be loaded: {error}") from error
+
+
+def _of_backups(text: str, scratch: Path) -> Record:
+    found = listed(text) if is_address(text) or Path(text).exists() else []
+    folders = sorted({one.folder for one in found})
+    if len(folders) > 1:
+        raise BackupError(
+            f"{text} has backups of several clusters: give one of {', '.join(folders)}"
+        )
+    if not found:
+        raise BackupError(
+            f"{text} has neither a node's data nor a whole backup: give the data folder of a node, "
+            "or <backup_folder>/<cluster id>"
+        )
+    place = folder_of(found[0].at)
+    if not has_log(place):
+        raise BackupError(f"{place} has no kept log (log-....kept), so there is nothing to replay")
+    folder = fetched_log(place, scratch, found[0].index)
+    starts = [_of_backup(one, scratch) for one in found]
+    return Record(place, starts, lambda after: kept_entries(folder, after))
+
+
+def leading_to(record: Record, file: str, scratch: Path) -> Record:
+    """Returns the record with this backup added to its snapshots. Raises BackupError."""
+    starts = [*record.starts, *(_of_backup(one, scratch) for one in listed(file))]
+    return record._replace(starts=sorted(starts, key=lambda start: start.index))
+
+
+def _of_backup(backup: Listed, scratch: Path) -> Start:
+    load = partial(_load_backup, backup, scratch)
+    return Start(backup.index, backup.created_ms, load, partial(_digest_of_backup, backup, scratch))
+
+
+def _load_backup(backup: Listed, scratch: Path) -> State:
+    with open_bundle(fetched(backup.at, scratch)) as bundle:
+        return load_state(bundle)[0]
+
+
+def _digest_of_backup(backup: Listed, scratch: Path) -> int:
+    return digest_of(backup, scratch)[1]

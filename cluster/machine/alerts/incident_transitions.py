@@ -1,0 +1,58 @@
+"""Applies the state transitions of incidents, and creates their notification jobs."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cluster.machine.alerts.table import (
+    JOBS_KEPT,
+    OPEN_MAX,
+    OPEN_SHARE,
+    Incident,
+    Move,
+    MoveIncident,
+)
+from cluster.machine.base.registry import reduces
+from cluster.machine.base.tenant_quotas import prefix_owner
+from cluster.machine.effects import Effects
+from cluster.machine.jobs.job_transitions import create_group
+from cluster.machine.results import DONE, Rejected, Result
+from cluster.machine.state import State
+
+ABSENT, YOUNG, FIRING = "absent", "young", "firing"
+LEGAL: dict[str, tuple[Move, ...]] = {
+    ABSENT: ("pending", "firing"),
+    YOUNG: ("firing", "over"),
+    FIRING: ("reminder", "over"),
+}
+
+
+@reduces(MoveIncident)
+def move_incident(state: State, command: MoveIncident, effects: Effects) -> Result:
+    table, now_ms = state.tables.incidents, max(state.now_ms, 1)  # 0 would mean "never".
+    row = table.find(command.alert, command.subject)
+    status = ABSENT if row is None else FIRING if row.fired_ms else YOUNG
+    moves = 0 if row is None else row.moves
+    is_known = command.alert in state.tables.alerts.by_name
+    if command.moves != moves or command.to not in LEGAL[status] or not is_known:
+        return Rejected.STALE_VERSION
+    if row is None:
+        owner = prefix_owner(command.alert)
+        if not table.usage.has_room(state, owner, 1, limit=OPEN_MAX, share=OPEN_SHARE):
+            return Rejected.FULL
+        row = Incident(state.next_job_id, command.alert, command.subject, "", now_ms)
+        state.next_job_id += 1
+    elif status == YOUNG and command.to == "over":
+        table.drop(row)  # It never fired, so nobody was notified.
+        return DONE
+    job_ids = row.job_ids
+    if command.messages is not None:
+        job_ids = (*job_ids, *create_group(state, command.messages, effects))[-JOBS_KEPT:]
+    key, told = command.key or row.key, command.told or row.told
+    row = replace(row, text=command.text, moves=moves + 1, job_ids=job_ids, key=key, told=told)
+    if command.to == "over":
+        row = replace(row, over_ms=now_ms)
+    elif command.to != "pending":
+        row = replace(row, fired_ms=row.fired_ms or now_ms, told_ms=now_ms)
+    table.put(row)
+    return DONE

@@ -1,0 +1,123 @@
+"""A list of effects that marks runs of similar neighbours, so that listeners can handle each run
+once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import groupby, repeat
+from typing import Any, Generic, Protocol, SupportsIndex, TypeVar, overload
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+FEW = 16
+NO_RUNS: list[tuple[int, int]] = []
+ALL_MADE: dict[int, Any] = {}
+
+
+class Together(Protocol[T_co]):
+    """A lazy run, whose entries are built only when `each` is called."""
+
+    @property
+    def ids(self) -> Sequence[int]: ...
+
+    def each(self) -> Sequence[T_co]: ...
+
+
+class RunList(list[T], Generic[T]):
+    """A list in which `runs` marks stretches of similar entries by start index and length.
+
+    The runs in `unmade` are lazy. Their first entry fills all their positions until the list is
+    indexed or iterated, which materialises them.
+    """
+
+    # Most instances have no runs, so they share these empty defaults.
+    runs: list[tuple[int, int]] = NO_RUNS
+    unmade: dict[int, Together[T]] = ALL_MADE  # by start index
+
+    @staticmethod
+    def likeness(fact: Any) -> object:
+        """Return the key by which neighbouring entries count as similar."""
+        raise NotImplementedError
+
+    def add_run(self, facts: Sequence[T]) -> None:
+        """Append entries that are known to be similar."""
+        self.note_run(len(self), len(facts))
+        self += facts
+
+    def add_lazy_run(self, first: T, count: int, together: Together[T]) -> None:
+        self.note_run(len(self), count)
+        if self.unmade is ALL_MADE:
+            self.unmade = {}
+        self.unmade[len(self)] = together
+        self += repeat(first, count)
+
+    def note_run(self, start: int, count: int) -> None:
+        if self.runs is NO_RUNS:
+            self.runs = []
+        self.runs.append((start, count))
+
+    def parts(self) -> Iterator[tuple[list[T], int]]:
+        """Yield `(entries, times)`: a run as its first entry and its length, other entries with
+        1."""
+        at = 0
+        for start, count in self.runs:
+            if at < start:
+                yield super().__getitem__(slice(at, start)), 1
+            yield [super().__getitem__(start)], count
+            at = start + count
+        if at < len(self):
+            yield super().__getitem__(slice(at, len(self))), 1
+
+    def pieces(self, at: int = 0) -> Iterator[tuple[list[T], Together[T] | None]]:
+        """Yield the list from index `at` on without materialising it: `(entries, None)` for
+        ordinary entries, and `([], run)` for a lazy run."""
+        for start, together in self.unmade.items():
+            if start < at:
+                continue
+            yield super().__getitem__(slice(at, start)), None
+            yield [], together
+            at = start + len(together.ids)
+        yield super().__getitem__(slice(at, len(self))), None
+
+    def lazy_ids_at(self, place: int) -> Sequence[int]:
+        """Return the job ids of the lazy run that starts at this index, or nothing if none does."""
+        together = self.unmade.get(place)
+        return () if together is None else together.ids
+
+    def like_last(self) -> T:
+        """Return the last entry, or the stand-in for it if it is lazy."""
+        return super().__getitem__(-1)
+
+    def alike(self) -> Iterator[tuple[T, int]]:
+        """Yield the first entry and the length of each run of similar entries. A short list is
+        returned entry by entry, which is cheaper than comparing."""
+        if not self.runs and len(self) <= FEW:
+            return zip(super().__iter__(), repeat(1))
+        return self._merged()
+
+    def _merged(self) -> Iterator[tuple[T, int]]:
+        for facts, times in self.parts():
+            for _, run in groupby(facts, key=self.likeness):
+                first, *others = run
+                yield first, times + len(others)
+
+    def _materialise(self) -> None:
+        """Materialise all lazy runs. Two threads may safely do this at the same time."""
+        for start, together in self.unmade.items():
+            made = together.each()
+            super().__setitem__(slice(start, start + len(made)), made)
+        self.unmade = ALL_MADE
+
+    def __iter__(self) -> Iterator[T]:
+        if self.unmade:
+            self._materialise()
+        return super().__iter__()
+
+    @overload
+    def __getitem__(self, place: SupportsIndex) -> T: ...
+    @overload
+    def __getitem__(self, place: slice) -> list[T]: ...
+    def __getitem__(self, place: Any) -> Any:
+        if self.unmade:
+            self._materialise()
+        return super().__getitem__(place)

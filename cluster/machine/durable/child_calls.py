@@ -1,0 +1,320 @@
+"""Creates, cancels and undoes the child jobs that durable functions call.
+
+One log entry creates a child and opens the caller's wait. The entry that ends the child also saves
+its outcome for the caller. So a crash can neither duplicate a call nor lose its result.
+
+When a caller ends, its open calls are cancelled. If the caller failed permanently or was cancelled,
+its completed calls are undone (saga compensation), the latest first.
+
+From feature level 12 on, a call that another function waits for passes to that function instead of
+being cancelled. A running call that has an undo is asked to stop and stays in the table as
+abandoned. If it completes all the same, it is undone. The undos of its caller's other calls wait
+for its end, so that their order holds.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.steps import Steps, at_once, in_steps
+from cluster.machine.durable.call_table import CALLERS, CALLS, UNDOS, Called, Caller
+from cluster.machine.durable.cancel_cleanup import begin_clean_up
+from cluster.machine.durable.retrying_steps import REPAIRED, followed, mark_undone, repeat
+from cluster.machine.durable.step_journal import BROKEN, ENDED, Call, Function, Wait
+from cluster.machine.durable.stopping_calls import ask_to_stop
+from cluster.machine.durable.waking import end_wait, functions
+from cluster.machine.effects import Effects, Finished
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.outcomes import outcome_json
+from cluster.machine.jobs.job_transitions import cancel_one
+from cluster.machine.jobs.links.linking import create_behind, create_callbacks, submit_linked
+from cluster.machine.jobs.links.priority_inheritance import hurry
+from cluster.machine.jobs.links.requests import LinkedGroup, SubmitLinked
+from cluster.machine.jobs.links.tables import Dependents
+from cluster.machine.jobs.links.undo_queues import with_queue
+from cluster.machine.jobs.links.watchers import (
+    HEAR_AT_ONCE,
+    Watcher,
+    on_end,
+    on_purge,
+    on_revival,
+)
+from cluster.machine.results import Rejected, Submitted
+from cluster.machine.state import NO_JOBS, State
+from cluster.machine.tables import Job
+
+AT_ONCE = 100  # jobs created or cancelled before yielding to the event loop
+ENDS = {lifecycle.COMPLETED: "has completed", lifecycle.FAILED: "has failed"}
+HEAR_AT_ONCE.add(CALLERS)
+
+
+def call(state: State, job: Job, row: Function, move: Call, effects: Effects) -> Rejected | int:
+    """Create the job, or find the one that has its unique key, and wait for it."""
+    tables, first = state.tables, state.next_job_id
+    if move.end is not None:
+        functions(state).open(row, replace(move.wait, opened_ms=state.now_ms))
+        end_wait(state, row, row.waits[-1], move.end.kind, bytes(move.end.value), effects)
+        return 0
+    called = _create(state, job, move, effects)
+    if isinstance(called, Rejected):
+        return called
+    if called in (0, job.id):
+        return Rejected.CONFLICT
+    wait = replace(move.wait, awaited_job=called, opened_ms=state.now_ms)
+    letter = tables.dead.get(called)
+    if letter is not None:  # A dead letter still holds the unique key.
+        functions(state).open(row, wait)
+        error = letter.error_type, letter.error_message
+        ended = outcome_json(Finished(letter.job, letter.finished_ms, None, *error))
+        end_wait(state, row, wait, BROKEN, ended, effects)
+        return 0
+    if called not in tables.jobs:
+        return Rejected.JOB_OVER
+    functions(state).open(row, wait)
+    is_own = called >= first
+    undo = move.undo and with_queue(state, move.undo, tables.jobs[called].kind.spec.queue)
+    tables.callers.add(job.id, called, Called(wait, is_own, undo))
+    if not is_own:
+        _adopt(state, job.id, called, effects)
+        hurry(state, [called], job.kind.spec.priority, effects)
+    return 0
+
+
+def _adopt(state: State, caller: int, job_id: int, effects: Effects) -> None:
+    """Take over a job that another function has abandoned, so that the job is not undone while its
+    new caller needs it."""
+    callers = state.tables.callers
+    for row in callers.callers_of(job_id):
+        if row.calls[job_id].is_abandoned:
+            callers.remove(row, job_id)
+            _make_owner(callers.get(caller), job_id)
+            _undo_abandoned(state, row, effects)
+
+
+def _make_owner(row: Caller, job_id: int) -> None:
+    row.calls[job_id] = replace(row.calls[job_id], is_own=True)
+
+
+def _create(state: State, job: Job, move: Call, effects: Effects) -> int | Rejected:
+    """Submit the called job, at least as urgent as its caller, and return its id."""
+    group: LinkedGroup = move.groups[0]
+    if group.spec.priority > job.kind.spec.priority:
+        group = replace(group, spec=replace(group.spec, priority=job.kind.spec.priority))
+    first = state.next_job_id
+    result = at_once(in_steps(submit_linked(state, SubmitLinked([group]), effects)))
+    state.new_jobs, state.submitted = NO_JOBS, None
+    if not isinstance(result, Submitted):
+        assert isinstance(result, Rejected)
+        return result
+    called = result.first if result.ids is None else result.ids[0]
+    if called >= first:
+        if move.notes and called in state.tables.jobs:
+            state.tables.job_notes.put(called, move.notes)
+        if move.keys is not None:
+            state.tables.job_keys.put(called, move.keys)
+        else:
+            state.next_jobs.append(called)  # The job may be assigned in this log entry.
+    return called
+
+
+# -- the end of what was called --------------------------------------------------------------------
+
+
+@on_end(CALLS)
+def call_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+    callers, job = state.tables.callers, finished.job
+    row = callers.get(watcher.id)
+    called, outcome = row.calls[job.id], outcome_json(finished)
+    if called.is_abandoned:
+        _abandoned_ended(state, row, finished, effects)
+        return
+    kind = ENDED if job.state == lifecycle.COMPLETED else BROKEN
+    if kind == ENDED:
+        callers.complete(row, job.id, outcome)
+    elif job.state == lifecycle.FAILED:
+        callers.fail(row, job.id)
+    else:
+        callers.remove(row, job.id)
+    function = functions(state).find(watcher.id)
+    if function is None:
+        return
+    waits = [wait for wait in function.waits if wait.awaited_job == job.id]
+    for wait in waits:
+        end_wait(state, function, wait, kind, outcome, effects)
+    if not waits and kind == ENDED and called.has_failed and watcher.id in state.tables.dead:
+        _correct(state, function, called, outcome)
+
+
+def _abandoned_ended(state: State, row: Caller, finished: Finished, effects: Effects) -> None:
+    if finished.job.state == lifecycle.COMPLETED:
+        state.tables.callers.complete(row, finished.job.id, outcome_json(finished))
+    else:
+        state.tables.callers.remove(row, finished.job.id)
+    _undo_abandoned(state, row, effects)
+
+
+def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
+    """Undoes the completed calls that the function has abandoned, once none of them runs."""
+    tables = state.tables
+    if tables.callers.stopping_of(row.job_id) or row.job_id in tables.stopping.by_job:
+        return
+    done = [i for i in reversed(row.calls) if row.calls[i].is_abandoned]
+    undone = [row.calls[i] for i in done]
+    last_undo = at_once(_create_undos(state, undone, effects))
+    for job_id in done:
+        tables.callers.remove(row, job_id)
+    if last_undo and row.job_id in tables.dead:
+        _prepare_retry(state, row, undone, last_undo)
+    if not row.calls:
+        tables.callers.drop(row.job_id)
+
+
+def _correct(state: State, row: Function, called: Called, outcome: bytes) -> None:
+    """Replace the failure record of a call that has since been retried and completed. When the
+    failed caller is retried, it continues with that result."""
+    handled = followed(row) if state.level >= ISOLATION else 0
+    records = tuple(
+        replace(each, kind=ENDED, value=outcome, at_ms=state.now_ms, heard=REPAIRED * (n < handled))
+        if each.kind == BROKEN and each.name == called.wait.name
+        else each
+        for n, each in enumerate(row.records)
+    )
+    functions(state).put_records(row, records)
+
+
+@on_purge(CALLS)
+def forget_call(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
+    callers = state.tables.callers
+    callers.remove(callers.get(watcher.id), job_id)
+
+
+# -- the end of callers ----------------------------------------------------------------------------
+
+
+@on_revival(CALLERS)
+def wait_again(state: State, watcher: Watcher, job_id: int) -> None:
+    """Reopen a retried caller's waits for its unfinished calls. A failed call may have been retried
+    too, and must not be made a second time."""
+    row = functions(state).find(job_id)
+    for called_id, called in state.tables.callers.get(job_id).calls.items():
+        if row is None or called_id not in state.tables.jobs or called.is_abandoned:
+            continue
+        known = {*(each.name for each in row.records), *(each.name for each in row.waits)}
+        if called.wait.name not in known:
+            functions(state).open(row, replace(called.wait, opened_ms=state.now_ms))
+
+
+@on_end(CALLERS)
+def cancel_open(
+    state: State, watcher: Watcher, finished: Finished, effects: Effects
+) -> Steps[None]:
+    """Cancel the unfinished calls of a caller that has ended."""
+    how = ENDS.get(finished.job.state, "was cancelled")
+    yield from cancel_calls(state, watcher.id, how, effects)
+
+
+def cancel_calls(state: State, caller: int, why: str, effects: Effects) -> Steps[None]:
+    """Cancel the calls of this caller that have not ended."""
+    row = state.tables.callers.find(caller)
+    live = [i for i in row.calls if i in state.tables.jobs] if row is not None else []
+    for count, job_id in enumerate(live, 1):
+        assert row is not None
+        _cancel(state, row, job_id, why, effects)
+        if count % AT_ONCE == 0:
+            yield
+
+
+def _cancel(state: State, row: Caller, job_id: int, why: str, effects: Effects) -> None:
+    """Close the caller's waits for a job and cancel the job, unless someone else submitted it or
+    another function takes it over."""
+    called, function = row.calls[job_id], functions(state).find(row.job_id)
+    if called.is_abandoned:
+        return
+    if function is not None:
+        for wait in function.waits:
+            if wait.awaited_job == job_id:
+                functions(state).close(function, wait)
+    is_last = called.is_own and not _pass_on(state, row, job_id)
+    job = state.own(job_id) if is_last else None
+    may_need_undo = called.undo is not None and state.level >= ISOLATION
+    reason = f"job {row.job_id}, which called it, {why}"
+    if job is not None and not begin_clean_up(state, job, reason, effects):
+        if may_need_undo and job.state == lifecycle.RUNNING:
+            ask_to_stop(state, job, effects)
+        else:
+            cancel_one(state, job, reason, effects)
+    if is_last and may_need_undo and job_id in state.tables.jobs:
+        row.calls[job_id] = replace(called, has_failed=False)  # It may be a retried dead letter.
+        state.tables.callers.abandon(row, job_id)
+    else:
+        state.tables.callers.remove(row, job_id)
+
+
+def _pass_on(state: State, row: Caller, job_id: int) -> bool:
+    """Gives the call to another function that waits for it. Returns whether there is one."""
+    for other in state.tables.callers.callers_of(job_id) if state.level >= ISOLATION else ():
+        function = functions(state).find(other.job_id)
+        waits = function.waits if function is not None and other is not row else ()
+        if other.job_id in state.tables.jobs and any(w.awaited_job == job_id for w in waits):
+            _make_owner(other, job_id)
+            return True
+    return False
+
+
+def close(state: State, row: Function, wait: Wait, effects: Effects) -> None:
+    """Close a wait that the function has cancelled, and cancel the call that it was for."""
+    functions(state).close(row, wait)
+    caller, job_id = state.tables.callers.find(row.job_id), wait.awaited_job
+    if job_id and caller is not None and all(job_id != each.awaited_job for each in row.waits):
+        _cancel(state, caller, job_id, "needs it no more", effects)
+
+
+@on_end(UNDOS)
+def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> Steps[None]:
+    """Undo the completed calls of a caller that failed or was cancelled. The undos run one at a
+    time, the latest call first, because later calls may depend on earlier ones."""
+    callers, has_failed = state.tables.callers, finished.job.state == lifecycle.FAILED
+    row = callers.get(watcher.id)
+    done = [each for each in reversed(row.calls.values()) if each.outcome]
+    if finished.job.state == lifecycle.COMPLETED or not done:
+        if not (has_failed and row.calls):
+            callers.let_go(row.job_id)
+        return
+    if callers.stopping_of(row.job_id):  # The undos start when the last abandoned call has ended.
+        for job_id in [i for i, each in row.calls.items() if each.outcome]:
+            callers.abandon(row, job_id)
+        callers.let_go(row.job_id)
+        return
+    callers.drop(row.job_id)
+    first = state.next_job_id
+    last_undo = yield from _create_undos(state, done, effects)
+    state.tables.undo_log.follow_undos(row.job_id, first, last_undo)
+    if has_failed:
+        _prepare_retry(state, row, done, last_undo)
+
+
+def _create_undos(state: State, done: list[Called], effects: Effects) -> Steps[int]:
+    """Create a chain of undo jobs, each waiting for the previous one. Return the last id, or 0."""
+    before = 0
+    for count, called in enumerate(done, 1):
+        assert called.undo is not None
+        if before:
+            before = create_behind(state, before, called.undo, called.outcome, effects)
+        else:
+            before = create_callbacks(state, called.undo, [called.outcome], effects)[0]
+        if count % AT_ONCE == 0:
+            yield
+    return before
+
+
+def _prepare_retry(state: State, row: Caller, undone: list[Called], last_undo: int) -> None:
+    """Make a retry of this dead letter wait for the last undo of its calls. Below feature level 12,
+    the function also loses all of its records."""
+    if state.level < ISOLATION:
+        repeat(state, row.job_id, forgets=True)
+    else:
+        state.tables.callers.forget_failed(row.job_id)
+        mark_undone(state, row.job_id, {each.wait.name for each in undone})
+    if state.tables.dependents.of(row.job_id) is None:
+        state.tables.dependents.put(Dependents(row.job_id, 1, (last_undo,), in_order=True))

@@ -1,0 +1,254 @@
+"""The step journal of a durable function, and the moves with which a worker changes it.
+
+Names and values are JSON text, possibly in encrypted envelopes. The state machine never parses
+them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Protocol, SupportsBytes
+
+from msgspec import Meta, Struct, json, msgpack
+
+from cluster.machine.durable.questions import Question
+from cluster.machine.jobs.keys.table import KeySet
+from cluster.machine.jobs.links.requests import Callback, LinkedGroup
+from cluster.machine.jobs.notes import NoteText
+from cluster.plan import Count, Id, Ms
+from quorate.wire.durable import CANCELLATION_NAME
+
+# Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. HEARD: `event`
+# arrived. MISSED: a wait timed out. ENDED: the awaited job completed. BROKEN: the awaited job ended
+# without completing. ANSWER: a question was answered by the person named in `event`. SILENCE: a
+# question timed out.
+COMPLETED, FAILED, TRIED, SLEPT, HEARD, MISSED, ENDED, BROKEN, ANSWER, SILENCE = range(10)
+# From feature level 12 on; see `cancel_cleanup.py`. CLEAN_UP: the function has steps to run when it
+# is cancelled. CANCELLED: it was cancelled, for the reason in `value`; if its total timeout was the
+# cause, `heard` is that timeout in milliseconds.
+CLEAN_UP, CANCELLED = 20, 21
+# The kinds of records that the function itself saves.
+OWN = frozenset({COMPLETED, FAILED, TRIED, SLEPT, MISSED, SILENCE, CLEAN_UP})
+EVENTS_MAX = 20  # event names per wait
+LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
+ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
+
+Text = Annotated[bytes, Meta(max_length=100 << 20)]
+EventName = Annotated[str, Meta(min_length=1, max_length=250)]
+
+if TYPE_CHECKING:  # Lets the type checker find code that mistakes a file handle for bytes.
+
+    class Value(Protocol):
+        def __len__(self) -> int: ...
+        def __bytes__(self) -> bytes: ...
+
+else:
+    Value = Text
+
+
+def _read_value(value: object) -> bytes:
+    if not isinstance(value, SupportsBytes):
+        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+    return bytes(value)
+
+
+# MessagePack that is the same whether the values of records are in memory or on disk.
+encode_with_values = msgpack.Encoder(enc_hook=_read_value).encode
+
+
+class Record(Struct, array_like=True, frozen=True, gc=False):
+    """A journal entry for a step, sleep, call or wait. `began` is the number of records that
+    existed when the operation began. `heard` is the sequence number of the received `event`.
+
+    In a node's state, a large `value` may be a handle to a file (see `cluster.step_store`). Its
+    `len()` is free. `bytes()` may read from disk, so the machine does that only in rare cases, and
+    the API reads through `step_store.with_values`. Encode records with `encode_with_values`.
+    """
+
+    name: Text
+    kind: Count
+    value: Value = b""
+    began: Count = 0
+    at_ms: Ms = 0
+    took_ms: Ms = 0
+    attempt: Count = 0
+    event: Annotated[str, Meta(max_length=250)] = ""
+    heard: Id = 0
+
+    @property
+    def size(self) -> int:
+        return len(self.name) + len(self.value) + ROW_BYTES
+
+
+class Wait(Struct, array_like=True, frozen=True, gc=False):
+    """An open wait of a function for an event, a job or an answer.
+
+    The wait times out at `due_ms` (0: never). The worker chooses `number`. `question` is the id of
+    the question that the wait is for, and `weight` is the size of that question in bytes.
+    """
+
+    number: Id
+    name: Text
+    due_ms: Ms = 0
+    events: Annotated[tuple[EventName, ...], Meta(max_length=EVENTS_MAX)] = ()
+    began: Count = 0
+    opened_ms: Ms = 0
+    awaited_job: Id = 0
+    question: Id = 0
+    weight: Count = 0
+
+    @property
+    def size(self) -> int:
+        return len(self.name) + ROW_BYTES + self.weight
+
+
+class Function(Struct, array_like=True, gc=False):
+    """The durable state of one job: its records and open waits.
+
+    * `attempt`, `said`: the attempt that made the last move, and the number of that move.
+    * `away`: the attempt that suspended, and freed its worker, because it could only wait.
+    * `heard`: the number of the last event received, by event name.
+    * `restarts`: how often the function was retried by hand or renewed.
+    * `times_away`, `left_ms`: how often the function has suspended, and when it last did.
+    * `tenant`, `size`: whose storage share the function uses, and how many bytes.
+    """
+
+    job_id: int
+    records: tuple[Record, ...] = ()
+    waits: tuple[Wait, ...] = ()
+    attempt: int = 0
+    said: int = 0
+    away: int = 0
+    restarts: int = 0
+    heard: dict[str, int] | None = None
+    times_away: int = 0
+    left_ms: int = 0
+    tenant: str = ""
+    size: int = 0
+
+    def wait(self, number: int) -> Wait | None:
+        return next((wait for wait in self.waits if wait.number == number), None)
+
+    def has_clean_up(self) -> bool:
+        return any(record.kind == CLEAN_UP for record in self.records)
+
+    def cancellation(self) -> Record | None:
+        return next((record for record in self.records if record.kind == CANCELLED), None)
+
+    def new_cancellation(self, reason: str, now_ms: int, attempt: int) -> Record:
+        value = json.encode(reason)
+        return Record(CANCELLATION_NAME, CANCELLED, value, len(self.records), now_ms, 0, attempt)
+
+
+class _Move(Struct, array_like=True, frozen=True, gc=False):
+    """One change that an attempt makes to its function. Moves are numbered from 1, so that a
+    repeated move is applied only once."""
+
+    job_id: Id
+    attempt: Count
+    number: Count
+
+
+class Save(_Move, array_like=True, frozen=True, gc=False, tag=0):
+    """Append a record. If `ends` is set, also close the wait with that number. The move is rejected
+    if that wait has already ended."""
+
+    record: Record
+    ends: Id = 0
+
+
+class Await(_Move, array_like=True, frozen=True, gc=False, tag=1):
+    """Open a wait for an event, a message or the answer to `question`."""
+
+    wait: Wait
+    question: Question | None = None
+
+
+class Leave(_Move, array_like=True, frozen=True, gc=False, tag=2):
+    """Suspend the function until `run_at_ms`, or until a wait ends.
+
+    `known` is the number of records that the worker has seen and did not save itself. If there are
+    more, the move is rejected, because the function has to process them first.
+    """
+
+    known: Count
+    run_at_ms: Ms
+
+
+class Close(_Move, array_like=True, frozen=True, gc=False, tag=3):
+    """Close a wait that the function has cancelled."""
+
+    wait: Id
+
+
+class Call(_Move, array_like=True, frozen=True, gc=False, tag=4):
+    """Create the only job of `groups`, and wait for it to end.
+
+    `undo` compensates for the job if the function fails permanently. `end` is the outcome of a
+    finished job that has the same unique key and exists only in the history.
+    """
+
+    wait: Wait
+    groups: Annotated[list[LinkedGroup], Meta(min_length=1, max_length=1)]
+    keys: KeySet | None = None
+    undo: Callback | None = None
+    end: Record | None = None
+    notes: NoteText = b""
+
+
+class Renew(_Move, array_like=True, frozen=True, gc=False, tag=5):
+    """Restart the function with this payload and an empty journal (continue-as-new). The function
+    keeps its position in each sequence of events."""
+
+    payload: Text
+
+
+class Reply(_Move, array_like=True, frozen=True, gc=False, tag=241):
+    """Reply to a received message. If `rejects` is true, `value` is the reason for the
+    rejection."""
+
+    message_id: Id
+    value: Text
+    rejects: bool = False
+
+
+class Publish(_Move, array_like=True, frozen=True, gc=False, tag=242):
+    """Publish a named value of the function's state to everyone who may read its payloads."""
+
+    name: EventName
+    value: Text
+
+
+class CloseMailbox(_Move, array_like=True, frozen=True, gc=False, tag=243):
+    """Close the job's mailbox, so that further messages are refused."""
+
+
+class GiveBack(_Move, array_like=True, frozen=True, gc=False, tag=244):
+    """Give back a message whose receive was cancelled and that no later receive has taken over.
+
+    The id 0 withdraws the earlier moves of this kind. With `record`, the move gives back a named
+    event instead: the event in the record of that number, which reached only a cancelled wait.
+    """
+
+    message_id: Id
+    record: Count = 0
+
+
+MailboxMove = Reply | Publish | CloseMailbox | GiveBack
+Says = Save | Await | Leave | Close | Call | Renew | MailboxMove
+
+
+class Begin(_Move, array_like=True, frozen=True, gc=False, tag=6):
+    """Start the job that was submitted last in this batch with records copied from another job.
+
+    The records are in their stored form, which may be encrypted. `job_id` is not used.
+    """
+
+    records: tuple[Record, ...]
+
+
+class AdvanceFunctions(Struct, array_like=True, frozen=True, gc=False, tag=140):
+    """Apply the moves of one or more functions. With `worker_id` 0, the command does not check
+    which worker holds the attempts."""
+
+    worker_id: Id
+    moves: list[Says | Begin]

@@ -1,0 +1,329 @@
+"""The reducers for attempts that end without success: failed, deferred or released by the worker.
+
+A report for any attempt other than the running one is refused.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from cluster.machine.base.registry import reduces
+from cluster.machine.base.steps import Steps
+from cluster.machine.commands import FailByOutage, FailJobs, JobFailure, PostponeJobs, ReleaseJobs
+from cluster.machine.effects import Effects, Finished
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.cancel_while_running import has_stopped
+from cluster.machine.jobs.job_transitions import extra_of
+from cluster.machine.jobs.keys.releases import ask_release
+from cluster.machine.jobs.spending import WASTED, pay
+from cluster.machine.jobs.storage.rows import JobExtra
+from cluster.machine.levels import CORRECTIONS, RELAYS, REPAIRS
+from cluster.machine.limits import breakers
+from cluster.machine.limits.table import Subject
+from cluster.machine.model import Attempt
+from cluster.machine.results import NONE_REFUSED, Result, Settled
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.time.wheel import EXPIRE
+
+ATTEMPTS_KEPT_MAX = 50
+LOG_CHARACTERS_KEPT_MAX = 65_536  # per job, over all attempts
+ENDED_AT_ONCE = 500  # attempts between yields
+LOSSES_MAX = 20  # lost attempts that are excused, because the job itself may be crashing workers
+DEADLINE_TEXT = "total_timeout_seconds passed"
+CLEANED_UP_TEXT = (
+    f"{DEADLINE_TEXT}, and the clean-up steps of the function have run. A retry would only repeat "
+    "this error, so submit the job again or retry it from a step"
+)
+
+RELEASE = lifecycle.transitions("release")
+RETRY = lifecycle.transitions("retry")
+CANCEL = lifecycle.transitions("cancel")
+DUE_NOW = lifecycle.transitions("due")
+
+
+@reduces(FailJobs)
+def fail_jobs(state: State, command: FailJobs, effects: Effects) -> Steps[Result]:
+    refused: list[int] = []
+    for start in range(0, len(command.failures), ENDED_AT_ONCE):
+        if start:
+            yield
+        for failure in command.failures[start : start + ENDED_AT_ONCE]:
+            job = _held(state, failure.job_id, failure.attempt, command.worker_id, refused)
+            if job is not None:
+                end_attempt(state, job, failure, effects)
+    return Settled(refused) if refused else NONE_REFUSED
+
+
+@reduces(FailByOutage)
+def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Steps[Result]:
+    """Record outage failures. If a circuit breaker is open, the job is deferred and uses no
+    retry."""
+    refused: list[int] = []
+    for count, failure in enumerate(command.failures, 1):
+        if count % ENDED_AT_ONCE == 0:
+            yield
+        job = _held(state, failure.job_id, failure.attempt, command.worker_id, refused)
+        if job is None:
+            continue
+        if not breakers.fail_by_outage(state, job):
+            end_attempt(state, job, failure, effects)
+            continue
+        error = failure.error_type, failure.error_message, failure.log
+        record_attempt(state, job, "postponed", *error)
+        _end_without_failure(state, job, breakers.put_off_ms(state, job), effects)
+    return Settled(refused) if refused else NONE_REFUSED
+
+
+def _held(
+    state: State, job_id: int, attempt: int, worker_id: int, refused: list[int]
+) -> Job | None:
+    """Return the job if this attempt is running on this worker. Otherwise add it to `refused`."""
+    job = state.tables.jobs.row(job_id)
+    if (
+        job is not None
+        and job.state == lifecycle.RUNNING
+        and job.attempt == attempt
+        and (not worker_id or job.worker_id == worker_id)
+    ):
+        return job
+    refused.append(job_id)
+    has_stopped(state, job_id, attempt, worker_id)
+    return None
+
+
+def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -> None:
+    """Handle a failed attempt. The job is retried at the time that the leader chose. It becomes a
+    dead letter if there is no such time or its deadline comes first. A job that was asked to stop
+    is cancelled."""
+    goes_on = failure.outcome == "lost" and (
+        made_progress(state, job) or (not failure.error_type and state.level >= CORRECTIONS)
+    )
+    extra = record_attempt(
+        state, job, failure.outcome, failure.error_type, failure.error_message, failure.log
+    )
+    if goes_on:
+        _end_without_failure(state, job, state.now_ms, effects)
+        return
+    state.leave_worker(job)
+    if extra.stop_by_ms:
+        _end_as_asked(state, job, failure.error_message, failure.log, effects)
+        return
+    if failure.error_type == "cancelled" and (reason := cancelled_for(state, job)) is not None:
+        _end_cleaned_up(state, job, reason, failure.log, effects)
+        return
+    # A function that raised an error has already run its `finally` blocks.
+    if extra.deadline_ms and failure.outcome != "failed":
+        is_late = extra.deadline_ms <= max(failure.retry_at_ms, state.now_ms)
+        is_deadline = is_late or failure.error_message == DEADLINE_TEXT
+        if is_deadline and clean_up_after_deadline(state, job):
+            _requeue(state, job, state.now_ms, effects)
+            return
+    job.failures += 1
+    retry_at_ms = failure.retry_at_ms and max(failure.retry_at_ms, state.now_ms)
+    if not retry_at_ms or 0 < extra.deadline_ms <= retry_at_ms:
+        finished = Finished(
+            job, state.now_ms, None, failure.error_type, failure.error_message, failure.log
+        )
+        state.bury(job, finished, effects)
+        return
+    state.totals.retries += 1
+    effects.jobs_retrying += 1
+    _requeue(state, job, retry_at_ms, effects)
+
+
+def cancelled_for(state: State, job: Job) -> str | None:
+    """Return the cancellation reason if the job's function is running its clean-up steps, or
+    None."""
+    row = state.tables.functions.find(job.id)
+    record = None if row is None else row.cancellation()
+    return None if record is None else msgspec.json.decode(bytes(record.value), type=str)
+
+
+def clean_up_after_deadline(state: State, job: Job) -> bool:
+    """Handle the total timeout of a job that is not running. If its function has clean-up steps,
+    cancel the function, remove the deadline and return True. The caller then lets the job run."""
+    table, extra = state.tables.functions, job.extra
+    row = table.find(job.id)
+    if row is None or extra is None or not extra.deadline_ms or not row.has_clean_up():
+        return False
+    if row.cancellation() is None:
+        record = row.new_cancellation(DEADLINE_TEXT, state.now_ms, job.attempt)
+        timeout_ms = max(extra.deadline_ms - job.created_ms, 1)
+        table.add(row, msgspec.structs.replace(record, heard=timeout_ms))
+    if extra.deadline_timer is not None:
+        state.timers.drop(extra.deadline_timer)
+    extra.deadline_ms, extra.deadline_timer = 0, None
+    return True
+
+
+def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effects) -> None:
+    """End a job after its clean-up steps, with the outcome that it would have had without them."""
+    record = state.tables.functions.by_job[job.id].cancellation()
+    if record is None or not record.heard:
+        _end_as_asked(state, job, reason or "cancelled", log, effects)
+        return
+    extra_of(job).deadline_ms = job.created_ms + record.heard
+    state.bury(job, Finished(job, state.now_ms, None, "deadline", CLEANED_UP_TEXT, log), effects)
+
+
+def made_progress(state: State, job: Job) -> bool:
+    """Return whether the attempt saved a new step or checkpoint. A lost worker then does not count
+    as a failure, because a job that runs for hours may lose many workers."""
+    if state.tables.functions.was_moved_by(job.id, job.attempt):
+        return True  # this terminates, because the number of steps is limited
+    return state.tables.checkpoints.was_moved_by(job.id, job.attempt) and may_be_lost_again(job)
+
+
+def may_be_lost_again(job: Job) -> bool:
+    """Return whether the job has had fewer than LOSSES_MAX lost attempts."""
+    attempts = job.extra.attempts if job.extra is not None else None
+    return sum(attempt.outcome == "lost" for attempt in attempts or ()) < LOSSES_MAX
+
+
+def _requeue(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
+    """Requeue the job, either as ready or to be retried at `run_at_ms`."""
+    job = _wait_again(state, job, run_at_ms)
+    if run_at_ms <= state.now_ms:
+        state.make_ready(job, RELEASE[job.state], effects)
+        return
+    state.tables.count(job, job.state, -1)
+    job.state = RETRY[job.state]
+    state.tables.count(job, job.state, +1)
+    job.timer = state.timers.add_due(run_at_ms, job.id)
+
+
+def suspend_attempt(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
+    """Suspend a durable function until `run_at_ms`, ending its attempt without a failure. An
+    earlier deadline is handled by its own timer."""
+    state.tables.job_keys.freed.append(Subject("queue", job.kind.spec.queue))
+    if state.tables.workers.rates:
+        pay(state, job)
+    _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
+
+
+def due_now(state: State, job: Job, effects: Effects) -> None:
+    """Make a suspended or retrying job ready before its due time."""
+    state.timers.release(job)
+    extra = job.extra
+    if extra is not None and extra.expire_timer is not None:
+        state.timers.drop(extra.expire_timer)
+        extra.expires_at_ms += state.now_ms - job.run_at_ms
+        extra.expire_timer = state.timers.add(extra.expires_at_ms, EXPIRE, [job.id])
+    job.run_at_ms = state.now_ms
+    state.make_ready(job, DUE_NOW[job.state], effects)
+
+
+@reduces(PostponeJobs)
+def postpone_jobs(state: State, command: PostponeJobs, effects: Effects) -> Result:
+    refused: list[int] = []
+    for each in command.jobs:
+        job = _held(state, each.job_id, each.attempt, command.worker_id, refused)
+        if job is not None:
+            record_attempt(state, job, "postponed", "", each.reason, each.log)
+            _end_without_failure(state, job, max(each.run_at_ms, state.now_ms), effects)
+    return Settled(refused) if refused else NONE_REFUSED
+
+
+def _wait_again(state: State, job: Job, run_at_ms: int) -> Job:
+    """Return a new row for a requeued job and restart its queue timeout, which is the distance
+    between its old due time and expiry. Below level REPAIRS a requeued job does not expire."""
+    job, extra = state.take_back(job), job.extra
+    if job.id in state.tables.functions.by_job and state.level >= RELAYS:
+        ask_release(state.tables.job_keys, job.id, "")  # any release may resume it
+    timeout_ms = extra.expires_at_ms - job.run_at_ms if extra is not None else 0
+    job.run_at_ms = run_at_ms
+    if extra is not None and timeout_ms > 0 and state.level >= REPAIRS:
+        extra.expires_at_ms = run_at_ms + timeout_ms
+        extra.expire_timer = state.timers.add(extra.expires_at_ms, EXPIRE, [job.id])
+    return job
+
+
+def _is_past_deadline(job: Job, at_ms: int) -> bool:
+    return job.extra is not None and 0 < job.extra.deadline_ms <= at_ms
+
+
+def _was_asked_to_stop(job: Job) -> bool:
+    return job.extra is not None and job.extra.stop_by_ms > 0
+
+
+def _end_as_asked(state: State, job: Job, message: str, log: str, effects: Effects) -> None:
+    """Cancel a job that was asked to stop, whatever outcome its worker reported."""
+    state.totals.cancelled += 1
+    is_run = job.extra is not None and bool(job.extra.schedule_id)
+    is_call = not is_run and bool(state.tables.callers.callers_of(job.id))
+    usual = "stopped, as asked" if is_call else "stopped for a newer occurrence of its schedule"
+    text = message or usual
+    finished = Finished(job, state.now_ms, None, "cancelled", text, log)
+    state.finish(job, CANCEL[job.state], finished, effects)
+
+
+def record_attempt(
+    state: State, job: Job, outcome: str, error_type: str, error_message: str, log: str
+) -> JobExtra:
+    """Add an ended attempt to the job's history and charge its cost. Old attempts are dropped."""
+    if state.tables.workers.rates:
+        is_wasted = outcome in WASTED or bool(error_type)
+        pay(state, job, is_wasted=is_wasted, is_told=outcome != "lost")
+    extra = extra_of(job)
+    if extra.attempts is None:
+        extra.attempts = []
+    extra.attempts.append(
+        Attempt(
+            job.attempt, job.worker_id, job.started_ms, state.now_ms,
+            outcome, error_type, error_message, log,
+        )
+    )  # fmt: skip
+    if len(extra.attempts) > ATTEMPTS_KEPT_MAX:
+        del extra.attempts[1]  # the first attempt is always kept
+    if log:
+        _bound_logs(extra.attempts)
+    return extra
+
+
+def _bound_logs(attempts: list[Attempt]) -> None:
+    """Clear the logs of older attempts beyond the size limit, because every node keeps them in
+    memory."""
+    room = LOG_CHARACTERS_KEPT_MAX
+    for position in range(len(attempts) - 1, -1, -1):
+        attempt = attempts[position]
+        room -= len(attempt.log)
+        if room < 0 and attempt.log and position < len(attempts) - 1:
+            attempts[position] = msgspec.structs.replace(attempt, log="")
+
+
+@reduces(ReleaseJobs)
+def release_jobs(state: State, command: ReleaseJobs, effects: Effects) -> Steps[Result]:
+    refused: list[int] = []
+    for count, (job_id, attempt) in enumerate(
+        zip(command.job_ids, command.attempts, strict=True), 1
+    ):
+        if count % ENDED_AT_ONCE == 0:
+            yield
+        job = _held(state, job_id, attempt, command.worker_id, refused)
+        if job is not None:
+            hand_back(state, job, effects)
+    return Settled(refused) if refused else NONE_REFUSED
+
+
+def hand_back(state: State, job: Job, effects: Effects) -> None:
+    """Release a running job back to its queue without counting a failure."""
+    record_attempt(state, job, "released", "", "", "")
+    _end_without_failure(state, job, state.now_ms, effects)
+
+
+def _end_without_failure(
+    state: State, job: Job, run_at_ms: int, effects: Effects, *, latest_ms: int = 0
+) -> None:
+    """End an attempt without a failure and requeue the job, unless it was asked to stop or is past
+    its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""
+    state.leave_worker(job)
+    if _was_asked_to_stop(job):
+        _end_as_asked(state, job, "", "", effects)
+        return
+    if _is_past_deadline(job, latest_ms or run_at_ms):
+        if not clean_up_after_deadline(state, job):
+            state.bury(job, Finished(job, state.now_ms, None, "deadline", DEADLINE_TEXT), effects)
+            return
+        run_at_ms = state.now_ms
+    _requeue(state, job, run_at_ms, effects)

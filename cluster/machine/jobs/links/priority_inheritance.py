@@ -1,0 +1,87 @@
+"""Priority inheritance: a job gets the priority of the most urgent job that waits for it.
+
+Otherwise a critical job would be delayed by its low-priority dependency. A raised priority stays
+even when no job waits any more.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.model import JobSpec
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.time.wheel import DUE
+
+POSTPONE = lifecycle.transitions("postpone")
+POSTPONE_RETRY = lifecycle.transitions("postpone_retry")
+PENDING = frozenset((lifecycle.SCHEDULED, lifecycle.READY, lifecycle.RETRYING))
+MOMENT_MS = 200
+HURRIED_MAX = 1_000  # jobs per command; each costs as much as a `ChangeJob`
+
+
+def hurry(
+    state: State, job_ids: Iterable[int], priority: int, effects: Effects, most: int = HURRIED_MAX
+) -> int:
+    """Raise these jobs and their transitive dependencies to `priority`, nearest first. Returns how
+    many jobs changed, which is at most `most`."""
+    ahead, raised = deque(job_ids), 0
+    while ahead and raised < most:
+        job = state.tables.jobs.get(ahead.popleft())
+        if job is None or job.kind.spec.priority <= priority:
+            continue
+        if job.state not in PENDING:
+            ahead += state.tables.callers.open_of(job.id)
+            continue
+        own = state.own(job.id)
+        assert own is not None
+        if own.state == lifecycle.READY:
+            own = withdraw_ready_job(state, own, effects)
+        respec(state, own, replace(own.kind.spec, priority=priority))
+        ahead += waited_for(state, own.id)
+        raised += 1
+    return raised
+
+
+def waited_for(state: State, job_id: int) -> list[int]:
+    """Return the jobs that this job waits for: its dependencies and its function's open calls."""
+    tables = state.tables
+    return [*tables.dependents.open_of(job_id), *tables.callers.open_of(job_id)]
+
+
+def respec(state: State, job: Job, spec: JobSpec) -> None:
+    """Give a new spec to a pending job that is not ready."""
+    tables, old = state.tables, job.kind
+    if spec == old.spec:
+        return
+    tables.count(job, job.state, -1)
+    job.kind = tables.intern(spec)
+    job.kind.jobs += 1
+    tables.count(job, job.state, +1)
+    tables.release_spec(old)
+    turn = tables.turns.get(job.id)
+    if turn is not None and turn.place:
+        tables.turns.leave(job.id)
+        tables.turns.join(job.id, (*job.kind.lane, spec.priority), state.next_job_id)
+        state.next_job_id += 1  # the position in the lock wait queue uses up a job id
+        for name in turn.wants:
+            state.lock_changed(name)
+
+
+def withdraw_ready_job(state: State, job: Job, effects: Effects) -> Job:
+    """Withdraw a ready job for `MOMENT_MS` and return its new row. The old row is invalidated, so
+    ready queues and assignments in flight ignore it."""
+    row = state.take_back(job)
+    state.tables.count(job, job.state, -1)
+    row.state = (POSTPONE_RETRY if job.failures else POSTPONE)[job.state]
+    state.tables.count(row, row.state, +1)
+    job.state = lifecycle.SKIPPED
+    effects.jobs_withdrawn.append(job)
+    row.run_at_ms = state.now_ms + MOMENT_MS
+    row.timer = state.timers.add(row.run_at_ms, DUE, [row.id])
+    return row

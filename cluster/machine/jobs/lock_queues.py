@@ -1,0 +1,143 @@
+"""The wait queues of jobs that need locks.
+
+A job takes all its locks atomically when it is assigned, and releases them when the attempt ends.
+Until then it waits in a FIFO for each lock. There is one FIFO per queue, task and priority, so no
+job waits behind one that no worker serves or that is less urgent. Only the first job of a FIFO is
+ready, and only if all its locks are free. The others are scheduled for `FOR_JOBS_MS`, so they cost
+the dispatcher nothing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+if TYPE_CHECKING:
+    from cluster.machine.time.shift import Shift
+
+Lane = tuple[str, str, int]  # queue, task, priority
+NO_LANE: Lane = ("", "", 0)
+APART = "\0"  # separates a lane's task name from the suffix of a split wait queue
+# Not a plain dict, whose first key is slow to find after many deletions.
+Line = OrderedDict[int, None]
+
+
+class Turn(Struct, array_like=True, frozen=True, gc=False):
+    """A job and the locks that it needs. A lock that is listed n times is needed with n places.
+    `place` is the job's position in the wait queues. It is 0 if the job runs, waits for something
+    else or is a dead letter."""
+
+    job_id: int
+    locks: tuple[str, ...]
+    place: int = 0
+    lane: Lane = NO_LANE
+
+    @property
+    def wants(self) -> Counter[str]:
+        """The number of places that the job needs of each lock."""
+        return Counter(self.locks)
+
+
+class Turns:
+    """The table of jobs that need locks, with the wait queues of each lock."""
+
+    section = "turns"
+    row = Turn
+
+    def __init__(self) -> None:
+        self.by_job: dict[int, Turn] = {}
+        self._lines: dict[str, dict[Lane, Line]] = {}
+
+    def __len__(self) -> int:
+        return len(self.by_job)
+
+    def rows(self) -> Iterator[Turn]:
+        """Iterate over the rows by queue position, so that loading them rebuilds the queues."""
+        return iter(sorted(self.by_job.values(), key=lambda row: (row.place, row.job_id)))
+
+    def load(self, rows: Iterable[Any]) -> None:
+        for row in rows:
+            self.by_job[row.job_id] = row
+            if row.place:
+                self._enqueue(row)
+
+    def get(self, job_id: int) -> Turn | None:
+        return self.by_job.get(job_id)
+
+    def add(self, job_id: int, locks: tuple[str, ...]) -> None:
+        self.by_job[job_id] = Turn(job_id, locks)
+
+    def join(self, job_id: int, lane: Lane, place: int) -> None:
+        """Append the job to the wait queues of its locks. `place` must exceed the positions in
+        them."""
+        row = self.by_job[job_id] = replace(self.by_job[job_id], place=place, lane=lane)
+        self._enqueue(row)
+
+    def _enqueue(self, row: Turn) -> None:
+        for name in row.wants:
+            lines = self._lines.setdefault(name, {})
+            lines.setdefault(row.lane, Line())[row.job_id] = None
+
+    def leave(self, job_id: int) -> None:
+        """Remove the job from all wait queues."""
+        row = self.by_job[job_id]
+        if not row.place:
+            return
+        self.by_job[job_id] = replace(row, place=0, lane=NO_LANE)
+        for name in row.wants:
+            lines = self._lines[name]
+            del lines[row.lane][job_id]
+            if not lines[row.lane]:
+                del lines[row.lane]
+            if not lines:
+                del self._lines[name]
+
+    def forget(self, job_id: int) -> None:
+        if job_id in self.by_job:
+            self.leave(job_id)
+            del self.by_job[job_id]
+
+    def firsts(self, name: str) -> list[int]:
+        """Return the first job of each wait queue of this lock, oldest first."""
+        return sorted(
+            (next(iter(line)) for line in self._lines.get(name, {}).values()),
+            key=lambda job_id: self.by_job[job_id].place,
+        )
+
+    def is_first(self, row: Turn) -> bool:
+        return all(next(iter(self._lines[name][row.lane])) == row.job_id for name in row.wants)
+
+    def wider_before(self, row: Turn) -> Iterator[Turn]:
+        """Yield the earlier jobs that need several places and head a sibling of this job's wait
+        queue."""
+        for name in row.wants:
+            for line in self._lines[name].values():
+                first = self.by_job[next(iter(line))]
+                if (
+                    len(first.locks) > 1
+                    and first.place < row.place
+                    and _unsplit(first.lane) == _unsplit(row.lane)
+                    and self.is_first(first)
+                ):
+                    yield first
+
+    def set_back(self, shift: Shift) -> None:
+        """Do nothing, because wait queues have no timestamps."""
+
+    def check(self) -> None:
+        standing = sum(len(row.wants) for row in self.by_job.values() if row.place)
+        lines = [line for lines in self._lines.values() for line in lines.values()]
+        assert standing == sum(map(len, lines)), "the lock wait queues are wrong"
+        for line in lines:
+            places = [self.by_job[job_id].place for job_id in line]
+            assert places == sorted(places), "a lock wait queue is out of order"
+
+
+def _unsplit(lane: Lane) -> Lane:
+    """Return the lane without the suffix that split it: see `lock_scheduling`."""
+    queue, name, priority = lane
+    return queue, name.partition(APART)[0], priority

@@ -1,0 +1,213 @@
+"""Before-images of jobs, with their side-table data, for undoing a bulk operation.
+
+The history has most of this too. But it lacks a job's dependencies, callbacks and progress, which
+leave the state with the job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import TYPE_CHECKING
+from zlib import crc32
+
+import msgspec
+from msgspec import Struct
+
+from cluster.machine.base.levels import BILLS
+from cluster.machine.durable.call_table import CALLS, Caller
+from cluster.machine.durable.step_journal import Function, encode_with_values
+from cluster.machine.jobs.checkpoints import Checkpoint
+from cluster.machine.jobs.dead_letters.table import (
+    DeadColumns,
+    DeadJob,
+    columns_of,
+    letters_in,
+)
+from cluster.machine.jobs.links.requests import Needs
+from cluster.machine.jobs.links.tables import CALLBACKS, Callbacks, Dependents
+from cluster.machine.jobs.side_tables import has_any, have_side_data
+from cluster.machine.jobs.spending import SpentByJob
+from cluster.machine.model import JobSpec
+from cluster.machine.workflows.table import WORKFLOWS
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+    from cluster.machine.tables import Job
+
+SKIPPED = "dependency"
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Former(Struct, array_like=True, gc=False):
+    """The before-image of some jobs, which are stored in the format of dead letters.
+
+    * `letters`: the jobs. For jobs that were live, `finished_ms` is when the image was taken.
+    * `steps`: the workflow id and step index of each job that was a step.
+    * `callers`: the functions whose completed calls are compensated on cancellation.
+    * `marks`: the checksums of replayed jobs; see `mark`.
+    * `spent`: the budget spending of dead letters, from level BILLS on.
+    * `called`: the jobs that a function's call created, from level BILLS on.
+    """
+
+    letters: DeadColumns
+    needs: dict[int, Needs] = {}
+    waits: list[Dependents] = []
+    callbacks: list[Callbacks] = []
+    steps: dict[int, tuple[int, int]] = {}
+    checkpoints: list[Checkpoint] = []
+    functions: list[Function] = []
+    callers: list[Caller] = []
+    marks: dict[int, int] = {}
+    spent: dict[int, SpentByJob] = {}
+    called: list[int] = []
+
+    @property
+    def has_more(self) -> bool:
+        """Whether these formerly live jobs had any side-table data other than keys."""
+        return any(each.locks or each.notes for each in self.needs.values()) or bool(
+            self.waits or self.callbacks or self.steps
+            or self.checkpoints or self.functions or self.callers or self.called
+        )  # fmt: skip
+
+    def jobs(self) -> list[DeadJob]:
+        return list(letters_in(self.letters))
+
+    def encoded(self) -> bytes:
+        """Encode the image. Empty `spent` and `called` are omitted, as in earlier releases."""
+        fields = msgspec.structs.astuple(self)
+        return encode_with_values(fields if self.called else fields[: -1 if self.spent else -2])
+
+    def only(self, job_ids: Collection[int]) -> Former:
+        """Return a copy that lists only these jobs."""
+        letters = [letter for letter in self.jobs() if letter.job.id in job_ids]
+        return msgspec.structs.replace(self, letters=columns_of(letters))
+
+    def without_queues(self, prefix: str) -> Former:
+        """A copy that holds nothing of the jobs in queues with this prefix."""
+        letters = [e for e in self.jobs() if not e.job.kind.spec.queue.startswith(prefix)]
+        kept = {letter.job.id for letter in letters}
+
+        def covers_any(row: Dependents | Callbacks) -> bool:
+            return not kept.isdisjoint(range(row.first, row.first + row.count))
+
+        return Former(
+            columns_of(letters),
+            needs={i: each for i, each in self.needs.items() if i in kept},
+            waits=[row for row in self.waits if covers_any(row)],
+            callbacks=[row for row in self.callbacks if covers_any(row)],
+            steps={i: each for i, each in self.steps.items() if i in kept},
+            checkpoints=[each for each in self.checkpoints if each.job_id in kept],
+            functions=[each for each in self.functions if each.job_id in kept],
+            callers=[each for each in self.callers if each.job_id in kept],
+            marks={i: each for i, each in self.marks.items() if i in kept},
+            spent={i: each for i, each in self.spent.items() if i in kept},
+            called=[i for i in self.called if i in kept],
+        )
+
+
+decode_before_image = msgspec.msgpack.Decoder(Former).decode
+
+
+class _Jobs(Struct, array_like=True, gc=False):
+    ids: list[int]
+
+
+class _Letters(Struct, array_like=True, gc=False):
+    specs: msgspec.Raw
+    jobs: _Jobs
+
+
+class _FormerHead(Struct, array_like=True, gc=False):
+    """The first field of `Former`, for decoding only the job ids and specs."""
+
+    letters: _Letters
+
+
+_decode_head = msgspec.msgpack.Decoder(_FormerHead).decode
+_decode_specs = msgspec.msgpack.Decoder(list[JobSpec]).decode
+
+
+def ids_in(data: bytes) -> list[int]:
+    """Return the job ids in an encoded `Former` without decoding the jobs."""
+    return _decode_head(data).letters.jobs.ids
+
+
+def queues_in(data: bytes) -> set[str]:
+    """The queues of the jobs in an encoded `Former`. This is much cheaper than decoding it."""
+    return {spec.queue for spec in _decode_specs(_decode_head(data).letters.specs)}
+
+
+def letters_of(jobs: Iterable[Job], now_ms: int, error_type: str) -> list[DeadJob]:
+    """Wrap live jobs as dead letters. `error_type` is SKIPPED, or "" for a cancellation."""
+    return [DeadJob(job, now_ms, error_type, "") for job in jobs]
+
+
+def mark(job: Job) -> int:
+    """Return a checksum of a job's spec and payload, to detect later changes."""
+    return crc32(_encode(job.kind.spec), crc32(job.payload))
+
+
+def before_image_of(
+    state: State, letters: Sequence[DeadJob], waits: Sequence[Dependents] = ()
+) -> Former:
+    """Take the before-image of these jobs. `waits` supplies dependency rows that have already left
+    the state."""
+    tables = state.tables
+    found = Former(columns_of(letters), {}, [*waits], [], {}, [], [], [], {})
+    own = {letter.job.id for letter in letters}
+    if have_side_data(tables, own):
+        _add_needs(state, letters, found)
+    if state.level >= BILLS and has_any(tables.spending, own):
+        # A cancelled job's spending moves to the history, and would count twice if restored.
+        paid = [job_id for job_id in sorted(own) if job_id in tables.spending]
+        found.spent = {job_id: tables.spending[job_id] for job_id in paid if job_id in tables.dead}
+    is_saved = has_any(tables.checkpoints.states, own) or has_any(tables.functions.by_job, own)
+    for letter in letters if is_saved else ():
+        job_id = letter.job.id
+        if job_id in tables.checkpoints.states:
+            found.checkpoints.append(tables.checkpoints.row_of(job_id))
+        if (function := tables.functions.find(job_id)) is not None:
+            found.functions.append(msgspec.structs.replace(function))
+    if tables.watched or tables.dependents:
+        _add_links(state, letters, found)
+    return found
+
+
+def _add_needs(state: State, letters: Sequence[DeadJob], found: Former) -> None:
+    tables = state.tables
+    for letter in letters:
+        job_id = letter.job.id
+        turn, row = tables.turns.get(job_id), tables.job_keys.jobs.get(job_id)
+        notes = tables.job_notes.of(job_id)
+        if turn is not None or row is not None or notes:
+            locks = turn.locks if turn is not None else ()
+            found.needs[job_id] = Needs(locks, row.keys if row is not None else None, notes)
+
+
+def _add_links(state: State, letters: Sequence[DeadJob], found: Former) -> None:
+    tables = state.tables
+    waits = {row.first: row for row in found.waits}
+    callbacks: dict[int, Callbacks] = {}
+    for letter in letters:
+        job_id = letter.job.id
+        if (row := tables.dependents.of(job_id)) is not None:
+            waits.setdefault(row.first, row)
+        for watcher in tables.watched.of(job_id):
+            if watcher.kind == CALLBACKS:
+                callbacks[watcher.id] = tables.callbacks.get(watcher.id)
+            elif watcher.kind == WORKFLOWS:
+                found.steps[job_id] = watcher.id, watcher.place
+            elif watcher.kind == CALLS and state.level >= BILLS:
+                is_own = tables.callers.get(watcher.id).calls[job_id].is_own
+                found.called += [job_id] if is_own and job_id in tables.jobs else []
+        caller = tables.callers.find(job_id)
+        done = {i: called for i, called in caller.calls.items() if called.outcome} if caller else {}
+        if done:
+            found.callers.append(Caller(job_id, done))
+    found.waits, found.callbacks = [*waits.values()], [*callbacks.values()]
+
+
+def due_again_ms(state: State, was_ms: int) -> int:
+    """Return a restored job's due time. From level BILLS on it keeps its place in the queue."""
+    return was_ms if state.level >= BILLS else max(was_ms, state.now_ms)

@@ -1,0 +1,205 @@
+"""Pure functions that decide whether a step starts, waits or is skipped, and build its payload."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from enum import IntEnum
+
+import msgspec
+from msgspec import Raw, Struct
+from msgspec.structs import replace
+
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.outcomes import as_data
+from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION
+from cluster.machine.workflows.commands import ITEM, Edge, StepPlan
+from cluster.machine.workflows.conditions import STORED, UNSEEN
+from cluster.machine.workflows.graph import Graph
+from cluster.machine.workflows.progress import outcome_so_far
+from cluster.machine.workflows.table import Step, Workflow
+from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep
+
+PAYLOAD_BYTES_MAX = 4 << 20  # limit of a payload that contains outputs
+ITEMS_MAX = 100_000
+FEW_BRACKETS = 100
+TOO_LARGE = (
+    "its output is so large that only a store has it. Return less, or put a step between them that "
+    "looks into it"
+)
+# Inside a JSON string, the quotes would be escaped.
+_STORED_OUTPUT = b'"output":{"%b":' % STORED.encode()
+
+_items = msgspec.json.Decoder(list[Raw]).decode
+
+
+class _Output(Struct):
+    output: Raw = Raw(b"null")
+
+
+_output = msgspec.json.Decoder(_Output).decode
+
+
+class Verdict(IntEnum):
+    WAIT = 0
+    START = 1
+    SKIP = 2
+
+
+class StepError(Exception):
+    """A step cannot start as it was defined. The message becomes its failure reason."""
+
+
+def judge(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
+    """Return the verdict for a waiting step, with the first cause if the step is skipped. Raises
+    StepError if a condition cannot be evaluated."""
+    needed = plan.join or len(plan.after)
+    fulfilled, waiting, cause = 0, 0, ""
+    for edge in plan.after:
+        step = flow.steps[edge.step]
+        if (
+            edge.when is not None
+            and _ended_as_required(edge, step)
+            and f"{UNSEEN}{edge.when}" in step.unmet
+        ):
+            message = (
+                f"nobody can tell whether step {flow.plans[edge.step].id} returned {edge.when}"
+            )
+            raise StepError(f"{message}: {TOO_LARGE}")
+        if is_fulfilled(edge, step):
+            fulfilled += 1
+        elif not step.is_over:
+            waiting += 1
+        elif not cause:
+            cause = _cause(flow.plans[edge.step].id, step, edge)
+    if fulfilled >= needed:
+        return Verdict.START, ""
+    return (Verdict.WAIT, "") if fulfilled + waiting >= needed else (Verdict.SKIP, cause)
+
+
+def judge_with_nesting(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
+    """Return the verdict for a waiting step from level HOLDS on. In addition to `judge`, a nested
+    workflow is skipped as a whole, and a map step waits for its list."""
+    for entry in graph.entries.get(place, ()):
+        first = flow.steps[entry]
+        # A wait that started and then lost a race is skipped, too, but its workflow goes on.
+        if first.state == lifecycle.SKIPPED and not (first.started_ms and level >= ISOLATION):
+            return Verdict.SKIP, first.reason
+    plan = flow.plans[place]
+    verdict, cause = judge(flow, plan)
+    if verdict is not Verdict.START or plan.each is None:
+        return verdict, cause
+    source = flow.steps[plan.each]
+    if source.state == lifecycle.COMPLETED:
+        return verdict, cause
+    if not source.is_over:
+        return Verdict.WAIT, ""
+    return Verdict.SKIP, _cause(flow.plans[plan.each].id, source, Edge(plan.each))
+
+
+def is_fulfilled(edge: Edge, step: Step) -> bool:
+    if edge.at_least:
+        return step.completed >= edge.at_least
+    return _ended_as_required(edge, step) and (
+        edge.when is None or str(edge.when) not in step.unmet
+    )
+
+
+def _ended_as_required(edge: Edge, step: Step) -> bool:
+    if edge.on == "success":
+        return step.state == lifecycle.COMPLETED
+    if edge.on == "failure":
+        return step.state in (lifecycle.FAILED, lifecycle.CANCELLED)
+    return step.is_over
+
+
+def _cause(step_id: str, step: Step, edge: Edge) -> str:
+    if step.state == lifecycle.SKIPPED:
+        return step.reason
+    if edge.when is not None and _ended_as_required(edge, step):
+        return f"step {step_id} did not return {edge.when}"
+    text = f"step {step_id} {lifecycle.STATUS[step.state]}"
+    return f"{text}: {step.reason}" if step.reason else text
+
+
+def inputs_of(level: int, flow: Workflow, plan: StepPlan) -> dict[int, bytes]:
+    """Return the JSON text of each input from another step, reading repeated inputs once."""
+    places = sorted(set(plan.inputs) - {ITEM})
+    return {place: as_data(level, _input_json(level, flow, place)) for place in places}
+
+
+def pieces_of(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b"") -> list[bytes]:
+    """Return the pieces of a payload. The size is checked before they are joined, because a step
+    may repeat a large output thousands of times. Raises StepError."""
+    pieces = [plan.texts[0]]
+    for place, text in zip(plan.inputs, plan.texts[1:], strict=True):
+        pieces += (item if place == ITEM else inputs[place], text)
+    if plan.inputs and (size := sum(map(len, pieces))) > PAYLOAD_BYTES_MAX:
+        raise StepError(
+            f"the outputs that it is given have {size} bytes; {PAYLOAD_BYTES_MAX} are "
+            "allowed: return references to large results"
+        )
+    return pieces
+
+
+def payload_of(level: int, flow: Workflow, plan: StepPlan, item: bytes = b"") -> bytes:
+    """Build the payload of a step's job. Raises StepError."""
+    if not plan.inputs:
+        return plan.texts[0]
+    return b"".join(pieces_of(plan, inputs_of(level, flow, plan), item))
+
+
+def payloads_of(level: int, flow: Workflow, plan: StepPlan, items: list[bytes]) -> list[bytes]:
+    """Build the payload for each item. The constant parts are built once, because there may be
+    100,000 items. Raises StepError."""
+    if plan.inputs.count(ITEM) != 1:
+        return [payload_of(level, flow, plan, item) for item in items]
+    at = plan.inputs.index(ITEM)
+    first = replace(plan, texts=plan.texts[: at + 1], inputs=plan.inputs[:at])
+    before = payload_of(level, flow, first)
+    rest = plan.inputs[at + 1 :]
+    after = payload_of(level, flow, replace(plan, texts=plan.texts[at + 1 :], inputs=rest))
+    return [before + item + after for item in items] if before or after else items
+
+
+def check_nesting_depth(plan: StepPlan, payloads: Iterable[bytes]) -> None:
+    """Raise StepError if a payload is nested too deeply for some decoders.
+
+    Outputs of jobs are within the nesting limit already, so a few more levels around them do no
+    harm. But nested workflows add up their levels.
+    """
+    own = sum(text.count(b"[") + text.count(b"{") for text in plan.texts)
+    if own > (0 if plan.is_whole else FEW_BRACKETS) and any(map(is_too_deep, payloads)):
+        raise StepError(f"what it is given is nested too deeply: {NESTED_MAX} levels are allowed")
+
+
+def _input_json(level: int, flow: Workflow, given: int) -> bytes:
+    """Return the output or outcome that an input refers to, or the progress of an unfinished
+    step."""
+    place = given if given >= 0 else -2 - given
+    step = flow.steps[place]
+    is_early = level >= HOLDS and not step.is_over
+    outcome = outcome_so_far(level, flow, place) if is_early else step.outcome
+    if given < 0:
+        return outcome or b"null"
+    return bytes(_output(outcome).output) if outcome else b"null"
+
+
+def output_of(step: Step) -> bytes:
+    return bytes(_output(step.outcome).output) if step.outcome else b"null"
+
+
+def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
+    """Return the items that a map step runs for. Raises StepError."""
+    outcome = flow.steps[plan.each].outcome if plan.each is not None else b""
+    try:
+        items = _items(_output(outcome).output if outcome else plan.items or b"null")
+    except (msgspec.DecodeError, RecursionError):
+        assert plan.each is not None
+        source = flow.plans[plan.each].id
+        if level >= CORRECTIONS and _STORED_OUTPUT in outcome:
+            message = f"nobody can go through what step {source} returned: {TOO_LARGE}"
+            raise StepError(message) from None
+        raise StepError(f"the output of step {source} is no list to go through") from None
+    if len(items) > ITEMS_MAX:
+        raise StepError(f"{len(items)} items are too many: {ITEMS_MAX} are allowed")
+    return items
