@@ -96,6 +96,12 @@ class Election(Side):
         if leader is not None and self._network.is_receiving(leader):
             engine.rearm()  # a large append is on its way
             return
+        if self._journal.hard_state_generation > self._journal.durable_generation:
+            # The vote requests of the last campaign still wait for the disk. Another campaign would
+            # only raise this node's term above that of the leader whom the others elect.
+            engine.rearm()
+            engine.forget_leader()
+            return
         if not self._guards.on("c2_prevote"):
             self._counters.elections_started += 1
             return
