@@ -206,7 +206,7 @@ class Fetcher(Actor):
                 answered += 1
             except (AskError, HistoryError, TimeoutError) as error:
                 self.counts["sources_failed"] += 1
-                self.last_error = f"{peer.id}: {error or 'no answer in time'}"
+                self.last_error = f"{peer.id}: {str(error) or 'no answer in time'}"
                 log.info("history could not be fetched from %s", self.last_error)
             finally:
                 self.source_id = ""

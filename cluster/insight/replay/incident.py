@@ -69,13 +69,13 @@ def export(
     except ValueError as error:
         raise BackupError(f"{error}; --open exports the data without masking") from error
     with tarfile.open(into, "w:gz", compresslevel=COMPRESSION) as tar:
+        into.chmod(0o600)  # Before any data is written.
         note = msgspec.json.format(msgspec.json.encode(incident)) + b"\n"
         head = tarfile.TarInfo(NOTE)
         head.size = len(note)
         tar.addfile(head, io.BytesIO(note))
         for path in sorted(folder.iterdir()):
             tar.add(path, f"{FOLDER}/{path.name}", filter=_anonymised)
-    into.chmod(0o600)
     return incident
 
 
