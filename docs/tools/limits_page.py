@@ -52,8 +52,8 @@ Pending jobs in one queue | | queue_jobs_max
 Finished jobs | days | history_retention_days
 Dead letters in one queue (ten times as many in the cluster) | | dead_letters_max
 Idempotency keys | seconds | idempotency_ttl_seconds
-Recorded attempts of a job | | machine.jobs.ending.unfinished.ATTEMPTS_KEPT_MAX
-Log of all attempts of a job | characters | machine.jobs.ending.unfinished.LOG_CHARACTERS_KEPT_MAX
+Recorded attempts of a job | | machine.jobs.ending.failed_attempts.ATTEMPTS_KEPT_MAX
+Logs of all attempts | characters | machine.jobs.ending.failed_attempts.LOG_CHARACTERS_KEPT_MAX
 Finished workflows | | machine.workflows.table.KEPT_MAX
 Entries in the audit trail | | machine.audit.trail.ENTRIES_MAX
 Versions of a template, besides tagged and active ones | | machine.templates.VERSIONS_MAX
@@ -66,7 +66,7 @@ Step results of one job | bytes | wire.durable.JOB_BYTES_MAX
 Step results of all jobs | MiB | step_results_max_mb
 Part of those results that is kept in memory | bytes | machine.durable.table.BYTES_MAX
 Duration of one wait | seconds | wire.durable.WAIT_SECONDS_MAX
-Event names in one wait | | machine.durable.records.EVENTS_MAX
+Event names in one wait | | machine.durable.step_journal.EVENTS_MAX
 Text of a question | characters | wire.questions.TEXT_CHARACTERS_MAX
 Answer to a question | bytes | wire.questions.ANSWER_BYTES_MAX
 
@@ -82,7 +82,7 @@ Stream chunks kept for one job | bytes | cluster.actors.workers.stream_chunks.JO
 ## Workflows and events
 Steps of a workflow, including nested workflows | | wire.parsing.limits.STEPS_MAX
 Dependencies between the steps of a workflow | | api.workflows.intake.EDGES_MAX
-Items in one fan-out | | machine.workflows.judging.ITEMS_MAX
+Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
 Jobs of one step at a time | | machine.workflows.running.OPEN_MAX
 Result that is passed to a later step | bytes | api.jobs.outputs.PASSED_ON_BYTES_MAX
 Name of an event | characters | machine.events.NAME_CHARACTERS_MAX
@@ -97,7 +97,7 @@ Time windows of a schedule | | wire.parsing.schedule_fields.WINDOWS_MAX
 Blackout periods of a schedule | | wire.parsing.schedule_fields.BLACKOUTS_MAX
 Calendars of a schedule | | wire.parsing.schedule_fields.CALENDARS_MAX
 Highest value of `catchup_max_runs` | | wire.parsing.schedule_fields.CATCHUP_RUNS_MAX
-Runs in one backfill | | api.schedules.runs_by_hand.BACKFILL_RUNS_MAX
+Runs in one backfill | | api.schedules.manual_runs.BACKFILL_RUNS_MAX
 Unfinished backfills of a schedule | | machine.schedules.backfills.OPEN_MAX
 Days in a calendar | | wire.calendars.DAYS_MAX
 

@@ -67,7 +67,9 @@ def price_labels(
         if regular_price is None:
             raise ValueError("off-peak hours need a price for the other hours: add --regular-price")
         if protocol == "poll":
-            raise ValueError("a worker that polls cannot change its price: use --protocol stream")
+            raise ValueError(
+                "off-peak prices do not work with a polling worker: use --protocol stream"
+            )
         labels[OFF_PEAK] = off_peak
     return labels | ({PREEMPTIBLE: "true"} if preemptible else {})
 

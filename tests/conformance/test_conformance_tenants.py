@@ -87,8 +87,8 @@ FILLED_BY: dict[str, list[Filling]] = {
     "events": [Filling("POST /v1/events/{name}", _small("events", "EVENTS_MAX", "EVENTS_SHARE"))],
     "backlogs": [
         Filling("POST /v1/events/{name}", {
-            f"{MACHINE}.durable.retention.BYTES_MAX": 300 * LIMIT,
-            f"{MACHINE}.durable.retention.BYTES_SHARE": 300 * SHARE,
+            f"{MACHINE}.durable.event_retention.BYTES_MAX": 300 * LIMIT,
+            f"{MACHINE}.durable.event_retention.BYTES_SHARE": 300 * SHARE,
         })
     ],
     "undo_log": [Filling("POST /v1/jobs/cancel", {f"{MACHINE}.undo.log.ENTRIES_MAX": LIMIT})],

@@ -73,7 +73,7 @@ def _one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(submission, "cancel_in_blocks", lambda *_: False)
     monkeypatch.setattr(submission, "cancel_in_bulk", lambda *_: ())
     monkeypatch.setattr(returning, "return_blocks", lambda *_: [])
-    monkeypatch.setattr(returning, "live_again", lambda *_: False)
+    monkeypatch.setattr(returning, "_restore_in_bulk", lambda *_: False)
 
 
 class Story:

@@ -258,5 +258,5 @@ async def test_nodes_of_an_older_release_are_told_what_they_ask_for() -> None:
 
     context: Any = ContextStub()
     wait = WaitsRequest(job_id="7", keeps_slot=True)
-    await endless._tell(cast(Transport, OldNode()), context, wait)
+    await endless._report_wait(cast(Transport, OldNode()), context, wait)
     assert told == [b'{"job_id":"7","keeps_slot":true}', b'{"job_id":"7"}']

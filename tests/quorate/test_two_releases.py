@@ -107,7 +107,7 @@ def test_an_argument_that_a_worker_does_not_know_waits_for_another_worker() -> N
                 _read(_task(old), raw)
             assert caught.value.retry_after_seconds == 8
         for first in (7, {"order": 7}):  # the first argument that the function gets
-            with pytest.raises(RetryLater, match="no argument:"):
+            with pytest.raises(RetryLater, match="no argument,"):
                 _read(_task(lambda: None), _sent(_task(one_untyped), first))
         with pytest.raises(PayloadInvalid):
             _read(_task(lambda: None), b'{"order":7}')

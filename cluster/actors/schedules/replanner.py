@@ -99,7 +99,7 @@ class Replanner(Actor):
         await self._proposer.propose(SetReleases(basis.text))
         if looked_at:
             log.warning(
-                "planned %d of %d schedules anew: %s, before %s",
+                "recomputed the next run of %d of %d schedules with %s (before: %s)",
                 self._replanned, looked_at, basis.text, known or "unknown",
             )  # fmt: skip
         self._replanned = 0

@@ -310,7 +310,7 @@ BATCH_HOST = b"POST /v1/jobs/batch HTTP/1.1\r\nHost: h\r\n"
         (BATCH_HOST + b"Idempotency-Key: k-1\r\nContent-Length: 7\r\nIdempotency-Key: k-1", None),
         (BATCH_HOST + b"Content-Length: 7\r\nIdempotency-Key: k\xe9", None),
         (BATCH_HOST + b"Content-Length: 7\r\nIdempotency-Key: k\nX: y", None),
-        (BATCH_HOST + b"Content-Length: 7\r\nIdempotency-Key: k\r\nX-Quorate-Key-TTL: 9", None),
+        (BATCH_HOST + b"Content-Length: 7\r\nIdempotency-Key: k\r\nX-Quorate-Key-TTL: .5", None),
         (b"POST /v1/jobs HTTP/1.0\r\nHost: h\r\nContent-Length: 7", None),
     ],
 )

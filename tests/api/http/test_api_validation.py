@@ -29,7 +29,7 @@ WRONG = [
     ({"name": ""}, "/name", "length"),
     ({"name": "x" * 129}, "/name", "length"),
     ({"name": "a\nb"}, "/name", "printable"),
-    ({"name": " padded"}, "/name", "blanks"),
+    ({"name": " padded"}, "/name", "trailing spaces"),
     ({"name": 5}, "/name", "str"),
     ({"name": None}, "/name", "str"),
     ({**T, "retires": 5}, "/retires", "no field"),
@@ -64,14 +64,18 @@ WRONG = [
     ({**T, "tags": ["t"] * 33}, "/tags", "length"),
     ({**T, "unique_key": ""}, "/unique_key", "length"),
     ({**T, "on_conflict": "ignore"}, "/on_conflict", "ignore"),
-    ({**T, "expires_at": "2026-11-18T11:06:40Z"}, "/expires_at", "after"),
+    ({**T, "expires_at": "2026-11-18T11:06:40Z"}, "/expires_at", "later than"),
     (
         {**T, "expires_at": "2030-01-01T00:00:00Z", "queue_timeout_seconds": 5},
         "/expires_at",
         "not both",
     ),
-    ({**T, "total_timeout_seconds": 5, "delay_seconds": 5}, "/total_timeout_seconds", "over"),
-    ({"command": "x", "name": " "}, "/name", "blanks"),
+    (
+        {**T, "total_timeout_seconds": 5, "delay_seconds": 5},
+        "/total_timeout_seconds",
+        "would expire",
+    ),
+    ({"command": "x", "name": " "}, "/name", "trailing spaces"),
     ({"command": "x", "name": "n", "tags": [str(n) for n in range(32)]}, "/tags", "32"),
     ({"command": "x", "payload": 1}, "/payload", "command"),
     ({"command": ""}, "/command", "length"),
@@ -485,7 +489,7 @@ async def test_thousands_of_unknown_ids_let_others_run(api, path):
 def test_who_asks_too_early_is_told_no_name_of_a_command() -> None:
     problem = problem_of(LevelTooLow("SetChannel", 6, 4))
     assert problem is not None
-    assert "this needs feature level 6, the cluster is at 4: run" in str(problem)
+    assert "this needs feature level 6, the cluster is at 4: install" in str(problem)
 
 
 def test_a_refusal_speaks_of_what_the_command_is_about():

@@ -74,8 +74,8 @@ BAD = [
     # windows, blackouts, bounds
     ({**CRON, "windows": "peak"}, "/windows", "off_peak"),
     ({**CRON, "windows": []}, "/windows", "length >= 1"),
-    ({**CRON, "windows": [window("22:00", "25:00")]}, "/windows/0/to", "no time of day"),
-    ({**CRON, "windows": [window("7pm", "21:00")]}, "/windows/0/from", "no time of day"),
+    ({**CRON, "windows": [window("22:00", "25:00")]}, "/windows/0/to", "not a time of day"),
+    ({**CRON, "windows": [window("7pm", "21:00")]}, "/windows/0/from", "not a time of day"),
     ({**CRON, "windows": [window("10:00", "10:00")]}, "/windows/0/to", "10:00 is empty"),
     ({**CRON, "windows": [window("24:00", "10:00")]}, "/windows/0/from", "00:00"),
     ({**CRON, "windows": [window("1:00", "2:00", weekdays=["mo"])]},

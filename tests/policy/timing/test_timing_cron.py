@@ -85,8 +85,8 @@ def test_the_next_run(expression: str, after: str, expected: str) -> None:
     [
         ("* * * *", ["has 4 fields", "write five", "six with the second in front"]),
         ("0 0 0 1 1 * 2030 5", ["has 8 fields", "seven with the year"]),
-        ("0 9 * * MON,", ["take out the comma", "day of week"]),
-        ("0 9 1,,2 * *", ["take out the comma", "day of month"]),
+        ("0 9 * * MON,", ["remove the trailing or doubled comma", "day of week"]),
+        ("0 9 1,,2 * *", ["remove the trailing or doubled comma", "day of month"]),
         ("60 * * * *", ["'60' is not possible for the minute (0-59)"]),
         ("61 * * * * *", ["'61' is not possible for the second (0-59)"]),
         ("* 24 * * *", ["'24' is not possible for the hour (0-23)"]),
