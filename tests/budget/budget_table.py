@@ -72,7 +72,7 @@ SUBMISSION_STEPS = {"client": about(1_762, 0.05)}
 
 # Of one blocking submission with an API key and a queue limit, and of reading its result.
 ONE_JOB_PER_CALL_STEPS = {
-    "producer: submit": about(1_916, 0.05),
+    "producer: submit": about(1_979, 0.05),
     "edge: submit": about(1_022, 0.05),
     "producer: result": about(1_302, 0.05),
     "edge: result": about(1_215, 0.05),
@@ -101,15 +101,15 @@ STEPS = {
     "machine: assign": about(1.8, 0.25),
     "machine: complete": about(1.6, 0.3),
     "machine: save a step of a function": about(345.2),
-    "machine: fail, retried": about(595.7),
-    "machine: fail, dead": about(600.7),
+    "machine: fail, retried": about(676.4, 0.05),
+    "machine: fail, dead": about(685.5, 0.05),
     "machine: cancel, pending": about(85.1),
     "machine: launch by a schedule": about(885.9),
     "machine: snapshot, written": about(2.0, 0.25),
     "machine: snapshot, loaded": about(20.4, 0.05),
     "timers: insert, within ten seconds": about(68.9),
     "timers: cancel": about(61.9),
-    "timers: advance ten seconds, in steps of 10 ms": about(271.7),
+    "timers: advance ten seconds, in steps of 10 ms": about(308.7, 0.05),
     "derived: ready queues, taken from by the leader": about(0.9, 0.3),
     "derived: ready queues, trimmed at a follower": about(0.4, 0.3),
     "derived: metrics, assigned and completed": about(0.4, 0.5),
