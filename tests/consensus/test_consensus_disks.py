@@ -280,6 +280,8 @@ def test_b8_a_full_disk_is_noticed_before_anything_is_promised(
     world.receive("b:1", HigherTerm(5))  # somebody else leads
     world.append("b:1", 5, (2, 1), command("y", 3, 5))
     assert (world.journal.term_at(3) == 5) is not guarded
+    world.disk.held = False  # A node whose term is not on disk never campaigns, guarded or not.
+    world.run()
     world.network.sent.clear()
     world.pass_time(2.0)
     asked = any(isinstance(m, PreVote) for _, m, _ in world.network.sent)
