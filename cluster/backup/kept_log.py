@@ -22,6 +22,7 @@ from typing import NamedTuple
 import msgspec
 
 from cluster.consensus.log.storage import FILES
+from cluster.consensus.snapshots.child import ERROR_BYTES, run_child
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
@@ -30,8 +31,9 @@ from quorate.wire.kept_log import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCED, record, 
 
 from .atomic_files import make_folder
 from .errors import BackupError
-from .replay_check import follows
 from .unpacking import DAMAGED, opened
+
+YES, NO = b"yes", b"no"
 
 # In an object store, the name also has the last index.
 NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")
@@ -39,6 +41,34 @@ NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")
 COPY = re.compile(r"log-(\d{20})(?:-\d{20})?-[0-9a-f]{16}")
 INDEX_MAX = 1 << 40  # Above any real index, so most random bytes cannot pass for an entry header.
 FILE_BYTES = 64 << 20
+
+
+# Tests whether a log entry directly follows a state, without changing that state.
+def follows(state: State, entry: bytes, digest: int) -> bool:
+    """Return whether applying `entry` gives the state this digest. The test runs in a forked
+    child, because a copy of millions of jobs may not fit in memory. Raises BackupError if the
+    child fails."""
+    reader, writer = os.pipe()
+    try:
+        child = os.fork()
+        if not child:
+            run_child(lambda: _try(state, entry, digest, writer), writer)
+    finally:
+        os.close(writer)
+    with os.fdopen(reader, "rb") as answers:
+        answer = answers.read(ERROR_BYTES)
+    if os.waitpid(child, 0)[1]:
+        message = answer.decode(errors="replace")
+        raise BackupError(
+            "the first entry after the restore target cannot be checked: "
+            f"{message or 'the child process was killed'}"
+        )
+    return answer == YES
+
+
+def _try(state: State, entry: bytes, digest: int, pipe: int) -> None:
+    apply(state, decode_batch(entry))
+    os.write(pipe, YES if state.digest == digest else NO)
 
 
 @dataclass(frozen=True)

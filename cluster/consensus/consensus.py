@@ -14,7 +14,6 @@ from concurrent.futures import Future
 
 from cluster.scratch import Scratch, ScratchError
 
-from .config_checks import check_settings
 from .core import Core
 from .counters import Counters
 from .guards import Guards
@@ -45,6 +44,7 @@ from .members.identity import Identity, cluster_id_of, cluster_key, new_identity
 from .members.members import NOBODY, MemberList, Standing
 from .members.roster import Roster
 from .network.listener import split_address
+from .pysyncobj_patches import now
 from .replication.commit_announcer import call_after_delay
 from .replication.transfer import give_way, transfer_leadership
 from .snapshots.file import SnapshotFile
@@ -52,10 +52,111 @@ from .snapshots.install import Installer, align, choose_snapshot, restore_in_bac
 from .snapshots.receive import Arrived, SnapshotReceiver
 from .snapshots.snapshotter import Snapshotter
 from .snapshots.store import SnapshotStore
-from .status import core_status
-from .ticker import Ticker
+
+# The longest idle sleep. A longer one could look like a stall (see `Core._note_stall`), and one
+# shorter than the heartbeat interval would wake an idle node needlessly.
+REST_SHARE = 1 / 4  # of the shortest election timeout
+
+ENTRY_BYTES_LIMIT = 16 << 20  # well below the frame limit and the engine's own splitting
 
 logger = logging.getLogger("quorate.consensus")
+
+
+# The single timer of a Raft node, which drives heartbeats, elections and timeouts.
+#
+# It fires often while work is in progress, and otherwise only when a heartbeat or election is due.
+# Incoming messages run the node immediately and do not wait for the timer.
+class Ticker:
+    """Calls `tick` when the timer fires. The run that `tick` triggers must call `plan` again."""
+
+    def __init__(self, host: Host, tick: Callable[[], None]) -> None:
+        self._host = host
+        self._tick = tick
+        self._timer: asyncio.TimerHandle | None = None
+        self._at = 0.0
+        # A hook for measuring event loop lag.
+        self.on_due: Callable[[float], None] = lambda due_at: None
+
+    def plan(self, core: Core) -> None:
+        """Schedule the next tick. Call this after every run, because deadlines may have changed."""
+        at, often_s = now(), self._host.timer_s
+        if self._timer is not None and self._at - at <= often_s:
+            return
+        delay_s = max(rest_s(core, at), often_s)
+        if self._timer is not None:
+            if at + delay_s >= self._at:
+                return
+            self._timer.cancel()
+        self._at = at + delay_s
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._due)
+
+    def _due(self) -> None:
+        self._timer = None
+        self.on_due(self._at)
+        self._tick()
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+def rest_s(core: Core, at: float) -> float:
+    """Return how long the node may sleep if no message arrives, or 0 while work is in progress."""
+    engine = core.engine
+    if engine.leader() is None or _has_work(core):
+        return 0.0
+    longest_s = core.config.election_min_ms / 1000 * REST_SHARE
+    due = engine.heartbeat_due_at() if engine.role() is Role.LEADER else engine.deadline
+    return min(due - at, longest_s)
+
+
+def _has_work(core: Core) -> bool:
+    """Return whether any operation in progress needs timeouts or further steps."""
+    return (
+        not core.journal.is_durable
+        or len(core.proposals) > 0
+        or len(core.reads) > 0
+        or core.engine.applied_index < core.appliable()
+        or core.replicator.lowest_sender_index() is not None
+    )
+
+
+# Collects the status of a running `Core` as plain values, for the status API and metrics.
+def core_status(core: Core) -> dict[str, object]:
+    engine, journal, members = core.engine, core.journal, core.roster.current
+    own = members.find(core.config.node_id)
+    return {
+        "node_id": core.config.node_id,
+        "term": engine.term,
+        "commit_index": core.known_commit_index(),
+        "applied_index": engine.applied_index,
+        "last_index": journal.last_index,
+        "durable_index": journal.durable_index,
+        "first_index": journal.first_index,
+        "log_bytes": journal.log_bytes,
+        "disk_silent_seconds": round(core.disk_watch.silent_s(), 3),
+        "proposals_waiting": len(core.proposals),
+        "members_epoch": members.epoch,
+        "standing": own.standing if own is not None else "none",
+        "voters": len(members.voters),
+        **core.counters.view(),
+    }
+
+
+# Validates the timeouts and sizes in a `ConsensusConfig` before the node starts.
+def check_settings(config: ConsensusConfig) -> None:
+    """Raise ConsensusStartError if the entry size limit or the timeouts are invalid."""
+    if not 0 < config.entry_bytes_max <= ENTRY_BYTES_LIMIT:
+        raise ConsensusStartError(
+            f"entry_bytes_max={config.entry_bytes_max} must be between 1 and {ENTRY_BYTES_LIMIT}"
+        )
+    if not 0 < config.heartbeat_ms * 3 < config.election_min_ms < config.election_max_ms:
+        raise ConsensusStartError(
+            f"heartbeat_ms={config.heartbeat_ms}, "
+            f"election_min_ms={config.election_min_ms} and "
+            f"election_max_ms={config.election_max_ms} do not fit: three heartbeats must "
+            "be shorter than election_min_ms, which must be shorter than election_max_ms"
+        )
 
 
 class Consensus:

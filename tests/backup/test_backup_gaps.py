@@ -7,9 +7,8 @@ from pathlib import Path
 import pytest
 from backup_rig import NODE_A, NODE_B, batches, keep, replayed
 
-from cluster.backup import BackupError, replay_check
-from cluster.backup.kept_log import Target, replay
-from cluster.backup.replay_check import follows
+from cluster.backup import BackupError, kept_log
+from cluster.backup.kept_log import Target, follows, replay
 from cluster.machine.commands import Batch, encode_batch
 from cluster.machine.state import State
 
@@ -52,6 +51,6 @@ def test_an_entry_that_cannot_be_tried_is_no_gap(
     def fail(state: State, batch: Batch) -> None:
         raise MemoryError("no room")
 
-    monkeypatch.setattr(replay_check, "apply", fail)
+    monkeypatch.setattr(kept_log, "apply", fail)
     with pytest.raises(BackupError, match=r"cannot be checked: .*no room"):
         follows(replayed(2), encode_batch(batches(3)[-1]), 0)

@@ -23,7 +23,7 @@ from quorate.wire.frames.from_node import Assignment
 from quorate.worker import job_tasks, runner
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.running import Running
-from quorate.worker.thread_calls import ThreadCalls
+from quorate.worker.watchdog import ThreadCalls
 
 GROUP = 4
 ROUNDS = 10

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from cluster.history import FinishedJob, PastAttempt
 from cluster.history import totals_writer as booking
-from cluster.history.buffer import Buffer
+from cluster.history.archive import Buffer
 from cluster.history.chunks import postings
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.record import Query

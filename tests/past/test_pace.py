@@ -8,7 +8,7 @@ import sys
 import pytest
 from past_rig import limited
 
-from cluster.insight.replay import progress_line as pace
+from cluster.insight.replay import recorded_log as pace
 from cluster.machine.commands import Batch, encode_batch
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.vitals import Vitals, descriptors, heap, memory
 from cluster.vitals.memory import Bound, bound_of, rss_bytes, used_bytes
-from cluster.vitals.resource_usage import Level
+from cluster.vitals.vitals import Level
 
 GIB = 1 << 30
 

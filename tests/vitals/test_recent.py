@@ -6,8 +6,8 @@ import asyncio
 import logging
 
 from cluster.vitals import Vitals
-from cluster.vitals.recent_logs import LINE_CHARACTERS_MAX, RecentLines
 from cluster.vitals.stacks import task_stacks, thread_stacks
+from cluster.vitals.vitals import LINE_CHARACTERS_MAX, RecentLines
 
 
 def test_the_last_lines_are_kept_and_no_more() -> None:

@@ -8,27 +8,31 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
-from itertools import islice
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from itertools import islice, takewhile
 from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.incident_commands import Turn, moves
 from cluster.actors.alerts.measures import Measures, note_step_ms
-from cluster.actors.alerts.missed_checkins import expect_unheard
-from cluster.actors.alerts.rankings import Rankings
 from cluster.actors.alerts.rules import EACH, WATCHES, is_about, is_for_each, is_reached, next_move
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
+from cluster.machine import views
 from cluster.machine.alerts.table import Alert, NoteSuccess
 from cluster.machine.base.tenant_quotas import prefix_owner
+from cluster.machine.checkins import HearCheckin, checkins
 from cluster.machine.levels import ISOLATION
 from cluster.machine.queues import MESSAGES
+from cluster.policy.checkin_times import expected_ms
 from cluster.projections.outcomes import Outcomes
 from cluster.raft_state import RaftState
+
+AT_ONCE = 500
 
 LOOK_S = 5.0
 OVERLAP_MS = 1_000  # An entry is applied slightly later than its timestamp.
@@ -37,6 +41,66 @@ REST, REST_S_MAX = 50, 60.0  # Pause for REST times the CPU time of a round, up 
 OF_TENANT_MAX = 100  # Open incidents per tenant.
 # With this many open incidents, a wildcard alert opens no more, to leave space for other alerts.
 FULL_FOR_ALL, FULL_FOR_TENANT = 500, 800
+
+
+# Finds the subjects that have reached the threshold of a wildcard alert. Each subject is measured
+# once, however many alerts watch it.
+class Ranking:
+    """The measured value of each subject, sorted by value. Subjects without a value are omitted."""
+
+    def __init__(self, values: dict[str, float]) -> None:
+        self._values = values
+        self._names = sorted(values)
+        self._ranked = sorted((-value, name) for name, value in values.items())
+
+    def reached(self, limit: float, beginning: str) -> Iterator[str]:
+        """Yield the names that start with `beginning` and whose value has reached `limit`."""
+        if not beginning:
+            highest = takewhile(lambda each: -each[0] >= limit, self._ranked)
+            return (name for _, name in highest)
+        first = bisect_left(self._names, beginning)
+        names = takewhile(lambda name: name.startswith(beginning), islice(self._names, first, None))
+        return (name for name in names if self._values[name] >= limit)
+
+
+class Rankings:
+    """Caches the rankings for one round of alert evaluation."""
+
+    def __init__(self, measures: Measures, slices: Slices) -> None:
+        self._measures = measures
+        self._slices = slices
+        self._known: dict[tuple[str, str, int, bool], Ranking] = {}
+
+    async def reached(self, alert: Alert) -> Iterator[str]:
+        """Return the subjects that have reached the threshold of a wildcard alert."""
+        # Alerts with the same key share a ranking.
+        cache_key = (alert.watch, alert.scope, alert.window_ms, alert.for_ms > 0)
+        ranking = self._known.get(cache_key)
+        if ranking is None:
+            values = {}
+            for name in self._measures.names(alert):
+                reading = self._measures.read(alert, name)
+                if reading is not None and reading.value > 0:
+                    values[name] = reading.value
+                await self._slices.step()
+            ranking = self._known[cache_key] = Ranking(values)
+        return ranking.reached(alert.limit, alert.subject.removesuffix(EACH))
+
+
+# Sets a new due time for check-ins that could not report because the cluster was down.
+async def expect_unheard(raft: RaftState, proposer: Proposer, clock: Clock) -> None:
+    """Propose the next due time of each such check-in. Raises the same errors as
+    `Proposer.propose`, and the next call handles the remaining check-ins."""
+    state, slices = raft.state, Slices(clock)
+    now_ms, days = max(clock.now_ms(), state.now_ms), views.calendar_days(state)
+    unheard = [row for row in checkins(state).rows() if row.unheard]
+    for start in range(0, len(unheard), AT_ONCE):
+        commands = []
+        for row in unheard[start : start + AT_ONCE]:
+            due_ms = expected_ms(row.plan, row.name, now_ms, days)
+            commands.append(HearCheckin(row.name, "unheard", due_ms))
+            await slices.step()
+        await proposer.propose_all(commands)
 
 
 class AlertWatch(Actor):

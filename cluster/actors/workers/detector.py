@@ -16,7 +16,6 @@ from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import Slices
-from cluster.actors.workers.liveness_timers import Watch
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
@@ -27,6 +26,8 @@ from cluster.machine.tables import Job
 from cluster.machine.time.wheel import OVERDUE_GRACE_MS
 from cluster.raft_state import RaftState
 
+SLOT_MS = 10
+
 log = logging.getLogger("quorate.detector")
 
 CHECK_S = 0.25
@@ -35,6 +36,39 @@ TOGETHER_MAX = 200  # Lost workers per batch of proposals.
 OVERDUE_MAX = 500  # Overdue attempts per batch of proposals.
 HELD_MAX_MS = 900_000  # An overdue attempt that keeps running is failed after this time anyway.
 NAMED_MAX = 20  # The most lost workers or jobs that one round names in the log.
+
+
+# A timer wheel for workers' liveness checks, so that the leader need not scan all workers.
+#
+# Each session is in the slot for the time at which it would count as lost. A heartbeat does not
+# move the session. When the slot is due, a session that is still alive moves to a later slot. So a
+# session costs one check per timeout period, however often it sends heartbeats.
+class Watch:
+    """Sessions by the time of their next liveness check, in monotonic milliseconds."""
+
+    def __init__(self, now_ms: int) -> None:
+        self._next = now_ms // SLOT_MS
+        self._slots: dict[int, list[Session]] = {}
+
+    def look_at(self, session: Session, due_ms: int) -> None:
+        """Schedule a check at or just after `due_ms`, unless an earlier check is scheduled."""
+        slot = max(-(-due_ms // SLOT_MS), self._next)
+        if session.look_slot is not None and self._next <= session.look_slot <= slot:
+            return
+        session.look_slot = slot
+        self._slots.setdefault(slot, []).append(session)
+
+    def due(self, now_ms: int) -> list[Session]:
+        """Remove and return the sessions whose check is due."""
+        found = []
+        last = now_ms // SLOT_MS
+        while self._next <= last:
+            for session in self._slots.pop(self._next, ()):
+                if session.look_slot == self._next:  # Otherwise it has moved to an earlier slot.
+                    session.look_slot = None
+                    found.append(session)
+            self._next += 1
+        return found
 
 
 class Detector(Actor):

@@ -9,17 +9,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from cluster.actors.dispatch.capacity import Capacity
 from cluster.actors.proposals.leadership_proof import LeadershipProof
 from cluster.actors.proposals.proposer import Awaited, Proposer
 from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Overloaded, Sink
 from cluster.actors.workers.completions import Completions, Report
-from cluster.actors.workers.deprioritisation import Troubles
 from cluster.actors.workers.failures import Verdicts
 from cluster.actors.workers.live_output import LiveJobOutput
-from cluster.actors.workers.outages import Outages
 from cluster.actors.workers.session import Session
 from cluster.actors.workers.stopping import asked_to_stop, held_by
 from cluster.clock import Clock
@@ -40,6 +38,11 @@ from cluster.machine.results import Registered, Rejected, Result, Settled
 from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
 
+KNOWN_MAX = 1_000  # lost workers
+
+FAILURES = 5  # Consecutive retryable failures that deprioritise a worker.
+LAST_S = 30.0
+
 log = logging.getLogger("quorate.workers")
 
 Attempts = list[tuple[int, int]]
@@ -47,6 +50,74 @@ Attempts = list[tuple[int, int]]
 TELL_MS = 2_000  # The time that a reconnected worker has to report its overrunning attempts.
 AT_ONCE = 2_000  # Attempts to process before yielding to the event loop.
 SEND_AWAY_S = 0.2  # How long to wait for a new leader, so that workers can be redirected to it.
+
+
+# Detects workers that were lost at the same time. A job can crash only its own worker, so such a
+# loss is not blamed on any job.
+class Outages:
+    def __init__(self, reconnect_grace_ms: int) -> None:
+        # A job that crashed one worker reaches the next only after the reconnect grace period.
+        self._together_ms = reconnect_grace_ms // 2
+        self._last_ms = -reconnect_grace_ms
+        self.jobs: dict[int, int] = {}  # The job count of each recently lost worker.
+
+    def takes(self, session: Session, sessions: Iterable[Session], jobs: int) -> bool:
+        """Record a lost worker that had `jobs` jobs, and return whether those jobs are blameless.
+        They are if other workers were lost at the same time, or if the guilty job was already
+        failed."""
+        self.jobs[session.worker_id] = jobs + session.has_culprit
+        if len(self.jobs) > KNOWN_MAX:
+            del self.jobs[next(iter(self.jobs))]
+        at_ms, last_ms = _went_ms(session), self._last_ms
+        self._last_ms = at_ms
+        return (
+            session.has_culprit
+            or abs(at_ms - last_ms) < self._together_ms
+            or any(
+                other.sink is None
+                and other is not session
+                and abs(other.gone_since_ms - at_ms) < self._together_ms
+                for other in sessions
+            )
+        )
+
+
+def _went_ms(session: Session) -> int:
+    return session.gone_since_ms if session.sink is None else session.seen_ms
+
+
+# Temporarily deprioritises workers that fail jobs or lag.
+#
+# A worker with a full disk fails its jobs at once, so it always has free slots and would attract
+# most new jobs. A deprioritised worker still gets jobs when all others are full. If the jobs are at
+# fault, all workers are deprioritised, which changes nothing.
+class Troubles:
+    def __init__(self, failures: dict[int, int], follow: Callable[[Session], None]) -> None:
+        """`failures` counts consecutive failures by worker id, and is reset elsewhere on a success.
+        `follow` is called with a session whose priority has changed."""
+        self._failures = failures
+        self._follow = follow
+
+    def failed(self, session: Session, errors: Sequence[AttemptError]) -> None:
+        count = sum(error.retryable and not error.postpones for error in errors)
+        if not count:
+            return
+        count += self._failures.get(session.worker_id, 0)
+        self._failures[session.worker_id] = count
+        if count >= FAILURES:
+            self.lags(session)
+
+    def lags(self, session: Session) -> None:
+        if session.is_last:
+            return
+        session.is_last = True
+        self._follow(session)
+        asyncio.get_running_loop().call_later(LAST_S, self._ends, session)
+
+    def _ends(self, session: Session) -> None:
+        session.is_last = False
+        self._failures.pop(session.worker_id, None)
+        self._follow(session)
 
 
 class WorkerRegistry:

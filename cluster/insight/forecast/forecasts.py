@@ -14,10 +14,12 @@ import signal
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
+from operator import add
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.consensus.snapshots.child import ERROR_BYTES, run_child
 from cluster.history import worker_counts as crews
@@ -30,8 +32,7 @@ from cluster.insight.forecast.child_jobs import Traces, live_runs, read_traces
 from cluster.insight.forecast.exclusions import UnknownNameError, require_known
 from cluster.insight.forecast.run_statistics import DAYS, Usual
 from cluster.insight.forecast.simulation_input import look
-from cluster.insight.forecast.simulation_results import Told, tell
-from cluster.insight.forecast.visibility import seen
+from cluster.insight.forecast.simulation_results import QueueTold, Told, tell
 from cluster.insight.forecast.worker_patterns import Shifts
 from cluster.insight.forecast.workforce import ANYBODY, UnknownPoolError, Viewer, Wanted, Workforce
 from cluster.machine.state import State
@@ -40,6 +41,9 @@ if TYPE_CHECKING:
     from cluster.history import History
     from cluster.history.store import Store
     from cluster.raft_state import RaftState
+
+LISTED_MAX = 1_000  # queues, and runs of schedules and workflows
+ELSEWHERE = "too little is known of the jobs that it waits for"
 
 TIME_S = 20.0  # for one forecast; a million jobs take about two seconds
 MORE_BYTES_MAX = 512 << 20  # memory that the child may use beyond the node's
@@ -50,6 +54,34 @@ LANES_MAX = 50  # whose last job is looked up for its priority
 PAGES_MAX = 3
 GOOD = b"+"
 REFUSALS = {"-": UnknownPoolError, "?": UnknownNameError}
+
+
+# Filters a forecast to what the caller may see, and truncates it.
+#
+# This runs in the child process, so the event loop never handles tens of thousands of queues.
+def seen(told: Told, viewer: Viewer) -> Told:
+    """Returns the queues and runs that the viewer may see, most urgent first, with their total
+    backlog."""
+    sees = viewer.sees
+    queues = [each for each in told.queues if sees is None or sees.have(each.queue)]
+    runs = [each for each in told.runs if sees is None or all(map(sees.have, each.queues))]
+    for run in runs:
+        # the texts would reveal hidden task names
+        if sees is not None and not all(map(sees.have, run.needs)):
+            run.unknown, run.few = [ELSEWHERE] if run.unknown else [], []
+    waits = [0] * max((len(each.waits) for each in queues), default=0)
+    for each in queues:
+        waits = [*map(add, waits, map(add, each.waits, each.delayed))]
+    queues = [each for each in queues if each.most]
+    queues.sort(key=_urgency)
+    runs.sort(key=lambda each: (each.in_time is not False, each.start_ms))
+    for each in queues[:LISTED_MAX]:
+        each.left, each.waits, each.delayed = each.waits[-1], [], []
+    return replace(told, queues=queues[:LISTED_MAX], runs=runs[:LISTED_MAX], waiting=waits)
+
+
+def _urgency(each: QueueTold) -> tuple[bool, int, int]:
+    return each.empty_ms is not None, -each.waits[-1], -each.waiting
 
 
 class ForecastError(Exception):

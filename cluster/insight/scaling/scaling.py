@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterable
 from heapq import nsmallest
 from typing import TYPE_CHECKING, NamedTuple
@@ -12,7 +13,6 @@ from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.insight.scaling.demand import Lot, waiting
-from cluster.insight.scaling.lead_times import MAX_MS, Lead
 from cluster.insight.scaling.needs import Need, needs
 from cluster.insight.scaling.pool_identity import LabelledPools, SameCode
 from cluster.insight.scaling.run_times import Read, RunTimes
@@ -30,6 +30,12 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.raft_state import RaftState
 
+ASSUMED_MS = 60_000
+MIN_MS, MAX_MS = 15_000, 600_000
+KEPT = 3  # measurements kept per pool; the longest is used
+
+SATISFIED, MEASURED = 0, -1
+
 PAUSE_MS = 1_000
 IDLE_FACTOR = 50  # computing takes at most a fiftieth of the time, per target
 TARGETS_MAX = 5  # target waits whose results are cached
@@ -37,6 +43,36 @@ POOLS_SHOWN_MAX = 100  # in metrics
 
 Writer = Callable[[], Iterable["Metric"]]
 Needs = dict[PoolKey, Need]
+
+
+# Measures how long new workers take to start, which sets how far ahead scaling looks for work.
+class Lead:
+    """Startup lead times by pool. They exist only in the leader's memory, so a failover resets
+    them."""
+
+    def __init__(self) -> None:
+        # when more workers were first wanted, or SATISFIED or MEASURED
+        self._asked_ms: dict[PoolKey, int] = {}
+        self._took_ms: dict[PoolKey, deque[int]] = {}
+
+    def of(self, pool: PoolKey) -> int:
+        return max(self._took_ms.get(pool, (ASSUMED_MS,)))
+
+    def see(self, found: dict[PoolKey, Need], now_ms: int) -> None:
+        """Records which pools want more workers, and measures the delay when one has registered."""
+        for gone in self._asked_ms.keys() - found.keys():
+            del self._asked_ms[gone]
+            self._took_ms.pop(gone, None)
+        for key, need in found.items():
+            asked_ms = self._asked_ms.get(key, SATISFIED)
+            if need.wanted_workers() <= need.pool.workers:
+                self._asked_ms[key] = SATISFIED
+            elif asked_ms == SATISFIED:
+                self._asked_ms[key] = now_ms
+            elif asked_ms != MEASURED and need.pool.newest_ms > asked_ms:
+                took_ms = min(max(need.pool.newest_ms - asked_ms, MIN_MS), MAX_MS)
+                self._took_ms.setdefault(key, deque(maxlen=KEPT)).append(took_ms)
+                self._asked_ms[key] = MEASURED
 
 
 class _CachedNeeds(NamedTuple):

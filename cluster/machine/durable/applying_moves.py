@@ -4,17 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Container
 
+from msgspec import json
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.registry import reduces
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.steps import Steps, at_once
 from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.answering import ask
-from cluster.machine.durable.child_calls import call, close
-from cluster.machine.durable.continue_as_new import note_unclaimed, renew
+from cluster.machine.durable.child_calls import call, cancel_calls, close
+from cluster.machine.durable.questions import (
+    ANSWERED,
+    AnswerQuestion,
+    Question,
+    TellQuestion,
+    questions,
+)
 from cluster.machine.durable.retrying_steps import begin
 from cluster.machine.durable.step_journal import (
+    ANSWER,
+    HEARD,
     OWN,
     AdvanceFunctions,
     Await,
@@ -25,25 +33,119 @@ from cluster.machine.durable.step_journal import (
     GiveBack,
     Leave,
     MailboxMove,
+    Record,
     Renew,
     Save,
     Says,
     Wait,
 )
 from cluster.machine.durable.table import Functions
-from cluster.machine.durable.waking import functions, next_event, take_event
+from cluster.machine.durable.waking import end_wait, functions, next_event, take_event
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import has_stopped
 from cluster.machine.jobs.ending.failed_attempts import cancelled_for, suspend_attempt
-from cluster.machine.jobs.job_transitions import cancel_one
+from cluster.machine.jobs.job_transitions import cancel_one, create_group
 from cluster.machine.mailboxes import delivery
-from cluster.machine.results import PerJob, Rejected, Result
+from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.results import DONE, PerJob, Rejected, Result
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from quorate.wire.durable import JOB_BYTES_MAX, STEPS_MAX
+from quorate.wire.durable import JOB_BYTES_MAX, STEPS_MAX, UNCLAIMED_EVENT
+
+# Prefix of a record number in `Function.heard`. The value is the attempt that gave the event back.
+# No event name contains this character.
+UNCLAIMED = "\t"
 
 MOVES_PER_STEP = 500
+
+
+# Restarts an endless function with an empty journal (continue-as-new), to bound its size.
+def note_unclaimed(row: Function, attempt: int, number: int) -> Rejected | int:
+    """Note that the event in the record of this number reached only a cancelled wait."""
+    record = row.records[number - 1] if number <= len(row.records) else None
+    if record is None or record.kind != HEARD or record.event.startswith(MAILBOX):
+        return Rejected.NOT_READY
+    row.heard = {**(row.heard or {}), f"{UNCLAIMED}{number}": attempt}
+    return 0
+
+
+def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
+    """Return the events that this attempt gave back, as the first records of the next round.
+
+    The function's next wait for such an event takes it over. Events that earlier attempts gave back
+    are ignored, because a replay may have taken another path.
+    """
+    heard = row.heard or {}
+    noted = {int(key[1:]): by for key, by in heard.items() if key.startswith(UNCLAIMED)}
+    if not noted:
+        return ()
+    row.heard = {key: value for key, value in heard.items() if not key.startswith(UNCLAIMED)}
+    records = (each for n, each in enumerate(row.records, 1) if noted.get(n) == attempt)
+    return tuple(
+        replace(record, name=json.encode((UNCLAIMED_EVENT, number)), began=0)
+        for number, record in enumerate(records, 1)
+    )
+
+
+def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effects) -> None:
+    """Restart the function with a new payload. Open calls are cancelled, and completed calls will
+    never be undone, even if the function fails later."""
+    table = functions(state)
+    at_once(cancel_calls(state, job.id, "began again without it", effects))
+    state.tables.callers.let_go(job.id)
+    table.by_job[job.id] = row
+    table.close_all(job.id)
+    table.put_records(row, _take_unclaimed(row, job.attempt))
+    delivery.begin_again(state, job)
+    row.restarts, row.away = row.restarts + 1, 0
+    job.payload, job.failures = payload, 0
+    suspend_attempt(state, job, state.now_ms, effects)
+
+
+# Opens questions to people, creates their notification jobs, and records their answers.
+def ask(state: State, job: Job, wait: Wait, question: Question) -> Wait:
+    """Store a new question, and return the wait with the id of that question set."""
+    number = state.next_job_id  # Questions take their ids from the sequence of job ids.
+    state.next_job_id += 1
+    questions(state).put(
+        replace(
+            question, id=number, job_id=job.id, wait=wait.number, queue=job.kind.spec.queue,
+            asked_ms=state.now_ms, due_ms=wait.due_ms, told=0, message=0,
+            tell_ms=max(state.now_ms, 1) if question.to else 0,
+        )
+    )  # fmt: skip
+    return replace(wait, question=number)
+
+
+@reduces(AnswerQuestion)
+def answer(state: State, command: AnswerQuestion, effects: Effects) -> Result:
+    table = questions(state)
+    row = table.find(command.question_id)
+    if row is None:
+        return Rejected.UNKNOWN
+    if row.end or (row.due_ms and row.due_ms <= state.now_ms):
+        return Rejected.ENDED
+    function = functions(state).by_job[row.job_id]
+    wait = function.wait(row.wait)
+    assert wait is not None, "an open question has no wait"
+    table.end(row.id, ANSWERED, command.by, state.now_ms)
+    end_wait(state, function, wait, ANSWER, command.value, effects, command.by)
+    return DONE
+
+
+@reduces(TellQuestion)
+def tell(state: State, command: TellQuestion, effects: Effects) -> Result:
+    table = questions(state)
+    row = table.find(command.question_id)
+    if row is None or row.end or row.told != command.told:
+        return Rejected.STALE_VERSION
+    told, message = row.told, row.message
+    if command.messages is not None:
+        message = create_group(state, command.messages, effects)[-1]
+        told += 1
+    table.put(replace(row, told=told, message=message, tell_ms=command.next_ms))
+    return DONE
 
 
 @reduces(AdvanceFunctions)

@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 from cluster.plan import Missed, Plan
 from cluster.policy.timing.calendars import Calendars
-from cluster.policy.timing.missed_ranges import Records
 from cluster.policy.timing.walk import (
     Occurrence,
     Omitted,
@@ -24,6 +23,8 @@ from cluster.policy.timing.walk import (
     walk,
     walk_in_steps,
 )
+
+RECORDS_MAX = 100  # Beyond this number, occurrences merge into the last record of their reason.
 
 ON_TIME_MS = 60_000  # a failover is not a missed run
 COUNTED_MAX = 100_000  # Occurrences beyond this number are recorded as uncounted.
@@ -36,6 +37,39 @@ PAUSED, UNCOUNTED = "paused", "uncounted"
 Steps = Generator[None, None, None]
 Row = tuple[str, int, int, int]  # reason, first, last, how many
 DROPPED = {"skip": CATCHUP_SKIP, "one": MERGED, "all": BOUND}
+
+
+# Compresses occurrences that are not launched into a few records: reason, first, last, count.
+class Records:
+    """Collects missed occurrences in order, merging consecutive ones that have the same reason."""
+
+    __slots__ = ("_of_reason", "_rows")
+
+    def __init__(self) -> None:
+        self._rows: list[tuple[str, int, int, int]] = []
+        self._of_reason: dict[str, int] = {}
+
+    def add(self, reason: str, first_ms: int, last_ms: int, count: int = 1) -> None:
+        """Add a range of occurrences, which must be later than all that were added before."""
+        rows = self._rows
+        place = len(rows) - 1
+        if place >= 0 and rows[place][0] != reason:
+            place = self._of_reason.get(reason, -1) if place + 1 >= RECORDS_MAX else -1
+        if place >= 0:
+            _, start_ms, _, before = rows[place]
+            rows[place] = (reason, start_ms, last_ms, before + count)
+        else:
+            self._of_reason[reason] = len(rows)
+            rows.append((reason, first_ms, last_ms, count))
+
+    def take(self) -> list[tuple[str, int, int, int]]:
+        """Remove and return all rows."""
+        rows, self._rows = self._rows, []
+        self._of_reason = {}
+        return rows
+
+    def all(self) -> list[Missed]:
+        return [Missed(*row) for row in self._rows]
 
 
 class Decision(NamedTuple):

@@ -12,6 +12,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import signal
+import threading
 import time
 import traceback
 from collections.abc import Callable
@@ -22,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...application.context import Context, current
+from ...application.durable.thread_call import ThreadCall
 from ...errors import RETRY_LATER_SECONDS_MAX, QuorateError, RetryLater
 from ...wire.parsing.limits import CHECKPOINT_BYTES_MAX
 from . import builtin, ids, plans, records, signals, states
@@ -31,13 +34,13 @@ from .exceptions import (
     OperationalError,
     Reject,
     Retry,
+    SoftTimeLimitExceeded,
     TaskRevokedError,
     exception_of,
 )
 from .graph import WorkerSender, is_temporary
 from .request import Message, Request, running
 from .serialization import decode, encode
-from .soft_limit import call_within
 
 if TYPE_CHECKING:
     from .app.task import Task
@@ -47,6 +50,39 @@ logger = logging.getLogger("quorate.celery")
 REQUEUE_SECONDS = 1.0
 SOON_SECONDS = 1.0
 DEFER_SECONDS_MAX = 3_600.0  # The longest wait of a finished task to send its successors.
+
+
+# Enforces a soft time limit by raising an exception that the task may catch.
+#
+# In the main thread, as in a pool process, a signal raises the exception and also interrupts a
+# blocking call. In other threads, the exception is raised at the next Python instruction.
+def call_within(seconds: float | None, function: Callable[[], Any]) -> Any:
+    """Calls the function, and raises SoftTimeLimitExceeded inside it after `seconds`."""
+    if not seconds:
+        return function()
+    if threading.current_thread() is threading.main_thread() and hasattr(signal, "setitimer"):
+        return _by_signal(seconds, function)
+    call = ThreadCall(function, SoftTimeLimitExceeded)
+    timer = threading.Timer(seconds, call.interrupt)
+    timer.daemon = True
+    timer.start()
+    try:
+        return call()
+    finally:
+        timer.cancel()
+
+
+def _by_signal(seconds: float, function: Callable[[], Any]) -> Any:
+    def on_alarm(number: int, frame: Any) -> None:
+        raise SoftTimeLimitExceeded
+
+    before = signal.signal(signal.SIGALRM, on_alarm)
+    signal.setitimer(signal.ITIMER_REAL, seconds)
+    try:
+        return function()
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
 
 
 class Replaced(BaseException):

@@ -13,20 +13,70 @@ import logging
 import os
 import sys
 from importlib import import_module
+from threading import Thread
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from ...application.watchers import watch
+import msgspec
+
+from ...application.watchers import Outcome as Ended
+from ...application.watchers import Watcher, watch
 from ...application.worker_defaults import WorkerFlags
 from ...clients.texts.log_lines import TEXT, JsonLines
-from . import beat, limits, signals
-from .losses import Losses, are_heard
+from . import beat, limits, signals, states
+from .exceptions import LOST, TIMEOUT, exception_of
+from .execution import ExceptionInfo, Kept, Outcome, request_of_job, tell
+from .request import Message, running
 
 if TYPE_CHECKING:
+    from ...application.context import Context
     from .app import Celery
+    from .app.task import Task
+
+logger = logging.getLogger("quorate.celery")
 
 # The settings from Celery's command line as JSON, for pool processes that are not forked.
 SETTINGS_VARIABLE = "_QUORATE_CELERY_SETTINGS"
+
+
+# Calls `on_failure` and sends `task_failure` for tasks that cannot do so themselves, because their
+# process has died or was killed at the time limit.
+class Losses(Watcher):
+    """Watches for failed jobs in the main process of a worker that has a process pool."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+
+    def failed(self, context: Context, error_type: str, message: str, outcome: Ended) -> None:
+        """Reports a crash or a timeout in a new thread, because receivers may block."""
+        task = self._app.tasks.get(context.name)
+        if task is not None and outcome == "failed" and error_type in (TIMEOUT, *LOST):
+            error = exception_of(error_type, message)
+            Thread(target=self._report, args=(task, context, error), daemon=True).start()
+
+    def _report(self, task: Task, context: Context, error: BaseException) -> None:
+        try:
+            client, thread = self._app.scheduler.sync_parts()
+            payload: Any = thread.call(client.jobs.get(context.job_id)).payload
+            request = request_of_job(task, msgspec.convert(payload, Message), context, Kept())
+            with running(task, request):
+                tell(task, request, Outcome(states.FAILURE, error, ExceptionInfo(error)))
+        except Exception:
+            logger.exception(
+                "%s: on_failure and task_failure could not be called for job %s",
+                task.name,
+                context.job_id,
+            )
+
+
+def are_heard(app: Celery) -> bool:
+    """Returns whether any task overrides `on_failure`, or `task_failure` has a receiver."""
+    from .app.task import Task
+
+    hooks = (type(task).on_failure for task in app.tasks.values())
+    return bool(signals.task_failure.receivers) or any(
+        hook is not Task.on_failure for hook in hooks
+    )
 
 
 class Lifecycle:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -10,6 +10,7 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.core import checks
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils import timezone
 
 from ...application.annotations import header_of
@@ -18,13 +19,39 @@ from ...clients.views import JobView
 from ...errors import NotFound, QuorateError, Unavailable
 from .calls import Call, find_task, job_priority, name_in, new_id
 from .clients import scheduler_for
-from .commits import after_commit, open_transactions
 from .options import FOR_WORKERS, options_of, read_options
 from .outbox import written_result
 from .results import result, result_of
 from .tasks_api import BaseTaskBackend, InvalidTaskBackend, TaskResultDoesNotExist, signal
 
 JOB_ID_DIGITS_MAX = 18
+
+
+# Runs a callback after the caller's open Django transactions have committed.
+def open_transactions() -> list[str]:
+    """Returns the aliases of the databases with an open transaction. Transactions of Django's
+    `TestCase` count only if there are no others, and then only one of them."""
+    open_ones = [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
+    own = [
+        each.alias
+        for each in open_ones
+        if any(not getattr(block, "_from_testcase", False) for block in each.atomic_blocks)
+    ]
+    of_tests = sorted((each.alias for each in open_ones), key=lambda name: name != DEFAULT_DB_ALIAS)
+    return own or of_tests[:1]
+
+
+def after_commit(aliases: list[str], do: Callable[[], None]) -> None:
+    """Calls `do` once all these databases have committed, and never if one rolls back."""
+    left = set(aliases)
+
+    def committed(alias: str) -> None:
+        left.discard(alias)
+        if not left:
+            do()
+
+    for alias in aliases:
+        transaction.on_commit(lambda alias=alias: committed(alias), using=alias)
 
 
 class TaskBackend(BaseTaskBackend):

@@ -8,8 +8,10 @@ becomes a new schedule and the old one is paused, so that the two never both run
 from __future__ import annotations
 
 import re
+from base64 import b64encode
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from difflib import SequenceMatcher
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Literal
 from unicodedata import normalize
 
@@ -17,11 +19,24 @@ import msgspec
 
 from ...wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from ...wire.parsing.schedule_fields import SCHEDULE_ID
-from .contents import CONTENT, changes, content, name_part, name_tag, short_hash
 from .planned import ABOUT, OFF, Planned
 
 if TYPE_CHECKING:
     from ...wire.schedules import ScheduleView
+
+CONTENT = "imported-as:"  # followed by a hash of the name and a short hash of each part
+HASH_CHARACTERS = 4  # 24 bits; all parts together have to fit into a tag
+ABSENT = "." * HASH_CHARACTERS
+
+# Fields that are updated together. Add new parts at the end, because stored tags use this order.
+PARTS = (
+    ("schedule", "every_seconds", "anchor", "at", "any_of", "timezone"), ("name",), ("payload",),
+    ("tags",), ("overlap",), ("catchup",), ("max_retries",), ("timeout_seconds",), ("requires",),
+    ("queue",), ("priority",), ("jitter_seconds",), ("paused", "note"), ("retry",),
+    ("total_timeout_seconds",), ("catchup_window_seconds",), ("resources",), ("start_at",),
+    ("end_at",), ("max_executions",), ("on_success",), ("queue_timeout_seconds",), ("dst",),
+)  # fmt: skip
+_KNOWN = frozenset(name for part in PARTS for name in part)
 
 SOURCE = "imported-from:"
 LEFT = "it left"  # starts the stored note of a schedule that an import has paused
@@ -30,6 +45,52 @@ ALIKE_CHARACTERS_MAX = 1_000
 NAME_CHARACTERS_MAX = 40  # of an id that is made of a comment or command
 
 Key = Callable[[Mapping[str, Any]], Any]
+
+
+# A fingerprint of an imported entry, stored as a tag of its schedule.
+#
+# The next import compares fingerprints to see what changed in the source, and updates only those
+# parts. Changes that were made by hand in the meantime, such as a calendar or more retries, are
+# kept.
+def content(each: Planned) -> str:
+    """The fingerprint tag of an entry."""
+    assert each.body.keys() <= _KNOWN, each.body.keys() - _KNOWN
+    hashes = "".join(_of_part({n: each.body[n] for n in part if n in each.body}) for part in PARTS)
+    return f"{name_tag(each.name)}-{hashes.rstrip('.')}"
+
+
+def name_tag(name: str) -> str:
+    """The prefix of the fingerprint tag of an entry with this name."""
+    return f"{CONTENT}{short_hash(name)[:8]}"
+
+
+def name_part(tag: str) -> str:
+    return tag.rpartition("-")[0]
+
+
+def changes(before: str, after: str, body: Mapping[str, Any]) -> dict[str, Any]:
+    """The fields that differ between two fingerprints, with their values in `body`, or None if they
+    were removed. Without an old fingerprint, only timing, task and payload are updated."""
+    old, new = (tag.rpartition("-")[2] for tag in (before, after))
+    found: dict[str, Any] = {}
+    for at, part in enumerate(PARTS if old else PARTS[:3]):
+        here = slice(at * HASH_CHARACTERS, (at + 1) * HASH_CHARACTERS)
+        if (old[here] or ABSENT) != (new[here] or ABSENT):
+            found |= {name: body.get(name) for name in part}
+    return found
+
+
+def short_hash(value: Any) -> str:
+    return _digest(value, 6).hex()
+
+
+def _of_part(fields: Mapping[str, Any]) -> str:
+    return b64encode(_digest(fields, 3), b"_+").decode() if fields else ABSENT
+
+
+def _digest(value: Any, size: int) -> bytes:
+    raw = msgspec.json.encode(value, order="deterministic")
+    return blake2b(raw, digest_size=size).digest()
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import socket
+import sqlite3
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -19,11 +20,13 @@ from contextlib import contextmanager, suppress
 from math import ceil, inf
 from typing import TYPE_CHECKING, Any
 
-from .patience import execute_patiently
 from .table import MYSQL, POSTGRESQL, SQLITE, DatabaseError, told
 
 if TYPE_CHECKING:
     from .databases import Database
+
+PATIENCE_SECONDS = 5.0
+PAUSE_MIN_SECONDS, PAUSE_MAX_SECONDS, PAUSE_GROWS = 0.000_05, 0.005, 1.01
 
 LOCK_SECONDS = 2.0
 STATEMENT_SECONDS = 8.0
@@ -31,6 +34,25 @@ IDLE_SECONDS = 10.0  # between two statements of a transaction
 SILENCE_SECONDS = 10.0
 MYSQL_IDLE_SECONDS = 30  # MySQL cannot limit idle transactions, only idle connections
 SQLITE_STEPS = 100_000  # of its virtual machine, between two checks of the clock
+
+
+# Retries a statement until a SQLite database is unlocked.
+#
+# SQLite's own busy handler backs off to ten attempts a second. A program that writes back to back
+# frees the lock for only a tenth of a millisecond, so it would starve a relay for seconds.
+def execute_patiently(cursor: Any, statement: str, values: Sequence[Any]) -> None:
+    """Executes a statement, retrying while the database is locked. A locked attempt has no
+    effect."""
+    give_up_at, pause_seconds = time.monotonic() + PATIENCE_SECONDS, PAUSE_MIN_SECONDS
+    while True:
+        try:
+            cursor.execute(statement, values)
+            return
+        except sqlite3.OperationalError as error:
+            if "locked" not in str(error) or time.monotonic() > give_up_at:
+                raise
+        time.sleep(pause_seconds)
+        pause_seconds = min(pause_seconds * PAUSE_GROWS, PAUSE_MAX_SECONDS)
 
 
 class Locked(DatabaseError):

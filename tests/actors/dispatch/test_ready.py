@@ -15,8 +15,7 @@ from cluster.actors.dispatch.queues.arrivals import (
 from cluster.actors.dispatch.queues.headroom import Room
 from cluster.actors.dispatch.queues.lane_heaps import LaneHeaps
 from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Span
-from cluster.actors.dispatch.queues.ready import Entry, Lane, ReadyQueues
-from cluster.actors.dispatch.queues.requirement_lanes import KEPT_MIN
+from cluster.actors.dispatch.queues.ready import KEPT_MIN, Entry, Lane, ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.effects import Effects

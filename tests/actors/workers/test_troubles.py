@@ -7,7 +7,7 @@ import asyncio
 from actor_rig import FakeSink, Rig, virtual
 
 from cluster.actors.services import AttemptError
-from cluster.actors.workers.deprioritisation import FAILURES, LAST_S
+from cluster.actors.workers.registry import FAILURES, LAST_S
 
 
 async def fail(rig: Rig, worker_id: int, sink: FakeSink, count: int) -> None:

@@ -29,7 +29,7 @@ from cluster.consensus import ConsensusStartError
 from cluster.consensus.counters import Counters
 from cluster.consensus.network.handshake import MAGIC, PROOF_BYTES, Handshake
 from cluster.consensus.network.listener import Listener, is_loopback
-from cluster.consensus.network.pending import PENDING_MAX, PendingConnections, source_of
+from cluster.consensus.network.mesh import PENDING_MAX, PendingConnections, source_of
 from cluster.consensus.network.wire import FRAME, encode_frame
 
 # Pending connections ---------------------------------------------------------------------------

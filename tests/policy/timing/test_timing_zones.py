@@ -9,8 +9,7 @@ import random_crons
 from timing_helpers import at
 
 from cluster.policy.timing import RELEASES, TimingError, local_text
-from quorate.wire.parsing.timing.zone_hints import ABBREVIATIONS, EXAMPLES
-from quorate.wire.parsing.timing.zones import zone
+from quorate.wire.parsing.timing.zones import ABBREVIATIONS, EXAMPLES, zone
 
 DAY_S = 86_400
 

@@ -16,7 +16,7 @@ from docker_server import DockerServer, docker_at
 
 from quorate.contrib.engines import base
 from quorate.contrib.engines.containers.api import EngineApi, require_engine
-from quorate.contrib.engines.containers.logins import HUB, login_headers
+from quorate.contrib.engines.containers.engine import HUB, login_headers
 from quorate.contrib.engines.containers.spec import ContainerRules
 from quorate.errors import NonRetryable, PayloadInvalid, QuorateError, RetryLater
 from quorate.executors import BUILT_IN, Tools

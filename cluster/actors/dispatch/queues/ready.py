@@ -8,9 +8,13 @@ could not assign must be given back.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, groupby
+from operator import attrgetter
+from typing import TYPE_CHECKING, Protocol, TypeVar
+from weakref import ref
 
 from cluster.actors.dispatch.queues.arrivals import Arrival, Arrivals, has_left, have_none, kind_of
 from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes
@@ -24,23 +28,32 @@ from cluster.actors.dispatch.queues.lane_heaps import (
     is_empty,
     room_of,
 )
-from cluster.actors.dispatch.queues.lane_listeners import Listener, Served
-from cluster.actors.dispatch.queues.lane_table import LaneTable
-from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, Span
+from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Entry, HeadKey, Lane, Span
 from cluster.actors.dispatch.queues.position import Paces, jobs_before
 from cluster.actors.dispatch.queues.ranked import Order, new_lane, ordered_anew
-from cluster.actors.dispatch.queues.requirement_lanes import Placed
-from cluster.actors.dispatch.queues.sorting import Needs, all_by_moment, by_level, needs_of
+from cluster.machine.access.tenant_task_names import OF_TENANT
 from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.table import JobKeys, KeyRow
 from cluster.machine.limits.table import Limit
-from cluster.machine.queues import EVERY, Controls
+from cluster.machine.queues import EVERY, Control, Controls
 from cluster.machine.state import State
 from cluster.machine.tables import Block, Job
 from cluster.machine.workers.placement import Wants
 from cluster.policy.dispatch import Facts, may_start
+
+if TYPE_CHECKING:
+    from cluster.actors.dispatch.queues.lane_heaps import AnyLane
+
+Needs = tuple[bool, Wants | None]  # Whether a job has keys, and its worker requirements.
+Level = tuple[tuple[str, str], Needs, int]  # ((queue, task), the kind of lane, priority)
+
+KEPT_MIN = 100
+LOOKS_AT_ONCE = 3_000  # The budget of one call for finding stale jobs.
+
+LaneKey = tuple[str, str]
+T = TypeVar("T")
 
 __all__ = ["Entry", "HeadKey", "Lane", "ReadyQueues", "Span"]
 
@@ -50,6 +63,130 @@ NO_ORDER = Order()
 MANY = 100  # Larger batches are added by spec instead of one by one.
 NEWS_MAX = 1_000
 LANES_KEPT_MIN = 1_000  # Above this many lanes, the empty ones are dropped.
+
+
+# Groups and sorts ready jobs that are not simply appended, after an undo or for a rebuild.
+def needs_of(keyed: Mapping[int, KeyRow], job_id: int) -> Needs:
+    row = keyed.get(job_id)
+    return (False, None) if row is None else (True, row.wants)
+
+
+def by_level(
+    entries: Sequence[Job | Block], keyed: Mapping[int, KeyRow]
+) -> dict[Level, list[Entry]]:
+    """Group the entries that are still ready by lane and priority."""
+    found, needs = defaultdict[Level, list[Entry]](list), partial(needs_of, keyed)
+    for entry in entries:
+        lane, priority = entry.kind.lane, entry.kind.spec.priority
+        if isinstance(entry, Block):
+            for job_needs, part in Span(entry).parts(needs):
+                found[lane, job_needs, priority].append(part)
+        elif entry.state == lifecycle.READY:
+            found[lane, needs(entry.id), priority].append(entry)
+    return found
+
+
+def all_by_moment(state: State) -> Iterator[list[Job | Block]]:
+    """Yield all ready entries by due time and id. Many small sorts replace one large sort, which
+    would hold the GIL for too long."""
+    by_moment, jobs = defaultdict[int, list[Job | Block]](list), state.tables.jobs
+    for entry in chain(jobs.all_rows(), jobs.blocks.values()):
+        if entry.state == lifecycle.READY:
+            by_moment[entry.run_at_ms].append(entry)
+    for moment in sorted(by_moment):
+        yield sorted(by_moment[moment], key=attrgetter("id"))
+
+
+# Holds the lanes of jobs with worker requirements: one lane per distinct set of requirements.
+class Placed(dict[Wants, KeyedLane]):
+    """The lanes of one queue and task, by their worker requirements."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._gone, self._gone_max = 0, STALE_ROWS_MIN  # Counts possibly stale jobs.
+        self._left = 0
+        self._kept_max = KEPT_MIN  # At this many lanes, the empty ones are dropped.
+        self._unseen: list[KeyedLane] = []
+
+    def __setitem__(self, wants: Wants, lane: KeyedLane) -> None:
+        if len(self) >= self._kept_max:
+            self.drop_empty()
+            self._kept_max = 2 * len(self) + KEPT_MIN
+        super().__setitem__(wants, lane)
+
+    def drop_empty(self) -> None:
+        for wants in [wants for wants, lane in self.items() if lane.is_empty]:
+            del self[wants]
+
+    def trim(self, gone: int) -> None:
+        """Record that `gone` jobs have left unknown lanes. When half of the jobs may be stale,
+        compact all lanes, a few per call."""
+        self._gone += gone
+        if self._gone > self._gone_max and not self._unseen:
+            self._gone = self._left = 0
+            self._unseen = [*self.values()]
+        looks = LOOKS_AT_ONCE
+        while self._unseen and looks > 0:
+            lane = self._unseen.pop()
+            looks -= 1 + sum(map(len, lane.lines()))
+            self._left += lane.compact()
+            self._gone_max = max(self._left // 2, STALE_ROWS_MIN)
+
+
+# A dictionary keyed by (queue, task) that can also be searched by either part alone.
+class LaneTable(dict[LaneKey, T]):
+    """Values by (queue, task). Deleting is not supported: build a new table instead."""
+
+    def __init__(self, rows: Iterable[tuple[LaneKey, T]] = ()) -> None:
+        super().__init__()
+        self._queues: dict[str, list[LaneKey]] = {}
+        self._tasks: dict[str, list[LaneKey]] = {}
+        for key, row in rows:
+            self[key] = row
+
+    def __setitem__(self, key: LaneKey, row: T) -> None:
+        if key not in self:
+            self._queues.setdefault(key[0], []).append(key)
+            self._tasks.setdefault(key[1], []).append(key)
+        super().__setitem__(key, row)
+
+    def of_queue(self, name: str) -> Iterator[T]:
+        return map(self.__getitem__, self._queues.get(name, ()))
+
+    def offered(self, queues: Iterable[str], names: Container[str]) -> Iterator[T]:
+        for queue in dict.fromkeys(queues):
+            for key in self._queues.get(queue, ()):
+                if key[1] in names:
+                    yield self[key]
+
+    def of(self, control: Control) -> Iterator[T]:
+        """Yield the values for the queue or task that a control, such as a pause, applies to."""
+        if control.kind == "queue":
+            return self.of_queue(control.name)
+        return map(self.__getitem__, self._tasks.get(control.name.rpartition(OF_TENANT)[2], ()))
+
+
+# Notifies listeners of the lanes whose first job has changed.
+class Listener(Protocol):
+    """A subscriber, which finds changed lanes in `news`."""
+
+    news: dict[AnyLane, None]
+
+
+class Served:
+    """The subscribed listeners. They are held weakly, so unused listeners disappear."""
+
+    def __init__(self) -> None:
+        self._listeners: list[ref[Listener]] = []
+
+    def keep(self, listener: Listener) -> None:
+        others = [other for other in self._listeners if other() not in (None, listener)]
+        self._listeners = [*others, ref(listener)]
+
+    def tell(self, news: list[AnyLane]) -> None:
+        for kept in self._listeners:
+            if (listener := kept()) is not None:
+                listener.news.update(dict.fromkeys(news))
 
 
 class ReadyQueues:

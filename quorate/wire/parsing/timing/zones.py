@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, date, datetime
 from functools import lru_cache
 from io import BytesIO
@@ -21,10 +21,39 @@ from quorate.wire.installed import release_of
 from quorate.wire.parsing.timing.days import DAY_MAX, DAY_S, EPOCH_DAY
 from quorate.wire.parsing.timing.errors import TimingError
 from quorate.wire.parsing.timing.fields import RULES_VERSION
-from quorate.wire.parsing.timing.zone_hints import like
 
 if TYPE_CHECKING:
     from importlib.resources.abc import Traversable
+
+SHORT_CHARACTERS_MAX = 5  # of an abbreviation, or of an offset such as +0530
+EXAMPLES = "Europe/Berlin or America/New_York"
+
+# An ambiguous abbreviation maps to the largest place that uses it.
+ABBREVIATIONS = {
+    "z": "UTC",
+    "bst": "Europe/London",
+    "west": "Europe/Lisbon",
+    "cest": "Europe/Berlin",
+    "mez": "Europe/Berlin",
+    "mesz": "Europe/Berlin",
+    "eest": "Europe/Athens",
+    "msk": "Europe/Moscow",
+    "edt": "America/New_York",
+    "cst": "America/Chicago",
+    "cdt": "America/Chicago",
+    "mdt": "America/Denver",
+    "pst": "America/Los_Angeles",
+    "pdt": "America/Los_Angeles",
+    "ist": "Asia/Kolkata",
+    "sgt": "Asia/Singapore",
+    "hkt": "Asia/Hong_Kong",
+    "jst": "Asia/Tokyo",
+    "kst": "Asia/Seoul",
+    "aest": "Australia/Sydney",
+    "aedt": "Australia/Sydney",
+    "nzst": "Pacific/Auckland",
+    "nzdt": "Pacific/Auckland",
+}
 
 RELEASES = (
     f"tzdata {release_of('tzdata')}, croniter {release_of('croniter')}, cron-rules {RULES_VERSION}"
@@ -32,6 +61,26 @@ RELEASES = (
 END_S = DAY_MAX * DAY_S
 WEEK_S = 7 * DAY_S
 NAME_CHARACTERS_MAX = 64
+
+
+# Suggests a time zone for a name that does not exist.
+#
+# Fuzzy matching misleads for abbreviations (CEST resembles EST). So common abbreviations have a
+# table, and other short names get no suggestion.
+def like(name: str, known: Iterable[str]) -> str:
+    """Returns the zone that was probably meant, or examples of zone names."""
+    lower = name.lower()
+    by_lower = {zone.lower(): zone for zone in known}
+    if lower in by_lower:
+        return by_lower[lower]
+    if lower in ABBREVIATIONS:
+        return ABBREVIATIONS[lower]
+    if len(name) <= SHORT_CHARACTERS_MAX:
+        return EXAMPLES
+    from difflib import get_close_matches
+
+    close = get_close_matches(lower, by_lower, n=1)
+    return by_lower[close[0]] if close else EXAMPLES
 
 
 class Change(Struct, frozen=True, gc=False):
