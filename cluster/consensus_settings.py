@@ -11,7 +11,7 @@ from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
 from cluster.machine.levels import Support
 from cluster.settings import Settings
 from cluster.vitals import memory
-from quorate.wire.installed import release_of
+from quorate.wire.package_versions import release_of
 
 LOG_PART = 8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from cluster.settings import Settings
-from quorate.wire.parsing.text import decode_secret
+from quorate.wire.parsing.text_encodings import decode_secret
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM

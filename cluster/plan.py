@@ -12,7 +12,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from quorate.wire.parsing import limits
+from quorate.wire.parsing import size_limits as limits
 
 # The decoder enforces these bounds, so that a sum of a few values fits the int64 of the timer wheel
 # and of snapshots. A command with a larger number is rejected on its own and changes nothing.

@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from .clients.client import Client
     from .clients.handle import Handle
     from .clients.requests import JobRequest, Retry
+    from .clients.resources.job_streams import Gap, Restart, Stream
     from .clients.resources.messages import ByKey
-    from .clients.resources.pieces import Gap, Restart, Stream
     from .clients.secret import Secret
     from .clients.sync import SyncClient, SyncHandle
     from .clients.views import (
@@ -104,9 +104,9 @@ _HOME = {
     "Retry": "quorate.clients.requests",
     "ByKey": "quorate.clients.resources.messages",
     "Message": "quorate.application.durable.mailbox",
-    "Gap": "quorate.clients.resources.pieces",
-    "Restart": "quorate.clients.resources.pieces",
-    "Stream": "quorate.clients.resources.pieces",
+    "Gap": "quorate.clients.resources.job_streams",
+    "Restart": "quorate.clients.resources.job_streams",
+    "Stream": "quorate.clients.resources.job_streams",
     "Secret": "quorate.clients.secret",
     "SyncClient": "quorate.clients.sync",
     "SyncContext": "quorate.application.durable.sync_context",

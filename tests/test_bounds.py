@@ -19,7 +19,8 @@ from quorate.application.attempts import failures
 from quorate.clients import transport
 from quorate.executors import command, http
 from quorate.wire.frames import from_worker
-from quorate.worker import output_store, report_queue, stream
+from quorate.worker import output_store, report_queue
+from quorate.worker import websocket_link as stream
 
 SETTINGS = Settings()
 TEXT = 4

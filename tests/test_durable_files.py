@@ -17,7 +17,7 @@ from cluster.backup.store import Store
 from cluster.history import damage
 from cluster.history.store import Store as HistoryStore
 from quorate.cli import main
-from quorate.clients.files import NewFile, sync_folder
+from quorate.clients.atomic_files import NewFile, sync_folder
 from quorate.clients.resources.backups import Backups
 from quorate.clients.resources.debug import DebugBundles
 from quorate.clients.transport import Transport

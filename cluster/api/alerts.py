@@ -34,8 +34,8 @@ from cluster.projections.outcomes import TENANT_TASK
 from quorate.wire import alerts as wire
 from quorate.wire.alerts import AlertView, IncidentView
 from quorate.wire.base import Items, Page
+from quorate.wire.cross_field_rules import GIVEN, NULL, Rule, Rules, Schema, with_fields
 from quorate.wire.parsing.job_fields import Label
-from quorate.wire.rules import GIVEN, NULL, Rule, Rules, Schema, with_fields
 
 OPEN_SHOWN = 20
 

@@ -30,7 +30,7 @@ from cluster.machine.queues import MESSAGES, Kind
 from quorate.wire.base import Items
 from quorate.wire.channels import HTTP, SMTP, ChannelRequest, ChannelView, DeliveryView
 from quorate.wire.parsing.job_fields import Label
-from quorate.wire.parsing.secret_addresses import MailAddress, filled_url
+from quorate.wire.parsing.secrets_in_urls import MailAddress, filled_url
 
 REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")
 WARNINGS_MAX = 5

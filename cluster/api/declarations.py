@@ -46,7 +46,7 @@ from cluster.machine.levels import ISOLATION
 from cluster.machine.results import Rejected
 from quorate.wire import tasks as wire
 from quorate.wire.parsing.job_fields import CallbackRequest, TaskOptions
-from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 
 routes = Routes("workers")
 

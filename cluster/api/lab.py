@@ -32,9 +32,7 @@ from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobFilter, JobView, ScheduleView
 from quorate.wire.base import JsonValue, Time
-from quorate.wire.jobs import Delay, JobRequest
-from quorate.wire.parsing.job_fields import Label, Priority, Retries, RetryRequest
-from quorate.wire.rules import (
+from quorate.wire.cross_field_rules import (
     ABSENT,
     GIVEN,
     Broken,
@@ -46,7 +44,9 @@ from quorate.wire.rules import (
     unless,
     with_fields,
 )
-from quorate.wire.rules import NULL as LEFT_OUT
+from quorate.wire.cross_field_rules import NULL as LEFT_OUT
+from quorate.wire.jobs import Delay, JobRequest
+from quorate.wire.parsing.job_fields import Label, Priority, Retries, RetryRequest
 from quorate.wire.schedules import ScheduleRequest
 from quorate.wire.stats import StatsAnswer
 from quorate.wire.workers import WorkerView

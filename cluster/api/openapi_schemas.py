@@ -15,7 +15,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from quorate.wire.base import Answer, Items, Page, ReadAsDict
-from quorate.wire.rules import Rules
+from quorate.wire.cross_field_rules import Rules
 
 REF = "#/components/schemas/{name}"
 _REFERRED = re.compile(r'(?<="\$ref":"#/components/schemas/)[^"]+')

@@ -16,7 +16,7 @@ from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
 from cluster.api.store_prefixes import marks_of
 from cluster.machine import views
-from quorate.wire.store import (
+from quorate.wire.large_value_store import (
     StoredFilesAnswer,
     StoredFilesRequest,
     StoredJobsAnswer,

@@ -20,8 +20,8 @@ from cluster.clock import SystemClock
 from cluster.machine.incarnation.numbers import TOKEN_MAX
 from cluster.machine.levels import ISOLATION
 from cluster.settings import Settings, SettingsError, without_credentials
-from quorate.wire.own_folders import OwnFolder
-from quorate.wire.parsing.moments import parse_moment
+from quorate.wire.parsing.timestamps import parse_moment
+from quorate.wire.temp_folders import OwnFolder
 
 from .bundle import Bundle
 from .errors import BackupError

@@ -27,7 +27,7 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
-from quorate.wire.kept_log import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCED, record, synced
+from quorate.wire.log_archive import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCED, record, synced
 
 from .atomic_files import make_folder
 from .errors import BackupError

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from cluster.settings import without_credentials
-from quorate.wire.outgoing.pieces import get_file, put_file
+from quorate.wire.outgoing.file_transfer import get_file, put_file
 
 from .atomic_files import PART, make_folder, part_name, replace_file, whole_name
 from .bundle import PIECE_BYTES

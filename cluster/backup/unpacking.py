@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, BinaryIO, NamedTuple
 
-from quorate.wire.own_folders import OwnFolder
+from quorate.wire.temp_folders import OwnFolder
 
 from .bundle import Bundle, stream
 from .errors import BackupError

@@ -12,7 +12,7 @@ from cluster.machine.base.named import Delete, Name, NamedRows, Put, named_noun
 from cluster.machine.base.noun import all_but_name
 from cluster.machine.workflows.conditions import Condition
 from cluster.plan import Count, Ms
-from quorate.wire.parsing.nesting import is_too_deep
+from quorate.wire.parsing.nesting_depth import is_too_deep
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

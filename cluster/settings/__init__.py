@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal, Self
 import msgspec
 from msgspec import Meta
 
-from quorate.wire.parsing.variables import bare
+from quorate.wire.parsing.env_values import bare
 
 from .addresses import (
     SettingsError,

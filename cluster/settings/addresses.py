@@ -68,7 +68,7 @@ def _normalized(address: str) -> list[tuple[str, int]]:
 
 def check_outgoing(alerts_to: str, dashboard_url: str, traces_to: str) -> None:
     """Validate the settings for alerts, dashboard links and traces. Raises SettingsError."""
-    from quorate.wire.outgoing.addresses import AddressRules
+    from quorate.wire.outgoing.address_rules import AddressRules
 
     try:
         AddressRules.parse(alerts_to)

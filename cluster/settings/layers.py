@@ -19,11 +19,11 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import FieldInfo
 
+from quorate.wire.parsing.booleans import parse_switch
 from quorate.wire.parsing.durations import parse_duration
+from quorate.wire.parsing.env_values import bare
 from quorate.wire.parsing.sizes import parse_size
-from quorate.wire.parsing.switches import parse_switch
-from quorate.wire.parsing.text import decode_text
-from quorate.wire.parsing.variables import bare
+from quorate.wire.parsing.text_encodings import decode_text
 
 from .addresses import SettingsError
 from .masking import HIDDEN

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from quorate.wire.parsing.text import decode_secret
+from quorate.wire.parsing.text_encodings import decode_secret
 
 from .addresses import SettingsError
 

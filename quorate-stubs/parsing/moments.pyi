@@ -1,1 +1,1 @@
-from quorate.wire.parsing.moments import *
+from quorate.wire.parsing.timestamps import *

@@ -1,1 +1,1 @@
-from quorate.wire.parsing.switches import *
+from quorate.wire.parsing.booleans import *

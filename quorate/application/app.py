@@ -32,20 +32,20 @@ from ..clients.sync import LoopThread, Runner, SyncHandle, blocking_view
 from ..clients.transport import node_list
 from ..errors import TaskDefinitionError
 from ..wire.schedules import ScheduleView
-from . import declared
+from . import declaration_sync as declared
 from .callables import as_function
-from .definitions import (
+from .computed_keys import is_computed
+from .declared_rules import Reaction, ReactionOptions, begun_by
+from .definition_checks import (
     check_function,
     check_payload,
     check_schedule,
     check_task,
     check_timing,
 )
-from .hooks import Hooks
-from .keyed import is_computed
-from .kinds import Kind, kind_of
+from .lifecycle_hooks import Hooks
 from .outbox_option import submit_to_outbox, submit_to_outbox_sync
-from .reactions import Reaction, ReactionOptions, begun_by
+from .task_kinds import Kind, kind_of
 from .tasks import Task
 from .worker_defaults import WorkerDefaults, WorkerFlags
 
@@ -55,9 +55,9 @@ if TYPE_CHECKING:
     from ..clients.sync_types import SyncMessages
     from .batches import Batch
     from .chains import Chain, Group, Link
-    from .flows import Flow
     from .task_types import BatchDecorator, TaskDecorator, TaskOptions
     from .templates import DeclaredTemplate, TemplateOptions
+    from .workflow_functions import Flow
 
 T = TypeVar("T", bound=Task[Any])
 Work = TypeVar("Work", bound="Task[Any] | Flow")
@@ -270,7 +270,7 @@ class Scheduler:
     def workflow(self, name: str) -> Flow:
         """Returns a new workflow, a DAG of tasks. Add steps with `@flow.task(after=...)`, and start
         a run with `flow.submit`."""
-        from .flows import Flow
+        from .workflow_functions import Flow
 
         return Flow(self, name)
 

@@ -13,9 +13,9 @@ from ..clients.requests import JobRequest, job_request
 from ..clients.resources.workflows import Run, Workflows, WorkflowView
 from ..clients.sync import SyncRun
 from ..errors import TaskDefinitionError
-from .keyed import require_fixed
-from .only_jobs import require_no_outbox
+from .computed_keys import require_fixed
 from .tasks import Task
+from .unsupported_options import require_no_outbox
 
 if TYPE_CHECKING:
     from .app import Scheduler

@@ -15,19 +15,19 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
 from ..clients import current_job
 from ..clients.current_job import comes_first, waiting_for_others
-from ..wire.parsing.traces import traceparent
+from ..wire.parsing.trace_ids import traceparent
 from .attempts.job_log import LOG_BYTES_MAX, BoundedLog, JobLogger
 from .durable.calls import Calls
 
 if TYPE_CHECKING:
-    from ..clients.offspring import Offspring
+    from ..clients.child_jobs import Offspring
     from ..errors import RetryLater
-    from .attempts.steps import Step, WorkDone
-    from .durable.function import Function
-    from .durable.plain import Threads
-    from .durable.sending import Sending
-    from .durable.store import Store
-    from .durable.unawaited import Unawaited
+    from .attempts.checkpoints import Step, WorkDone
+    from .durable.blocking_calls import Threads
+    from .durable.function_attempt import Function
+    from .durable.step_store import Store
+    from .durable.stream_chunks import Sending
+    from .durable.unawaited_calls import Unawaited
 
 __all__ = [
     "LOG_BYTES_MAX",
@@ -323,7 +323,7 @@ class Context(Calls):
         """Returns the engine that runs this attempt's steps and waits. Call it on the event
         loop."""
         if self._function is None:
-            from .durable.function import Function
+            from .durable.function_attempt import Function
 
             self._function = Function(self, self.step_store())
         return self._function
@@ -331,7 +331,7 @@ class Context(Calls):
     def step_store(self) -> Store:
         """Returns the store in which the job's steps are saved."""
         if self._store is None:
-            from .durable.store import NoStore
+            from .durable.step_store import NoStore
 
             make = getattr(self._port, "store_of", None)
             self._store = NoStore() if make is None else make(self)
@@ -392,7 +392,7 @@ class Context(Calls):
 
     def _done(self) -> WorkDone:
         if self._work_done is None:
-            from .attempts.steps import WorkDone
+            from .attempts.checkpoints import WorkDone
 
             self._work_done = WorkDone(self._left, self.keep_work)
         return self._work_done
@@ -413,13 +413,13 @@ class Context(Calls):
         Raises:
             PieceRefused: The chunk is larger, or earlier calls were not awaited.
         """
-        from .durable.sending import send
+        from .durable.stream_chunks import send
 
         return send(self, piece)
 
     def pass_piece(self, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Passes an encoded stream chunk to the worker. Outside a worker it is discarded."""
-        from .durable.sending import DONE
+        from .durable.stream_chunks import DONE
 
         self.has_sent = True
         send = getattr(self._port, "send_piece", None)

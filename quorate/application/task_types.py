@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from ..clients.sync import SyncHandle
     from .context import Context
     from .durable.sync_context import SyncContext
-    from .kinds import Kind
     from .submission_types import Like
+    from .task_kinds import Kind
     from .tasks import Task
 
     A = TypeVar("A")

@@ -23,17 +23,17 @@ from ..clients.large_outputs import MARK as OUTPUT_MARK
 from ..clients.requests import Alike, JobRequest, SubmitOptions, job_request
 from ..clients.sync import SyncHandle
 from ..errors import PayloadInvalid, QuorateError
-from ..wire.parsing.payload import ABSENT, given
-from ..wire.parsing.searching import any_has
-from .annotations import header_of
-from .binding import Bind
-from .durable.plain import called_directly
+from ..wire.parsing.marker_search import any_has
+from ..wire.parsing.payload_flags import ABSENT, given
+from .compensation import Undoable
+from .computed_keys import COMPUTED, computed, is_computed
+from .durable.blocking_calls import called_directly
 from .durable.sync_context import SyncContext
-from .keyed import COMPUTED, computed, is_computed
-from .kinds import Kind
+from .lazy_annotations import header_of
 from .outbox_option import submit_to_outbox, submit_to_outbox_sync
+from .payload_binding import Bind
 from .signatures import Signature, read_batch_signature, read_signature
-from .undoing import Undoable
+from .task_kinds import Kind
 
 if TYPE_CHECKING:
     from ..clients.client import Client

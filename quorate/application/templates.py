@@ -20,12 +20,12 @@ from ..clients.durations import Duration
 from ..clients.requests import option_fields
 from ..clients.schedule_options import Moment, ScheduleOptions, Trigger, schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
-from ..wire.placeholders import PARAM, Parameter
 from ..wire.template_content import content_of, digest_of
+from ..wire.template_parameters import PARAM, Parameter
 from ..wire.templates import TemplateContent
-from .annotations import header_of
-from .flows import First, Flow, Pause, Step, Whole
-from .keyed import is_computed
+from .computed_keys import is_computed
+from .lazy_annotations import header_of
+from .workflow_functions import First, Flow, Pause, Step, Whole
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

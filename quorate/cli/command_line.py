@@ -58,7 +58,7 @@ class Simple(NamedTuple):
     columns: str
 
     def declare(self, name: str, parser: argparse.ArgumentParser) -> None:
-        from . import simple
+        from . import generic_commands as simple
 
         simple.add(verbs_of(parser), name, self.columns.split())
 
@@ -84,15 +84,15 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
         "run a worker, which executes jobs until it is stopped or drained", "processes.worker"
     ),
     "submit": Command("submit a job by the name of its task", "jobs.submit"),
-    "jobs": Noun("inspect, change, cancel and retry jobs", "jobs.verbs"),
-    "why": Command("explain what a job is waiting for", "jobs.verbs", "add_why"),
+    "jobs": Noun("inspect, change, cancel and retry jobs", "jobs.commands"),
+    "why": Command("explain what a job is waiting for", "jobs.commands", "add_why"),
     "workflows": Noun("inspect, pause, cancel and retry workflows (DAGs of jobs)", "workflows"),
     "events": Noun("send events, and manage the rules that start jobs on events", "events"),
     "messages": Noun("mailboxes of jobs: send messages, read replies and state", "messages"),
     "questions": Noun(
         "list and answer the questions that durable functions ask people", "questions"
     ),
-    "schedules": Noun("manage recurring jobs", "schedules.verbs"),
+    "schedules": Noun("manage recurring jobs", "schedules.commands"),
     "calendars": Noun("manage calendars of holidays and other dates for schedules", "calendars"),
     "checkins": Noun("monitor work that runs outside Quorate, such as cron jobs", "checkins"),
     "hooks": Noun("manage incoming webhooks that start jobs", "hooks"),
@@ -115,28 +115,28 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
     "scaling": Command(
         "show how many workers each pool needs, or autoscale the pools", "cluster.scaling"
     ),
-    "cluster": Noun("inspect and manage the nodes of the cluster", "cluster.verbs"),
+    "cluster": Noun("inspect and manage the nodes of the cluster", "cluster.commands"),
     "stats": Command("count jobs by status and queue", "cluster.stats"),
     "backup": Noun("take, verify and restore backups", "backup"),
     "debug": Noun("collect diagnostics from the nodes", "cluster.debug"),
     "bisect": Command(
-        "find when a problem began, and which changes preceded it", "past", "add_bisect"
+        "find when a problem began, and which changes preceded it", "incidents", "add_bisect"
     ),
     "incident": Noun(
-        "record a past problem in a file, and replay it as a test", "past", "add_incident"
+        "record a past problem in a file, and replay it as a test", "incidents", "add_incident"
     ),
     "rehearse": Command(
         "check that a new release replays the cluster's log with the same results", "rehearsal"
     ),
     "drill": Extension(extend.BUNDLED_COMMANDS["drill"]),
-    "access": Noun("manage API keys, roles, tenants and single sign-on", "access.verbs"),
+    "access": Noun("manage API keys, roles, tenants and single sign-on", "access.commands"),
     "secrets": Noun("manage passwords and API keys that only workers can read", "access.secrets"),
     "alerts": Noun("manage alerts on failed, delayed or missing jobs", "alerts"),
     "channels": Noun("manage the notification channels of alerts", "alerts", "add_channels"),
     "audit": Noun("list, export and verify the audit trail of changes", "access.audit"),
     "mcp": Extension(extend.BUNDLED_COMMANDS["mcp"]),
     "templates": Noun(
-        "manage versioned templates for jobs, schedules and workflows", "templates.verbs"
+        "manage versioned templates for jobs, schedules and workflows", "templates.commands"
     ),
     "tls": Noun("create TLS certificates with which nodes authenticate each other", "access.tls"),
 }

@@ -6,10 +6,10 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from ..errors import NotFound
-from .answers import Shown, ask, done, rows
 from .options import Commands, UsageError, json_value, leaf, option, with_client
 from .output import print_done
-from .started import add_started, started
+from .request_commands import Shown, ask, done, rows
+from .triggered_job_options import add_started, started
 
 if TYPE_CHECKING:
     from ..clients.client import Client

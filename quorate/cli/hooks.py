@@ -7,10 +7,10 @@ from argparse import Namespace
 from typing import TYPE_CHECKING
 
 from ..wire.hooks import SENDERS
-from .answers import Shown, ask, done, rows
+from .generic_commands import add_delete, add_list, add_show
 from .options import Commands, option
-from .simple import add_delete, add_list, add_show
-from .started import add_started, started
+from .request_commands import Shown, ask, done, rows
+from .triggered_job_options import add_started, started
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING
 
-from .answers import Shown, ask, done
+from .generic_commands import add_list
 from .options import Commands, UsageError, option
 from .queues import (
     breaker_options,
@@ -15,7 +15,7 @@ from .queues import (
     limits_text,
     open_options,
 )
-from .simple import add_list
+from .request_commands import Shown, ask, done
 
 if TYPE_CHECKING:
     from ..clients.client import Client

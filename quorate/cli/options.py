@@ -9,9 +9,9 @@ from collections.abc import Callable, Container, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from ..wire.parsing.booleans import parse_switch
 from ..wire.parsing.durations import parse_duration
-from ..wire.parsing.switches import parse_switch
-from ..wire.parsing.variables import bare
+from ..wire.parsing.env_values import bare
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -278,7 +278,7 @@ def json_value(text: str) -> Any:
 
 
 def _standard_input() -> str:
-    from ..wire.parsing.text import decode_text
+    from ..wire.parsing.text_encodings import decode_text
 
     try:
         return decode_text(sys.stdin.buffer.read())

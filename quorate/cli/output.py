@@ -44,7 +44,7 @@ def _is_unicode(file: Any) -> bool:
     return (getattr(file, "encoding", None) or "utf-8").lower().startswith("utf")
 
 
-def print_table_file(text: str) -> None:
+def print_csv(text: str) -> None:
     """Prints CSV. Redirected output starts with a byte order mark, which Excel needs."""
     print(f"\ufeff{text}" if _is_unicode(sys.stdout) and not sys.stdout.isatty() else text, end="")
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from .answers import Shown, ask, done, rows
+from .generic_commands import add_show
 from .options import Commands, option
-from .simple import add_show
+from .request_commands import Shown, ask, done, rows
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -6,13 +6,13 @@ import argparse
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from .answers import Shown, ask, done, item, plain, rows
-from .irreversible import goes_on, is_watched, yes_option
+from .countdown import goes_on, is_watched, yes_option
+from .generic_commands import add_list, add_show
 from .options import Commands, UsageError, leaf, option, seconds, with_client
 from .output import print_done, wants_json
 from .progress import progress
-from .simple import add_list, add_show
-from .undo import way_back_for_many
+from .request_commands import Shown, ask, done, item, plain, rows
+from .undo import bulk_undo_hint
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -144,7 +144,7 @@ def run_purge(args: Namespace) -> int:
             return 1
     with progress(lambda: PURGED_IN_PART) as tell:
         result = with_client(args, lambda client: client.queues.purged(args.name, tell=tell))
-    undo_hint = way_back_for_many(args, result.undo)
+    undo_hint = bulk_undo_hint(args, result.undo)
     text = f"cancelled {result.cancelled} jobs of queue {args.name}{undo_hint}"
     print_done(args, text, {"cancelled": result.cancelled, "undo": result.undo})
     return 0

@@ -15,11 +15,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..wire.own_folders import OwnFolder
-from .offline import CLEANUP_SECONDS, answer, offline
+from ..wire.temp_folders import OwnFolder
+from .incidents import HEEDED, PAST
+from .offline_commands import CLEANUP_SECONDS, answer, offline
 from .options import UsageError, command, option, seconds, with_client
 from .output import print_json, wants_json
-from .past import HEEDED, PAST
 from .progress import doing
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def _judge(args: argparse.Namespace, data: str) -> int:
 async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int:
     import asyncio
 
-    from .following import follow
+    from .log_streaming import follow
 
     codes, loop = list[int](), asyncio.get_running_loop()
 
@@ -187,7 +187,7 @@ async def _marks(client: Client) -> list[dict[str, Any]]:
 async def _from_any_node(client: Client, ask: Callable[[Client], Awaitable[None]]) -> None:
     """Calls `ask` on each node until one succeeds. Raises the last node's error if none does."""
     from ..errors import QuorateError, Unavailable
-    from .following import nodes_to_read, only
+    from .log_streaming import nodes_to_read, only
 
     error: QuorateError = Unavailable("the cluster lists no node that can be read from")
     for address in await nodes_to_read(client):

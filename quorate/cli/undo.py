@@ -7,14 +7,14 @@ from argparse import Namespace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from .answers import plain
 from .options import UsageError, command, with_client
 from .output import complain, print_done, print_rows, wants_json
 from .progress import progress
+from .request_commands import plain
 
 if TYPE_CHECKING:
     from ..clients.client import Client
-    from ..wire.many_jobs import ItemResult
+    from ..wire.bulk_operations import ItemResult
 
 COLUMNS = ("id", "at", "action", "by", "jobs", "undone", "left", "lost")
 NAMED_MAX = 20  # Jobs listed by name, so that the summary stays on the screen.
@@ -83,14 +83,14 @@ def way_back(undo: str | None) -> str:
     return f"\nto undo this within an hour: quorate undo {undo}" if undo else ""
 
 
-def way_back_from(undo: str | None = None) -> str:
+def undo_hint_after_interrupt(undo: str | None = None) -> str:
     """Returns the undo hint for an interrupted command, which may not know its undo id yet."""
     if not undo:
         return "`quorate undo --list` shows how to undo the changes made so far"
     return f"`quorate undo {undo}` reverts the changes made so far"
 
 
-def way_back_for_many(args: Namespace, undo: str | None) -> str:
+def bulk_undo_hint(args: Namespace, undo: str | None) -> str:
     """Returns the undo hint for a bulk command, with the number of jobs that cannot be restored."""
     from ..errors import QuorateError
 

@@ -6,10 +6,10 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from .answers import Shown, ask, done, rows
 from .options import Commands, leaf, option, with_client
 from .output import print_json, wants_json
-from .pages import first_of
+from .pagination import first_of
+from .request_commands import Shown, ask, done, rows
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -25,8 +25,8 @@ from ..errors import (
     ValidationError,
     error_from_problem,
 )
-from ..wire.many_jobs import TAKES_ALIKE, TAKES_HEADER, BatchAnswer
-from ..wire.parsing.nesting import BODY_NESTED_MAX, is_too_deep
+from ..wire.bulk_operations import TAKES_ALIKE, TAKES_HEADER, BatchAnswer
+from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from ..wire.parsing.surrogates import HALF_CHARACTER, find_half
 from .requests import AlikeTexts, JobRequest, size_of, texts_of
 from .transport import ATTEMPT_TIMEOUT_SECONDS, Transport

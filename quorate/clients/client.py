@@ -14,20 +14,20 @@ from msgspec import UNSET
 from ..errors import BatchRefused
 from ..wire.cluster import TransferRequest, UpgradeRequest
 from .batching import Existing, Submitter, is_new, submit_all, submit_one
+from .child_jobs import submitted
 from .connection.blocking import is_blocking
 from .connection.credentials import Credentials
-from .connection.loops import PerLoop
+from .connection.per_loop_storage import PerLoop
 from .handle import Handle
 from .large_outputs import LargeOutputs
 from .large_payloads import LargePayloads
-from .offspring import submitted
 from .requests import JobRequest, SubmitOptions, job_request
 from .resources.jobs import DeadLetters, Jobs
 from .resources.workers import Workers
 from .resources.workflows import Workflows
 from .submission_watchers import submitting
 from .transport import Consistency, Transport
-from .waiting import BlockingWaiter, Waiter
+from .wait_for_many import BlockingWaiter, Waiter
 
 if TYPE_CHECKING:
     from .resources.access import Access

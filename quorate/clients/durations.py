@@ -9,8 +9,8 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 from ..wire.parsing.durations import parse_duration
-from ..wire.parsing.moments import parse_moment
 from ..wire.parsing.retry_after import retry_after_seconds
+from ..wire.parsing.timestamps import parse_moment
 
 Duration = int | float | str | timedelta
 

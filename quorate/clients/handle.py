@@ -21,12 +21,12 @@ from ..errors import (
     ResultTimeout,
     TooManyWaiting,
 )
+from .child_jobs import awaited
 from .connection.blocking import now
 from .current_job import CURRENT, waiting_for_others
+from .deadlock_detection import unless_endless
 from .durations import Duration, to_seconds
-from .endless import unless_endless
-from .offspring import awaited
-from .resources.pieces import Stream
+from .resources.job_streams import Stream
 from .transport import Consistency
 from .views import JobView, Why
 

@@ -24,11 +24,11 @@ from typing import Any, TypeVar
 import msgspec
 
 from ..errors import NonRetryable, QuorateError, Unavailable
-from ..wire.parsing.variables import bare
+from ..wire.parsing.env_values import bare
+from .atomic_files import NewFile, make_folder
 from .connection.blocking import call_blocking
-from .files import NewFile, make_folder
+from .large_value_file_names import FILE, output_name, payload_name, used_name
 from .payloads import decode_large
-from .store_names import FILE, output_name, payload_name, used_name
 from .uploads import is_address, without_credentials
 
 T = TypeVar("T")

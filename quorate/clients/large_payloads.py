@@ -18,9 +18,9 @@ from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from ..errors import NotFound, PayloadTooLarge
-from ..wire.parsing.payload import mark_of, marked
-from ..wire.parsing.references import named_in
-from ..wire.store import StoreView
+from ..wire.large_value_store import StoreView
+from ..wire.parsing.payload_flags import mark_of, marked
+from ..wire.parsing.secret_references import named_in
 from . import payloads, secret
 from .connection.blocking import call_blocking, on_loop
 from .large_outputs import STORED_BYTES_MAX, LargeOutputs

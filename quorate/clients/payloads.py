@@ -16,8 +16,8 @@ from typing import Any, Self
 import msgspec
 
 from ..errors import PayloadInvalid, TaskDefinitionError
-from ..wire.parsing.nesting import NESTED_MAX, is_too_deep
-from .foreign import (
+from ..wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
+from .custom_codecs import (
     ModelError,
     from_plain,
     has_pydantic_model,

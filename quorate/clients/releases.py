@@ -9,10 +9,10 @@ from __future__ import annotations
 import logging
 import os
 
+from ..wire.parsing.env_values import bare
 from ..wire.parsing.job_fields import LABEL_CHARACTERS_MAX
-from ..wire.parsing.labels import is_label
+from ..wire.parsing.name_validation import is_label
 from ..wire.parsing.releases import ANY, SAME
-from ..wire.parsing.variables import bare
 
 # Some hosting platforms put the deployed commit into a variable.
 VARIABLES = (

@@ -13,12 +13,12 @@ import msgspec
 from msgspec.structs import replace
 
 from ..errors import PayloadInvalid, ValidationError
-from ..wire.many_jobs import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE
+from ..wire.bulk_operations import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE
 from ..wire.parsing.releases import ANY, RELEASE, SAME
 from . import payloads
 from .current_job import comes_first
+from .custom_codecs import to_plain
 from .durations import Duration, to_rfc3339, to_seconds
-from .foreign import to_plain
 from .releases import meant_release
 from .submission_watchers import WATCHERS, trace_here
 

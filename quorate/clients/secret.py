@@ -7,8 +7,8 @@ import re
 from typing import Self
 
 from ..errors import PayloadInvalid
-from ..wire.parsing import markers
-from ..wire.parsing.references import EXPLICIT, NAME, without_explicit
+from ..wire.parsing import secret_markers as markers
+from ..wire.parsing.secret_references import EXPLICIT, NAME, without_explicit
 
 # Identifies the references that this process has made; see `wire.parsing.markers`. The variable
 # lets the files that the command line reads contain references, too.

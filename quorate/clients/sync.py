@@ -21,8 +21,8 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from ..errors import ClientClosed, ClosedMeanwhile
-from .connection.blocked_loops import warn_inside_loop
 from .connection.blocking import RUNNER
+from .connection.blocking_call_warning import warn_inside_loop
 from .durations import Duration
 from .handle import Handle
 from .transport import Consistency
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from ..wire.mailboxes import SentMessage
     from .client import Client
     from .resources.events import JobEvent
-    from .resources.pieces import Stream
+    from .resources.job_streams import Stream
     from .resources.workflows import Run, WorkflowView
     from .sync_types import SyncCalls as _Calls
 else:

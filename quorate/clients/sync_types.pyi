@@ -18,6 +18,7 @@ from quorate.clients.transport import Consistency
 from quorate.errors import HistoryAtRisk
 from quorate.wire.alerts import AlertView, IncidentView
 from quorate.wire.base import Page
+from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.calendars import CalendarSummary, CalendarView
 from quorate.wire.channels import ChannelView, DeliveryView
 from quorate.wire.checkins import CheckinView, Seconds
@@ -33,7 +34,6 @@ from quorate.wire.keys import AccessView, KeyView, NewKey, Role
 from quorate.wire.limits import LimitView
 from quorate.wire.locks import LockView
 from quorate.wire.mailboxes import MailboxView, MessageView, SentMessage, StateView
-from quorate.wire.many_jobs import ItemResult
 from quorate.wire.overload import OverloadView
 from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.wire.questions import QuestionView
@@ -43,10 +43,10 @@ from quorate.wire.scaling import PoolView, ReleasedView
 from quorate.wire.schedules import Backfill, BackfillProgress, Forecast, ScheduleChange, ScheduleDiff, ScheduleEvent, ScheduleResumed, ScheduleView
 from quorate.wire.secrets import SecretView
 from quorate.wire.sign_on import SignOn, SignOnView
-from quorate.wire.started import EventName, StartedRequest
 from quorate.wire.tasks import DeclareAnswer, TaskNameView
 from quorate.wire.templates import ActivatedTemplate, ComparedTemplates, FilledAnswer, TemplateContent, TemplateDiff, TemplateHistory, TemplateView
 from quorate.wire.tenants import Quotas, TenantView
+from quorate.wire.triggered_jobs import EventName, StartedRequest
 from quorate.wire.undo import TakeBackAnswer, UndoableView
 from quorate.wire.workers import ReleaseView, WorkerView
 from quorate.wire.workflows import WhenRequest, WorkflowSummary, WorkflowView

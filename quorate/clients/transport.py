@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
-from ..wire import late_certificates  # noqa: F401
+from ..wire import lazy_certificates as late_certificates  # noqa: F401
 
 # isort: split
 import aiohttp
@@ -34,21 +34,21 @@ from ..errors import (
     Unavailable,
     error_from_problem,
 )
-from ..wire.parsing import markers
+from ..wire.parsing import secret_markers as markers
+from ..wire.parsing.env_values import bare
 from ..wire.parsing.retry_after import retry_after_seconds
-from ..wire.parsing.variables import bare
 from . import payloads, secret
 from .connection import blocking
 from .connection.addresses import Addresses, is_url
+from .connection.blocking_sockets import Sockets
 from .connection.credentials import Credentials
 from .connection.http1 import NOT_SENT, Timeout, target_of
-from .connection.line import Line, once
-from .connection.loops import PerLoop
+from .connection.loop_connections import Line, once
 from .connection.member_discovery import LEADER_HEADER, Following, FollowingThread
-from .connection.paths import path_of
-from .connection.patience import default_seconds
-from .connection.sockets import Sockets
+from .connection.per_loop_storage import PerLoop
+from .connection.retry_time import default_seconds
 from .connection.tls_probe import speaks_tls
+from .connection.url_paths import path_of
 from .texts.masking import masked
 
 # How fresh a read is: the contacted node's state, the leader's, or all acknowledged writes.

@@ -13,6 +13,7 @@ import msgspec
 
 from ..errors import QuorateError
 from ..wire.base import Page
+from ..wire.bulk_operations import ItemResult
 from ..wire.clock import ClockCorrectionView, ClockView, PeerClockView
 from ..wire.cluster import MemberView
 from ..wire.jobs import (
@@ -26,7 +27,6 @@ from ..wire.jobs import (
     TimelineEvent,
     Why,
 )
-from ..wire.many_jobs import ItemResult
 from ..wire.workers import WorkerView
 
 __all__ = [

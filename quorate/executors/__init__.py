@@ -16,7 +16,7 @@ from importlib import import_module
 from typing import Any
 
 from .. import extend
-from ..application.kinds import Kind
+from ..application.task_kinds import Kind
 from ..application.tasks import Task
 from .async_function import AsyncFunction
 from .base import Executor, JobLimits, Tools

@@ -19,9 +19,9 @@ import msgspec
 
 from ..application.context import LOG_BYTES_MAX, Context, GetContext
 from ..errors import NonRetryable
-from . import confinement
+from . import sandbox as confinement
 from .base import Executor, JobLimits, Tools, confinement_of, read_payload
-from .measuring import peak_of_child
+from .cpu_time import peak_of_child
 from .process_group import ProcessGroup, signal_group
 
 TAIL_BYTES_MAX = 8 * 1024  # per stream, in the output

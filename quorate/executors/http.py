@@ -20,10 +20,10 @@ from ..clients.texts import safe
 from ..clients.texts.masking import masked
 from ..errors import NonRetryable
 from ..wire.outgoing import Answer, NotAllowed, NotAnswered, NotReadable
-from ..wire.parsing import references
-from ..wire.parsing.nesting import is_too_deep
+from ..wire.parsing import secret_references as references
+from ..wire.parsing.nesting_depth import is_too_deep
 from ..wire.parsing.retry_after import retry_after_seconds
-from ..wire.parsing.secret_addresses import filled_url
+from ..wire.parsing.secrets_in_urls import filled_url
 from .base import Executor, Tools, read_payload
 
 BODY_BYTES_MAX = 60 * 1024  # Of the response body in the output, as JSON. The cluster takes 64 KiB.

@@ -13,8 +13,8 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..clients.texts.log_lines import is_json
-from . import process_wire as wire
+from ..clients.texts.log_formats import is_json
+from . import process_messages as wire
 from .fork_server import Forked
 
 if TYPE_CHECKING:

@@ -29,28 +29,28 @@ from ..application.attempts.failures import (
     trace_of,
     type_name,
 )
-from ..application.attempts.forks import end_child
+from ..application.attempts.forked_children import end_child
 from ..application.attempts.job_logging import close_line, keep_prints, keep_records
-from ..application.carriers import scheduler_of
 from ..application.context import CURRENT, Context
-from ..application.durable.plain import finish_from_thread
-from ..application.durable.sending import DONE
-from ..application.durable.store import Store
+from ..application.durable.blocking_calls import finish_from_thread
+from ..application.durable.step_store import Store
+from ..application.durable.stream_chunks import DONE
 from ..application.durable.sync_context import SyncContext
 from ..application.durable.thread_call import ThreadStopped
-from ..application.flows import Step
+from ..application.observers import tell_failed
+from ..application.scheduler_lookup import scheduler_of
 from ..application.tasks import Task
-from ..application.watchers import tell_failed
+from ..application.workflow_functions import Step
 from ..clients.payloads import encode, encode_result
 from ..clients.texts import print_any_text, safe
-from ..clients.texts.hidden_records import hide_in_records
-from ..clients.texts.log_lines import configure
+from ..clients.texts.log_formats import configure
+from ..clients.texts.log_masking import hide_in_records
 from ..clients.texts.masking import Mask
 from ..errors import BeginAgain, NonRetryable
-from . import process_wire as wire
-from .confinement import SANDBOX, confine, limit_cpu
-from .measuring import ProcessMeter
+from . import process_messages as wire
+from .cpu_time import ProcessMeter
 from .process_steps import PipeSending, PipeStore
+from .sandbox import SANDBOX, confine, limit_cpu
 
 SANDBOXED = " (in the sandbox: without network, and writing temporary files only)"
 

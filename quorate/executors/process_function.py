@@ -14,20 +14,20 @@ from typing import Any
 
 import msgspec
 
-from ..application.attempts.failures import ToldError
+from ..application.attempts.failures import ReportedRemoteError
 from ..application.context import Context, GetContext
-from ..application.durable.sending import void
+from ..application.durable.stream_chunks import void
 from ..application.tasks import Task
 from ..clients.payloads import FilledPayload
 from ..errors import BeginAgain, NonRetryable, TaskDefinitionError
-from . import process_wire as wire
+from . import process_messages as wire
 from .base import Executor, NeverBegun, ProcessCrashed, Tools
 from .pool_process import PoolProcess, ProcessGone
 from .process_child import find
 from .process_steps import ProcessSteps
 
 
-class Stopped(ToldError):
+class Stopped(ReportedRemoteError):
     """Carries the stack of a function at the time of its timeout."""
 
     def __init__(self, where: str) -> None:
@@ -35,7 +35,7 @@ class Stopped(ToldError):
         self.traceback_text = where
 
 
-class RemoteError(ToldError):
+class RemoteError(ReportedRemoteError):
     """An exception that the function has raised in its process."""
 
     def __init__(self, failed: wire.Failed) -> None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from . import process_wire as wire
+from . import process_messages as wire
 from .pool_process import PoolProcess, ProcessGone
 
 if TYPE_CHECKING:

@@ -15,11 +15,11 @@ import msgspec
 
 from ..application.attempts.failures import is_postponed, retry_after_ms
 from ..application.context import Context
-from ..application.durable.sending import settled
-from ..application.durable.store import ASKS, IN_THREAD, Said, Store, held
+from ..application.durable.step_store import ASKS, IN_THREAD, Said, Store, held
+from ..application.durable.stream_chunks import settled
 from ..errors import QuorateError, RetryLater
 from ..wire.durable import MoveAnswer, StepsAnswer
-from . import process_wire as wire
+from . import process_messages as wire
 from .pool_process import PoolProcess
 
 T = TypeVar("T")

@@ -19,7 +19,7 @@ from ..application.durable.sync_context import SyncContext
 from ..application.durable.thread_call import ThreadCall, ThreadStopped
 from ..application.tasks import Task
 from .base import Executor, Tools
-from .measuring import LoopMeter, OnLoop, in_thread
+from .cpu_time import LoopMeter, OnLoop, in_thread
 
 
 class ThreadFunction(Executor):

@@ -21,13 +21,13 @@ from msgspec import UNSET
 
 from ..application.tasks import Task
 from ..clients import payloads
-from ..wire.parsing.payload import ABSENT, given
+from ..wire.parsing.payload_flags import ABSENT, given
 from .attempt import run_attempt
 from .fake_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
 from .incidents import check_incident
-from .script import Script
-from .simulation import Stuck, mocked  # noqa: F401  (it sees aiohttp before a test mocks it)
-from .stub import ContextStub, NotDurable
+from .mocked_steps import Script
+from .simulation import Stuck, aiohttp_mocks  # noqa: F401  (it sees aiohttp before a test mocks it)
+from .stub_context import ContextStub, NotDurable
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler

@@ -10,8 +10,8 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
 from ..application.context import CURRENT
-from ..application.durable.unawaited import cause_of
-from ..application.kinds import ELSEWHERE
+from ..application.durable.unawaited_calls import cause_of
+from ..application.task_kinds import ELSEWHERE
 from ..errors import PayloadInvalid, RetryLater
 from ..executors import Executor, Tools, executor_of
 from ..executors.async_function import AsyncFunction
@@ -19,7 +19,7 @@ from ..executors.thread_function import ThreadFunction
 
 if TYPE_CHECKING:
     from ..application.tasks import Task
-    from .stub import ContextStub
+    from .stub_context import ContextStub
 
 END_SECONDS = 5.0  # for what does not end when its function has left
 

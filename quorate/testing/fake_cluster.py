@@ -26,27 +26,27 @@ from urllib.parse import unquote
 import msgspec
 
 from ..application.attempts.failures import text_of
-from ..application.durable.plain import in_thread
+from ..application.durable.blocking_calls import in_thread
 from ..clients import payloads, secret
 from ..clients.batching import submit_all
 from ..clients.client import Client
-from ..clients.connection.paths import path_of
+from ..clients.connection.url_paths import path_of
 from ..clients.durations import Duration, to_seconds
 from ..clients.texts.masking import Mask
 from ..clients.transport import Response, refuse
 from ..clients.views import FINISHED, EndedJob
 from ..errors import BatchRefused, NonRetryable, QuorateError
+from ..wire.bulk_operations import TAKES_HEADER
 from ..wire.locks import TTL_SECONDS_MAX
-from ..wire.many_jobs import TAKES_HEADER
-from ..wire.parsing.origins import split_origin
-from ..wire.parsing.references import EXPLICIT, named_in
+from ..wire.parsing.payload_trace import split_origin
+from ..wire.parsing.secret_references import EXPLICIT, named_in
 from . import fake_questions
-from .places import note_submission
-from .running import Completed, Failed, Outcome, Run, has_loop
+from .attempt_runner import Completed, Failed, Outcome, Run, has_loop
+from .source_locations import note_submission
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
-    from ..application.durable.called import Called
+    from ..application.durable.child_calls import Called
     from ..clients.handle import Handle
     from ..clients.requests import JobRequest
     from ..wire.frames.from_node import Assignment
@@ -360,7 +360,7 @@ class FakeCluster:
             self._declared = declared
             self._offered = tuple({*(app.tasks if self._runs_tasks else ()), *self._results})
             self._node.call(self._node.offer(self._offered))
-        from .declaring import declare
+        from .declaration_sync import declare
 
         await _deferred(declare(app, self.client))
 
@@ -723,7 +723,7 @@ class FakeCluster:
 
     def _inheriting(self, caller: Run, request: JobRequest) -> JobRequest:
         """The request with the metadata and keys that a real node would add."""
-        from ..application.durable.called import INHERITED
+        from ..application.durable.child_calls import INHERITED
 
         view = self._get("jobs", str(caller.assignment.job_id)).json()
         merged = {

@@ -13,7 +13,7 @@ from ..wire.answer_schema import misfit
 from ..wire.questions import AnswerRequest, QuestionView
 
 if TYPE_CHECKING:
-    from .running import Run
+    from .attempt_runner import Run
 
 
 def views(runs: Iterable[Run]) -> Iterator[QuestionView]:

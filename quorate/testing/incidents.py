@@ -8,7 +8,7 @@ import os
 import subprocess
 from contextlib import redirect_stdout
 
-from ..cli.past import show_replay
+from ..cli.incidents import show_replay
 from ..launch import command_of
 
 

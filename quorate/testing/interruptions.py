@@ -13,20 +13,20 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from ..application.attempts.failures import text_of, type_name
-from ..application.durable import names
-from ..application.durable.decisions import decision_of
-from ..application.durable.names import StepNameError
-from ..application.durable.results import StepRefused
-from ..application.durable.store import Said
-from ..application.durable.unawaited import NeverAwaited
+from ..application.durable import step_names as names
+from ..application.durable.recorded_decisions import decision_of
+from ..application.durable.step_names import StepNameError
+from ..application.durable.step_results import StepRefused
+from ..application.durable.step_store import Said
+from ..application.durable.unawaited_calls import NeverAwaited
 from ..clients import payloads
 from ..wire.durable import MoveAnswer, StepView
 from .attempt import run_attempt
 from .memory_mailbox import MemoryMailbox
 from .memory_store import MemoryStore
-from .places import Chances, keeping_origins
-from .script import Diverged, Replay, Script
-from .stub import ContextStub, HasLeft, NotDurable
+from .mocked_steps import Diverged, Replay, Script
+from .source_locations import Chances, keeping_origins
+from .stub_context import ContextStub, HasLeft, NotDurable
 
 if TYPE_CHECKING:
     from ..application.tasks import Task

@@ -11,9 +11,9 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
-from ..application.durable import names
-from ..application.durable.names import Name
-from ..application.durable.store import Patience, Said, Store
+from ..application.durable import step_names as names
+from ..application.durable.step_names import Name
+from ..application.durable.step_store import Patience, Said, Store
 from ..clients import payloads
 from ..wire.durable import UNCLAIMED_EVENT, MoveAnswer, StepsAnswer, StepView, size_fault
 from ..wire.questions import Asked

@@ -18,7 +18,7 @@ from cluster.machine.durable.step_journal import MailboxMove
 from cluster.machine.effects import new_effects
 from cluster.machine.mailboxes import delivery
 
-from ..application.durable.store import Said
+from ..application.durable.step_store import Said
 from ..wire.durable import Move, MoveAnswer
 from .memory_mailbox import Taken
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from .base import Answer, ReadAsDict, Request, Time, as_dict
-from .rules import Rules, any_given, fits, not_both
+from .cross_field_rules import Rules, any_given, fits, not_both
 
 DAYS_MAX = 10_000
 YEARS_MAX = 50

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from .base import Answer, Request, Time, choice
-from .rules import GIVEN, NULL, Broken, Rule, Rules, Schema, with_fields
+from .cross_field_rules import GIVEN, NULL, Broken, Rule, Rules, Schema, with_fields
 
 HTTP = r"^(https?://[!-~]+|secret://[A-Za-z0-9_-]+)$"
 SMTP = r"^(smtps?://[!-~]+|secret://[A-Za-z0-9_-]+)$"

@@ -7,8 +7,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from .base import Answer, Request, Time, choice
+from .cross_field_rules import Rules, exactly_one
 from .parsing.job_fields import YEAR_SECONDS
-from .rules import Rules, exactly_one
 
 GRACE_SECONDS = 300.0
 

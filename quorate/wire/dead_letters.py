@@ -7,10 +7,10 @@ from typing import Annotated, Any
 from msgspec import Meta, Raw
 
 from .base import Answer, Cursor, Request, Time
+from .bulk_operations import IDS_MAX, EarlierUndo, ItemResult
+from .cross_field_rules import Broken, Rule, Rules, any_given, exactly_one, not_both, within
 from .jobs import FailedSteps, JobChangesRequest, JobId
-from .many_jobs import IDS_MAX, EarlierUndo, ItemResult
 from .parsing.job_fields import Instant, Label, WantedMetadata, WantedWords
-from .rules import Broken, Rule, Rules, any_given, exactly_one, not_both, within
 
 ErrorText = Annotated[
     str, Meta(max_length=1_000, description="Part of the error's type or message, in any case.")

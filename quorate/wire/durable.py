@@ -10,7 +10,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType, field
 from .base import Answer, JsonValue, Request, Time, choice
 from .jobs import AttemptNumber, JobId, JobRequest
 from .parsing.job_fields import YEAR_SECONDS, Label, LaterRequest
-from .parsing.limits import COUNT_MAX
+from .parsing.size_limits import COUNT_MAX
 from .questions import Asked
 
 STEPS_MAX = 10_000  # Per job.

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from .base import Answer, Request, Time
-from .rules import Rules, within
-from .started import EventName, StartedRequest
+from .cross_field_rules import Rules, within
+from .triggered_jobs import EventName, StartedRequest
 from .workflows import Condition, WhenRequest
 
 

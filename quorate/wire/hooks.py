@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from .base import Answer, Request, Time, choice
-from .rules import Rules, within
-from .started import EventName, StartedRequest
+from .cross_field_rules import Rules, within
+from .triggered_jobs import EventName, StartedRequest
 
 SENDERS = {
     "standard": "the standardwebhooks.com scheme, used by Svix, OpenAI, Clerk, Resend and Quorate",

@@ -7,6 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal, get_args
 from msgspec import UNSET, Meta, UnsetType, field
 
 from .base import Answer, JsonValue, ReadAsDict, Request, Time, as_dict, choice
+from .cross_field_rules import Broken, Rule, Rules, needs, not_both, silent
 from .parsing.job_fields import (
     KEY_CHARACTERS_MAX,
     YEAR_SECONDS,
@@ -37,8 +38,7 @@ from .parsing.job_fields import (
     WorkerLabels,
     work,
 )
-from .parsing.limits import COUNT_MAX, DEPENDENCIES_MAX
-from .rules import Broken, Rule, Rules, needs, not_both, silent
+from .parsing.size_limits import COUNT_MAX, DEPENDENCIES_MAX
 
 Status = Literal["pending", "running", "completed", "failed", "cancelled", "skipped"]
 JobStatus = Annotated[str, choice(*get_args(Status))]

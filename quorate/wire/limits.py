@@ -7,8 +7,8 @@ from typing import Annotated
 from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
-from .parsing.limits import COUNT_MAX
-from .rules import Rules, any_given, needs
+from .cross_field_rules import Rules, any_given, needs
+from .parsing.size_limits import COUNT_MAX
 
 RATE_TEXT = "100/s, 6000/m, 3/10s: so many in so many s, m, h or d"
 

@@ -7,9 +7,7 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from .base import Answer, JsonValue, Request, Time, choice
-from .jobs import JobRequest, UniqueKey
-from .parsing.job_fields import Label
-from .rules import (
+from .cross_field_rules import (
     Broken,
     Rule,
     Rules,
@@ -22,6 +20,8 @@ from .rules import (
     with_fields,
     within,
 )
+from .jobs import JobRequest, UniqueKey
+from .parsing.job_fields import Label
 
 DEFAULT_TOPIC = "default"
 VALUE_BYTES_MAX = 256 << 10  # of a message, a reply or a published value, as JSON

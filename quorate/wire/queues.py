@@ -7,10 +7,10 @@ from typing import Annotated, ClassVar
 from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
+from .bulk_operations import EarlierUndo
 from .limits import LimitChange
-from .many_jobs import EarlierUndo
 from .parsing.job_fields import Label
-from .parsing.limits import COUNT_MAX
+from .parsing.size_limits import COUNT_MAX
 
 Note = Annotated[str, Meta(max_length=500, description="Why it is paused.")]
 JobsMax = Annotated[int, Meta(ge=1, le=COUNT_MAX, description="Pending jobs; null: no bound.")]

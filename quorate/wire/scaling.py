@@ -7,8 +7,8 @@ from typing import Annotated, ClassVar
 from msgspec import Meta
 
 from .base import Answer, Request
+from .cross_field_rules import Rules, not_both
 from .parsing.job_fields import LABEL_CHARACTERS_MAX
-from .rules import Rules, not_both
 
 TARGET_SECONDS_MAX = 86_400.0
 

@@ -10,6 +10,7 @@ from typing import Annotated, Any, ClassVar
 from msgspec import UNSET, Meta, field
 
 from .base import Answer, JsonValue, ReadAsDict, Request, Time, as_dict, choice
+from .cross_field_rules import Rules, fits
 from .jobs import CreatedBy, JobStatus, JobView, RetryAnswer
 from .parsing.job_fields import (
     YEAR_SECONDS,
@@ -28,7 +29,6 @@ from .parsing.schedule_fields import (
     ScheduleFields,
 )
 from .parsing.schedule_fields import Note as NoteText
-from .rules import Rules, fits
 
 COUNT_DEFAULT, COUNT_MAX = 10, 500
 Count = Annotated[int, Meta(ge=1, le=COUNT_MAX)]

@@ -10,11 +10,13 @@ from msgspec import Meta, json
 from msgspec.structs import replace
 
 from .base import Answer, JsonValue, Request, Time, choice
+from .cross_field_rules import Broken, Rule, Rules, exactly_one, not_both, silent
 from .jobs import Delay
 from .parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE, Instant, Label, PrintableLabel
-from .parsing.labels import is_label
-from .parsing.limits import COUNT_MAX
-from .placeholders import (
+from .parsing.name_validation import is_label
+from .parsing.size_limits import COUNT_MAX
+from .schedules import FieldChange
+from .template_parameters import (
     CONTENT_BYTES_MAX,
     PARAMETERS_MAX,
     TEMPLATE_NESTED_MAX,
@@ -24,8 +26,6 @@ from .placeholders import (
     is_deeper,
     places,
 )
-from .rules import Broken, Rule, Rules, exactly_one, not_both, silent
-from .schedules import FieldChange
 
 KINDS = ("job", "schedule", "workflow")
 

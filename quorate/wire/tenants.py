@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from .base import Answer, Request
-from .parsing.limits import COUNT_MAX
+from .parsing.size_limits import COUNT_MAX
 
 SUBMISSIONS_MAX = 1_000  # The default quota, in requests per key and minute.
 

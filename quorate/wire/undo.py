@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from .base import Answer, Request, Time
-from .many_jobs import ItemResult
+from .bulk_operations import ItemResult
 
 UndoId = Annotated[str, Meta(pattern="^[0-9]{1,16}$")]
 

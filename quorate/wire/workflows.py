@@ -7,6 +7,18 @@ from typing import Annotated, Any, ClassVar, Literal, get_args
 from msgspec import UNSET, Meta, Raw, UnsetType, json
 
 from .base import Answer, JsonValue, Request, Time, choice
+from .cross_field_rules import (
+    NULL,
+    Broken,
+    Rule,
+    Rules,
+    alone,
+    exactly_one,
+    needs,
+    not_both,
+    unless,
+    within,
+)
 from .parsing.job_fields import (
     BUILT_IN_OPTIONS,
     KEY_CHARACTERS_MAX,
@@ -20,19 +32,7 @@ from .parsing.job_fields import (
     Traceparent,
     work,
 )
-from .parsing.limits import COUNT_MAX, STEPS_MAX
-from .rules import (
-    NULL,
-    Broken,
-    Rule,
-    Rules,
-    alone,
-    exactly_one,
-    needs,
-    not_both,
-    unless,
-    within,
-)
+from .parsing.size_limits import COUNT_MAX, STEPS_MAX
 
 Comparison = Literal["==", "!=", "<", "<=", ">", ">="]
 Status = Literal["running", "paused", "undoing", "completed", "failed", "cancelled"]

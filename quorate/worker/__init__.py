@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from msgspec.structs import astuple
 
 from ..application.attempts.job_logging import keep_prints, keep_records
-from ..application.kinds import Kind
+from ..application.task_kinds import Kind
 from ..clients.client import Client
 from ..clients.connection.credentials import Credentials
-from ..clients.connection.patience import RETRY_SECONDS
+from ..clients.connection.retry_time import RETRY_SECONDS
 from ..clients.durations import Duration, to_seconds
 from ..clients.large_outputs import LargeOutputs
 from ..clients.transport import node_list
@@ -38,35 +38,35 @@ from ..executors import BUILT_IN, JobLimits, Tools, executors_for
 from ..executors.command import kill_groups, require_limits
 from ..executors.engine_settings import ContainerRules, Engines
 from ..executors.process_pool import Recycling
-from ..wire.outgoing.addresses import AddressRules
+from ..wire.outgoing.address_rules import AddressRules
 from ..wire.parsing.prices import PRICE
 from ..wire.parsing.releases import RELEASE
-from .bound import (
+from .built_in_tasks import (
     application_of,
     beside,
     end_leftovers,
     left_out,
     queues_of,
     require_engines,
-    require_sense,
+    require_valid_built_in_queues,
     tell_tasks,
 )
-from .costs import CostReporter
-from .descriptors import Descriptors
-from .failed import ResultsUndelivered, WorkerAborted
+from .cost_reports import CostReporter
+from .descriptor_leaks import Descriptors
 from .link import Identity, Link, LinkParts
+from .long_poll_link import PollLink
 from .output_store import OutputStore, require_store
-from .poll import PollLink
 from .report_queue import ReportQueue
-from .resources import price_labels, release_labels, resource_labels
+from .resource_labels import price_labels, release_labels, resource_labels
 from .runner import Runner
-from .running import Running
+from .running_attempt import Running
 from .secrets import SecretReader
+from .shutdown_errors import ResultsUndelivered, WorkerAborted
+from .shutdown_timeouts import within
 from .signals import listen
-from .steps import StepLink
-from .stream import StreamLink
-from .time_limits import within
+from .step_store import StepLink
 from .watchdog import Watchdog
+from .websocket_link import StreamLink
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
@@ -183,7 +183,7 @@ class Worker:
         bound = built_in_queues or {}
         self.containers, self.engines = containers or ContainerRules(), engines or Engines()
         without = left_out(without, self.containers, self.engines)
-        require_sense(bound, without, app)
+        require_valid_built_in_queues(bound, without, app)
         self.limits, self.sandbox, self.without = limits or JobLimits(), sandbox, {*without, *bound}
         self._http_to = AddressRules.parse(http_to)
         require_limits(self.limits, sandbox)

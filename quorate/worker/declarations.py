@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..application.keyed import COMPUTED
+from ..application.computed_keys import COMPUTED
 from ..clients import payloads
 from ..clients.requests import option_fields
 from ..errors import QuorateError, Unavailable

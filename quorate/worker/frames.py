@@ -20,7 +20,7 @@ from ..wire.frames import (
     Attempt,
 )
 from ..wire.frames.from_node import KNOWN, Incoming
-from ..wire.parsing.traces import TRACES
+from ..wire.parsing.trace_ids import TRACES
 
 SPOKEN = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,

@@ -17,18 +17,18 @@ from contextvars import Context as Variables
 from contextvars import copy_context
 from typing import Any, cast
 
-from ..application.attempts import forks
+from ..application.attempts import forked_children as forks
 from ..application.context import CURRENT, GetContext
-from ..application.watchers import WATCHERS
+from ..application.observers import WATCHERS
 from ..clients import payloads
 from ..executors.async_function import AsyncFunction
-from ..wire.parsing.origins import split_origin
-from .endings import Endings
+from ..wire.parsing.payload_trace import split_origin
+from .attempt_outcomes import Endings
+from .durable_job_services import FunctionPort
 from .frames import Key
-from .function_port import FunctionPort
 from .output_store import ASKED_BYTES_MIN, bounded
 from .report_queue import ReportQueue
-from .running import Running
+from .running_attempt import Running
 
 SLICE_SECONDS = 0.005  # After so long, a shared task yields to results and heartbeats.
 

@@ -19,8 +19,8 @@ from ..clients.payloads import FilledPayload
 from ..clients.texts.masking import Mask
 from ..clients.views import read
 from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
-from ..wire.parsing.origins import MARK as ORIGIN_MARK
-from ..wire.parsing.references import MARK as SECRET_MARK
+from ..wire.parsing.payload_trace import MARK as ORIGIN_MARK
+from ..wire.parsing.secret_references import MARK as SECRET_MARK
 from ..wire.workers import OutputLimitAnswer
 from .frames import Key
 from .secrets import SecretReader
@@ -120,7 +120,7 @@ class OutputStore:
 
     async def _sweep(self) -> None:
         if self._outputs.address:
-            from .store_sweep import StoreSweeper
+            from .store_garbage_collection import StoreSweeper
 
             await StoreSweeper(self._secrets.transport, self._outputs).run()
 

@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 
 from ..application.context import LOG_BYTES_MAX
 from ..clients.texts import safe
-from ..clients.texts.hidden_records import hide_in_records
+from ..clients.texts.log_masking import hide_in_records
 from ..clients.texts.masking import Mask
 from ..wire.frames import encode
 from .checkpoints import AT_ONCE as CHECKPOINTS_AT_ONCE
 from .checkpoints import CheckpointOutbox
+from .chunk_outbox import PieceOutbox
 from .frames import Key
-from .pieces import PieceOutbox
 from .step_frames import StepOutbox
 
 AT_ONCE = 10_000  # in a frame

@@ -16,14 +16,15 @@ from pathlib import Path
 from types import FrameType
 
 from ..application.tasks import NO_TIMEOUT_SECONDS
-from ..executors import Executor, measuring
+from ..executors import Executor
+from ..executors import cpu_time as measuring
 from ..wire.frames.from_node import Assignment, Like
-from ..wire.parsing.searching import any_has
+from ..wire.parsing.marker_search import any_has
 from .frames import Key
 from .job_tasks import JobTasks
 from .output_store import MARKS
 from .report_queue import ReportQueue
-from .running import CANCELLED, RELEASED, STALE, STOPPED, TIMEOUT, TOLD, Kind, Running
+from .running_attempt import CANCELLED, RELEASED, STALE, STOPPED, TIMEOUT, TOLD, Kind, Running
 
 RING_SECONDS = 1.0
 HERE = str(Path(__file__).parent), measuring.__file__  # `measuring` wraps each step of a job.

@@ -10,8 +10,8 @@ from ..clients.texts.masking import Mask
 from ..clients.transport import Transport
 from ..clients.views import read
 from ..errors import NonRetryable, NotFound, QuorateError, RetryLater, Unavailable
-from ..wire.parsing import markers
-from ..wire.parsing.references import filled, named_in
+from ..wire.parsing import secret_markers as markers
+from ..wire.parsing.secret_references import filled, named_in
 from ..wire.secrets import JobSecretsAnswer, JobSecretsRequest
 from .frames import Key
 

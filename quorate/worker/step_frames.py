@@ -21,11 +21,11 @@ from ..wire.frames import encode
 from ..wire.frames.from_node import Begun, Saved
 from ..wire.frames.from_worker import STEPS_AT_ONCE
 from .frames import Key
-from .hold import Hold
+from .job_lease import Hold
 
 if TYPE_CHECKING:
-    from ..application.durable.store import Said
-    from .steps import StepLink, StepStore
+    from ..application.durable.step_store import Said
+    from .step_store import StepLink, StepStore
 
 RESULT_BYTES_MAX = 64 << 10  # Larger results would delay other frames.
 FRAME_BYTES_MAX = 512 << 10

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from ..application.context import CURRENT
-from .running import Running
+from .running_attempt import Running
 from .watchdog_process import CALL, CALLS_MAX, LOOKS_PER_TTL, NAME_BYTES, TTL_SECONDS
 
 NO_CALL = bytes(CALL.size)

@@ -29,8 +29,8 @@ from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.results import Result, Submitted
 from cluster.raft_state import RaftState
-from quorate.testing.simulation.clock import SimClock
 from quorate.testing.simulation.loop import run_virtual
+from quorate.testing.simulation.node_clock import SimClock
 from quorate.wire.frames.from_node import Assignment
 
 LATENCY_S = 0.001

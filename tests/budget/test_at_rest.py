@@ -44,7 +44,7 @@ from _abc import _get_dump
 from pathlib import Path
 
 def tell():
-    late = sys.modules["quorate.wire.late_certificates"]
+    late = sys.modules["quorate.wire.lazy_certificates"]
     read = [] if late._incomplete else [{certificates!r}]
     errors = getattr(sys.modules.get("aiohttp.web"), "HTTPException", object)
     if errors is not object and len(_get_dump(errors)[2]) > {most}:

@@ -22,7 +22,7 @@ from quorate.executors import Tools, executors_for
 from quorate.wire.frames.from_node import Assignment
 from quorate.worker import job_tasks, runner
 from quorate.worker.report_queue import ReportQueue
-from quorate.worker.running import Running
+from quorate.worker.running_attempt import Running
 from quorate.worker.watchdog import ThreadCalls
 
 GROUP = 4

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Raw
 
-from quorate.wire.parsing.nesting import BODY_NESTED_MAX, NESTED_MAX
+from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, NESTED_MAX
 
 Schema = Mapping[str, Any]
 Put = Callable[[Any], Any]

@@ -24,7 +24,7 @@ from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
 from cluster.plan import Plan, Trigger
 from quorate.cli import main as command_line
-from quorate.cli.past import show_bisect
+from quorate.cli.incidents import show_bisect
 from quorate.clients.client import Client
 from quorate.testing import local_node
 from quorate.wire.parsing.releases import RELEASE

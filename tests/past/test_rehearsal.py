@@ -29,12 +29,12 @@ from cluster.machine.results import Rejected, Result
 from cluster.machine.state import State
 from quorate.cli import main as quorate
 from quorate.cli import rehearsal
-from quorate.cli.following import follow
+from quorate.cli.log_streaming import follow
 from quorate.clients.client import Client
 from quorate.clients.resources.backups import Backups
 from quorate.errors import Conflict
 from quorate.testing import local_node
-from quorate.wire.kept_log import MAGIC, record
+from quorate.wire.log_archive import MAGIC, record
 from tests.backup.backup_rig import write_backup
 
 STORY = [(0, limited("bob", 50)), (60, submitted(30)), (120, limited("ann", 5))]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.aliases import MOVED, current_name, stored_name
+from quorate.aliases import MERGED, MOVED, current_name, stored_name
 
 ROOT = Path(__file__).parents[2]
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
@@ -94,7 +94,7 @@ def test_stored_names_are_the_released_ones() -> None:
 
 def test_no_alias_hides_a_file() -> None:
     """A branch that was begun before a move may add a file under the old name."""
-    paths = [ROOT / old.replace(".", "/") for old in MOVED]
+    paths = [ROOT / old.replace(".", "/") for old in MOVED | MERGED]
     assert [p for p in paths if p.with_suffix(".py").exists() or any(p.rglob("*.py"))] == []
 
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from quorate import Scheduler
-from quorate.clients.connection import blocked_loops
+from quorate.clients.connection import blocking_call_warning as blocked_loops
 
 
 async def test_a_blocking_call_in_a_coroutine_is_told_once(

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from quorate import ClientClosed, OutcomeUnknown, PayloadTooLarge, SyncClient, Unavailable
-from quorate.clients import waiting
+from quorate.clients import wait_for_many as waiting
 from quorate.clients.connection import http1
 from quorate.testing import local_node
 

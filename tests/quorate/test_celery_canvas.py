@@ -24,7 +24,7 @@ import pytest
 from quorate import Client, PayloadTooLarge, RetryLater, Worker
 from quorate.celery import Celery, chain, chord, execution, group
 from quorate.clients.sync import LoopThread
-from quorate.contrib.celery import graph
+from quorate.contrib.celery import canvas_submission as graph
 from quorate.contrib.celery.app import current_application
 from quorate.contrib.celery.exceptions import TimeLimitExceeded
 from quorate.contrib.celery.worker import equip

@@ -9,7 +9,7 @@ import pytest
 from quorate import Client
 from quorate.cli import main
 from quorate.cli.command_line import build_parser
-from quorate.cli.jobs.needs import needs_of
+from quorate.cli.jobs.job_options import needs_of
 from quorate.cli.options import UsageError
 from quorate.testing import local_node
 

@@ -15,8 +15,9 @@ import pytest
 from msgspec.structs import fields
 
 from quorate import Client
-from quorate.cli import irreversible, main
-from quorate.cli.schedules.file import ANSWERED
+from quorate.cli import countdown as irreversible
+from quorate.cli import main
+from quorate.cli.schedules.definition_file import ANSWERED
 from quorate.testing import local_node
 from quorate.wire.schedules import ScheduleRequest, ScheduleView
 

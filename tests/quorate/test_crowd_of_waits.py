@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorate.clients import waiting
+from quorate.clients import wait_for_many as waiting
 from quorate.clients.views import ItemResult, JobView
 
 

@@ -21,7 +21,7 @@ from quorate import (
     Worker,
 )
 from quorate.application import context
-from quorate.clients import endless
+from quorate.clients import deadlock_detection as endless
 from quorate.clients.resources.workflows import Run
 from quorate.clients.transport import Transport
 from quorate.testing import ContextStub, local_node
@@ -30,7 +30,7 @@ from quorate.wire.workers import WaitsRequest
 
 @pytest.fixture
 async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scheduler]:
-    monkeypatch.setattr("quorate.clients.endless.FIRST_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.clients.deadlock_detection.FIRST_SECONDS", 0.05)
     async with local_node() as url:
         scheduler = Scheduler(url, retry_seconds=10)
         yield scheduler
@@ -168,7 +168,7 @@ async def test_a_job_that_calls_itself_too_often(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert standstill.LENT_MAX == context.WAITING_MAX
-    monkeypatch.setattr("quorate.worker.port.WAITING_MAX", 8)
+    monkeypatch.setattr("quorate.worker.job_reporting.WAITING_MAX", 8)
     monkeypatch.setattr(standstill, "LENT_MAX", 8)
     depths = list[int]()
 
@@ -191,7 +191,7 @@ async def test_a_job_that_calls_itself_too_often(
 async def test_a_time_limit_where_too_many_wait(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.worker.port.WAITING_MAX", 8)
+    monkeypatch.setattr("quorate.worker.job_reporting.WAITING_MAX", 8)
     monkeypatch.setattr(standstill, "LENT_MAX", 8)
 
     @app.task()

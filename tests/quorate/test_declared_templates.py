@@ -15,7 +15,7 @@ import pytest
 from msgspec import Meta
 
 from quorate import Client, Context, Handle, Scheduler, TaskDefinitionError, Worker
-from quorate.application import declared
+from quorate.application import declaration_sync as declared
 from quorate.testing import local_node
 
 

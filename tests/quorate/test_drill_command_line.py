@@ -17,9 +17,9 @@ import pytest
 from quorate import Client
 from quorate.cli import main
 from quorate.contrib.drill import cli as drill
-from quorate.contrib.drill import engine
+from quorate.contrib.drill import runner as engine
+from quorate.contrib.drill.drill_context import Options, Scene
 from quorate.contrib.drill.report import FAIL, PASS, Report
-from quorate.contrib.drill.scene import Options, Scene
 
 Began = Callable[[Scene], None]
 

@@ -12,12 +12,13 @@ from typing import Any, cast
 import pytest
 
 from quorate import Client, JobRequest
-from quorate.contrib.drill import dr, restoring
-from quorate.contrib.drill.engine import run
+from quorate.contrib.drill import disaster_recovery as dr
+from quorate.contrib.drill import restoring
+from quorate.contrib.drill.drill_context import Options, Scene
 from quorate.contrib.drill.load import Ack
 from quorate.contrib.drill.report import FAIL, PASS, Report
 from quorate.contrib.drill.restoring import Restoring
-from quorate.contrib.drill.scene import Options, Scene
+from quorate.contrib.drill.runner import run
 from quorate.contrib.drill.step import DrillError, Step
 from quorate.testing import local_node
 

@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 
 from quorate.cli import main
-from quorate.contrib.drill import books, compare, criteria
+from quorate.contrib.drill import criteria
+from quorate.contrib.drill import job_comparison as compare
+from quorate.contrib.drill import restored_counts as books
 from quorate.contrib.drill.criteria import Criterion
 from quorate.contrib.drill.jobs import Counts
 from quorate.contrib.drill.load import longest_gap
-from quorate.contrib.drill.region import freeze, newest_backup
 from quorate.contrib.drill.report import (
     ABORTED,
     FAIL,
@@ -25,6 +26,7 @@ from quorate.contrib.drill.report import (
     verdict,
     write,
 )
+from quorate.contrib.drill.restored_cluster import freeze, newest_backup
 from quorate.contrib.drill.step import DrillError
 
 
@@ -89,8 +91,8 @@ def test_a_restored_job_that_ran_has_used_its_attempt_up() -> None:
     leaps = doctored("4", status="running", attempt=4_001, failures=2, worker_id="w9")
     dead = doctored("4", status="failed", failures=2, worker_id=None)
     for restored in (waits, runs, leaps, dead):
-        assert compare.brought_back(JOBS, JOBS, restored) == []
-    (fault,) = compare.brought_back(JOBS, JOBS, JOBS)
+        assert compare.restore_differences(JOBS, JOBS, restored) == []
+    (fault,) = compare.restore_differences(JOBS, JOBS, JOBS)
     assert fault.startswith("job 4: attempt 2 was not used up")
 
 
@@ -98,10 +100,12 @@ def test_a_restored_job_is_as_it_was_unless_it_moved_during_the_backup() -> None
     good = doctored("4", status="pending", failures=2)
     moved = doctored("3", status="running", attempt=1)
     damaged = {**good, "3": {**good["3"], "scheduled_at": None}}
-    assert compare.brought_back(JOBS, moved, {**good, "3": moved["3"]}) == []
-    assert compare.brought_back(JOBS, moved, damaged) == []  # either look may be the later one
-    assert len(compare.brought_back(JOBS, JOBS, damaged)) == 1
-    assert len(compare.brought_back(JOBS, moved, {**good, "3": job(name="other")})) == 1
+    assert compare.restore_differences(JOBS, moved, {**good, "3": moved["3"]}) == []
+    assert (
+        compare.restore_differences(JOBS, moved, damaged) == []
+    )  # either look may be the later one
+    assert len(compare.restore_differences(JOBS, JOBS, damaged)) == 1
+    assert len(compare.restore_differences(JOBS, moved, {**good, "3": job(name="other")})) == 1
 
 
 def failed(*judged: Criterion) -> list[str]:
@@ -146,9 +150,14 @@ def test_one_job_that_a_restored_cluster_lacks_is_noticed_under_any_load(
 
 def test_a_job_that_ended_meanwhile_may_be_in_no_backup() -> None:
     later = {**without("3"), "4": job("completed", attempt=2, failures=1)}
-    assert compare.but_ended(JOBS, JOBS, {}).keys() == {"3", "4"}  # these must be there
-    assert compare.but_ended(JOBS, later, {}) == {}
-    assert compare.but_ended(JOBS, later, JOBS) == JOBS  # what is there is compared
+    assert compare.without_ended_before_backup(JOBS, JOBS, {}).keys() == {
+        "3",
+        "4",
+    }  # these must be there
+    assert compare.without_ended_before_backup(JOBS, later, {}) == {}
+    assert (
+        compare.without_ended_before_backup(JOBS, later, JOBS) == JOBS
+    )  # what is there is compared
 
 
 def test_success_must_be_above_its_share() -> None:

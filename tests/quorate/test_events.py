@@ -9,7 +9,7 @@ import pytest
 from quorate import Context, NotFound, Scheduler, Worker
 from quorate.clients.resources.events import _Deduplicator
 from quorate.testing import local_node
-from quorate.wire.parsing.growing import added
+from quorate.wire.parsing.appended_text import added
 
 
 async def test_lines_and_progress_come_while_the_job_runs() -> None:

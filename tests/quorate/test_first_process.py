@@ -13,9 +13,9 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PROGRAM = """
 import os, signal, subprocess, sys, time
-from quorate.cli.processes.first_process import leave_first_place
+from quorate.cli.processes.first_process import fork_under_supervisor
 
-leave_first_place()
+fork_under_supervisor()
 assert os.getpid() != 1
 subprocess.run(["sh", "-c", "sleep 0 & sleep 0 &"])  # two orphans: process 1 has to reap them
 while any(line.split()[2] == "Z" for line in map(str.strip, os.popen("ps -eo pid,ppid,stat"))):

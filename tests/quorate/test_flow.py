@@ -13,8 +13,8 @@ from typing import Any, Literal
 import pytest
 
 from quorate import Context, RetryLater, Scheduler, Worker
+from quorate.application.attempts.checkpoints import CheckpointTooLarge
 from quorate.application.attempts.failures import retry_after_ms
-from quorate.application.attempts.steps import CheckpointTooLarge
 from quorate.clients.durations import Duration
 from quorate.errors import PayloadInvalid
 from quorate.testing import ContextStub, local_node

@@ -15,7 +15,7 @@ import pytest
 from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Context, Scheduler
-from quorate.application.hooks import HookFailed
+from quorate.application.lifecycle_hooks import HookFailed
 from quorate.errors import TaskDefinitionError
 
 MODULE = """

@@ -16,7 +16,7 @@ from quorate.errors import PayloadInvalid
 from quorate.executors import Tools
 from quorate.executors.http import Http, HttpFailed, HttpRefused
 from quorate.testing import ContextStub
-from quorate.wire.parsing.nesting import is_too_deep
+from quorate.wire.parsing.nesting_depth import is_too_deep
 
 Ask = Callable[..., Awaitable[Any]]
 

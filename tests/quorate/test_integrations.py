@@ -21,13 +21,13 @@ from msgspec import Raw
 
 from cluster.api.workers import frames
 from quorate import Client, Context, JobRequest, Scheduler, Worker
-from quorate.application import watchers
-from quorate.clients.texts.hidden_records import hide_in, hide_in_records
+from quorate.application import observers as watchers
+from quorate.clients.texts.log_masking import hide_in, hide_in_records
 from quorate.clients.texts.masking import Mask
 from quorate.integrations.logging import JobFields, job_fields
 from quorate.testing import ContextStub, eager, local_node, run_task
 from quorate.wire.frames.from_node import Assignment, Like
-from quorate.wire.parsing.origins import split_origin, with_origin
+from quorate.wire.parsing.payload_trace import split_origin, with_origin
 
 HERE = Path(__file__).parent
 PARENT = "00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-01"

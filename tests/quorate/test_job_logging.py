@@ -15,7 +15,7 @@ from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Context, Scheduler
 from quorate.clients.texts import print_any_text
-from quorate.clients.texts.log_lines import JsonLines
+from quorate.clients.texts.log_formats import JsonLines
 
 app_log = logging.getLogger("shop.mail")
 

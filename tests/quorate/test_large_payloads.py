@@ -27,8 +27,8 @@ from quorate import (
 from quorate.cli import main
 from quorate.node import Node, Settings
 from quorate.testing import free_port
-from quorate.worker import store_sweep
-from quorate.worker.store_sweep import StoreSweeper, Swept
+from quorate.worker import store_garbage_collection as store_sweep
+from quorate.worker.store_garbage_collection import StoreSweeper, Swept
 
 MIB = 1 << 20
 LONG = "é" * MIB

@@ -11,9 +11,10 @@ import pytest
 from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Worker
-from quorate.executors import JobLimits, confinement
+from quorate.executors import JobLimits
+from quorate.executors import sandbox as confinement
 from quorate.executors.command import require_limits
-from quorate.worker.bound import what_strangers_may
+from quorate.worker.built_in_tasks import built_in_task_warnings
 
 LIMITS = JobLimits(memory_bytes=2 << 30, cpu_seconds=1, open_files=64, file_bytes=1_000_000)
 HERE = Path(__file__).parent  # a sandbox lets nobody write here
@@ -157,7 +158,7 @@ async def test_commands_can_be_bound_to_queues(
     assert (offers["w-command"]["queues"], offers["w-command"]["tasks"]) == (["ops"], ["command"])
     assert offers["w-command"]["labels"] == {"zone": "eu"}  # and not the same two cores again
     assert len(offers["w"]["labels"]) == 2
-    first, second = what_strangers_may([worker, *worker.beside])
+    first, second = built_in_task_warnings([worker, *worker.beside])
     assert first.startswith("whoever may submit to default can send HTTP requests")
     assert second.startswith("whoever may submit to ops can run shell commands as user")
     worker.stop()

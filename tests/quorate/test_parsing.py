@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from quorate.clients.durations import to_rfc3339, to_seconds
+from quorate.wire.parsing.booleans import parse_switch
+from quorate.wire.parsing.env_values import bare
 from quorate.wire.parsing.sizes import parse_size
-from quorate.wire.parsing.switches import parse_switch
-from quorate.wire.parsing.text import decode_text
-from quorate.wire.parsing.variables import bare
+from quorate.wire.parsing.text_encodings import decode_text
 
 TEXT = '{"title": "Müller & Söhne"}'
 

@@ -9,7 +9,7 @@ import pytest
 
 from quorate import Client
 from quorate.cli.command_line import run
-from quorate.clients.connection.paths import path_of
+from quorate.clients.connection.url_paths import path_of
 from quorate.errors import ValidationError
 
 COMMANDS = [

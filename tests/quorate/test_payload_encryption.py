@@ -18,7 +18,7 @@ from cluster.history import History
 from quorate import Client, Context, JobFailed, Scheduler, Worker
 from quorate.errors import Conflict, NotFound, QuorateError
 from quorate.testing import free_port, local_node
-from quorate.wire.started import StartedRequest
+from quorate.wire.triggered_jobs import StartedRequest
 
 FIRST, SECOND = "ab" * 32, "cd" * 32
 SEEN = "what-everybody-may-read"

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.actors.workers import stream_chunks as pieces
 from quorate import Context, JobFailed, Restart, Scheduler, SyncContext, Worker
-from quorate.application.durable import sending
+from quorate.application.durable import stream_chunks as sending
 from quorate.testing import local_node
 
 app = Scheduler()

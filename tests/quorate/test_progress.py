@@ -15,7 +15,7 @@ from quorate.clients.resources.jobs import Jobs
 from quorate.clients.resources.undo import TakeBackAnswer, Undo
 from quorate.clients.transport import Transport
 from quorate.errors import OutcomeUnknown, Unavailable
-from quorate.wire.many_jobs import ItemResult
+from quorate.wire.bulk_operations import ItemResult
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])

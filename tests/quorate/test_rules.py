@@ -10,7 +10,7 @@ import pytest
 from msgspec import UNSET, Raw, Struct, UnsetType
 from openapi_schema_validator import OAS31Validator
 
-from quorate.wire.rules import (
+from quorate.wire.cross_field_rules import (
     Rule,
     Rules,
     alone,

@@ -12,8 +12,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from quorate.cli.cluster import actuator as actuator_module
-from quorate.cli.cluster.actuator import Actuator, Bounds, Command, Size
+from quorate.cli.cluster import autoscaler as actuator_module
+from quorate.cli.cluster.autoscaler import Actuator, Bounds, Command, Size
 from quorate.cli.cluster.scaling import COLUMNS
 from quorate.cli.options import UsageError
 from quorate.cli.output import print_rows

@@ -13,7 +13,7 @@ import pytest
 from fake_cluster import FakeCluster
 
 from quorate.cli import main
-from quorate.cli.schedules.verbs import strip, when
+from quorate.cli.schedules.commands import strip, when
 
 Cli = Callable[..., Awaitable[tuple[int, str]]]
 

@@ -30,7 +30,8 @@ from quorate.cli.secret_option import with_explicit_references, with_secrets
 from quorate.errors import NotFound, PayloadInvalid, ValidationError
 from quorate.outbox import Relay, table_sql
 from quorate.testing import local_node
-from quorate.wire.parsing import markers, references
+from quorate.wire.parsing import secret_markers as markers
+from quorate.wire.parsing import secret_references as references
 from quorate.worker import secrets as worker_secrets
 
 VALUE = "sk_live_0123456789"

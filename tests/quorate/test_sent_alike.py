@@ -10,7 +10,7 @@ import pytest
 from quorate import BatchRefused, Scheduler, ValidationError
 from quorate.clients.transport import Response
 from quorate.testing import local_node
-from quorate.wire.many_jobs import SENT_ALIKE
+from quorate.wire.bulk_operations import SENT_ALIKE
 
 
 class Rig:

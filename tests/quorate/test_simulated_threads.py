@@ -23,7 +23,7 @@ import pytest
 
 from quorate import Scheduler
 from quorate.testing import Stuck, simulated
-from quorate.testing.simulation import stalls
+from quorate.testing.simulation import stall_detection as stalls
 
 HOUR_S = 3600
 POOL = ThreadPoolExecutor(2)  # as applications have one, from before the simulation

@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 from quorate import Batch, PayloadInvalid, Scheduler, Task
-from quorate.application.watchers import WATCHERS, Watcher
+from quorate.application.observers import WATCHERS, Watcher
 from quorate.clients.requests import Alike, JobRequest
 from quorate.clients.transport import Response
 

@@ -15,7 +15,7 @@ from quorate import Client
 from quorate.cli import main
 from quorate.cli.command_line import build_parser
 from quorate.cli.templates.files import file_of
-from quorate.cli.templates.running import curl_line
+from quorate.cli.templates.instantiate import curl_line
 from quorate.cli.yaml_text import read_yaml
 from quorate.testing import local_node
 from quorate.wire.templates import TemplateView

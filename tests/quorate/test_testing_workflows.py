@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from quorate import Batch, Context, EndedJob, QuorateError, RetryLater, Scheduler, WorkflowFailed
-from quorate.application.flows import Flow
+from quorate.application.workflow_functions import Flow
 from quorate.testing import eager, submitted
 
 

@@ -184,7 +184,7 @@ async def test_leaving_with_results_that_nobody_took_is_an_error(
     fake: FakeCluster, app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.DELIVER_SECONDS", 0.2)
-    monkeypatch.setattr("quorate.worker.stream.LEAVE_SECONDS", 0.2)
+    monkeypatch.setattr("quorate.worker.websocket_link.LEAVE_SECONDS", 0.2)
     worker = Worker(app, nodes=fake.urls)
     task = asyncio.ensure_future(worker.run())
     await worker.registered.wait()

@@ -11,7 +11,7 @@ import pytest
 from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Context, Scheduler
-from quorate.worker import poll
+from quorate.worker import long_poll_link as poll
 from quorate.worker.report_queue import ReportQueue
 
 

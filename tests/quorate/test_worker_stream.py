@@ -370,7 +370,7 @@ async def test_a_goodbye_is_heard_by_a_node_that_reads_it_late(
 async def test_a_leader_that_vanished_is_left_for_the_one_that_others_follow(
     fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.worker.stream.DOUBT_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.worker.websocket_link.DOUBT_SECONDS", 0.05)
     fake.ttl_seconds = 600.0
     await start_worker(app)
     fake.acking = False
@@ -389,7 +389,7 @@ async def test_a_leader_that_vanished_is_left_for_the_one_that_others_follow(
 async def test_an_idle_worker_asks_about_a_node_that_is_silent(
     fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.worker.stream.DOUBT_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.worker.websocket_link.DOUBT_SECONDS", 0.05)
     fake.ttl_seconds, fake.silent = 3.0, True
     await start_worker(app)
     link = fake.workers["w1"]

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorate.testing.simulation.surroundings import undisturbed
+from quorate.testing.simulation.process_patches import undisturbed
 
 
 @pytest.fixture(autouse=True)

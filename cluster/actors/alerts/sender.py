@@ -20,7 +20,7 @@ from cluster.raft_state import RaftState
 from cluster.settings.masking import HIDDEN
 from quorate.wire.outgoing import AddressRules, NotAllowed, NotAnswered, Outgoing
 from quorate.wire.parsing.retry_after import retry_after_seconds
-from quorate.wire.parsing.secret_addresses import MailAddress, filled, filled_url
+from quorate.wire.parsing.secrets_in_urls import MailAddress, filled, filled_url
 
 SECONDS = 20.0
 MAIL_SECONDS = 900.0  # The total timeout for a mail server that responds, but slowly.

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from cluster.consensus.observe import applied_entries
-from quorate.wire.kept_log import record, synced
+from quorate.wire.log_archive import record, synced
 
 if TYPE_CHECKING:
     from cluster.raft_state import RaftState

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from quorate.wire.parsing.payload import ABSENT, NULL
-from quorate.wire.parsing.references import quoted
+from quorate.wire.parsing.payload_flags import ABSENT, NULL
+from quorate.wire.parsing.secret_references import quoted
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV

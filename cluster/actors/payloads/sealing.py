@@ -49,8 +49,8 @@ from cluster.machine.schedules.commands import PutOpenSchedule
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
 from cluster.machine.workflows.conditions import Condition
 from cluster.machine.workflows.views import is_mapped_over
-from quorate.wire.parsing.references import quoted
-from quorate.wire.parsing.searching import any_has
+from quorate.wire.parsing.marker_search import any_has
+from quorate.wire.parsing.secret_references import quoted
 
 if TYPE_CHECKING:
     from cluster.machine.tables import Tables

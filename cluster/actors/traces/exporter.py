@@ -24,7 +24,7 @@ from cluster.raft_state import RaftState
 from cluster.settings import Settings
 from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 from quorate.wire.parsing.retry_after import retry_after_seconds
-from quorate.wire.parsing.traces import ALL, is_recorded, seed_of
+from quorate.wire.parsing.trace_ids import ALL, is_recorded, seed_of
 
 SEND_S = 1.0
 SECONDS = 10.0  # The request timeout.

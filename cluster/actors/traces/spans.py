@@ -14,7 +14,7 @@ import msgspec
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.model import Attempt
-from quorate.wire.parsing.traces import JOB, span_id, trace_id
+from quorate.wire.parsing.trace_ids import JOB, span_id, trace_id
 
 INTERNAL, CONSUMER = 1, 5  # kinds of spans
 OK, ERROR = 1, 2

@@ -14,7 +14,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
-from quorate.wire.parsing.text import DROPPED
+from quorate.wire.parsing.text_encodings import DROPPED
 
 LOG_CHARS_MAX = 16_384  # per attempt
 LOGS_CHARS_MAX = 64 << 20  # For all jobs. Above this, the oldest logs are dropped.

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from cluster.api.access.principals import WHO
 from cluster.api.http.numbers import decode_any_numbers
-from quorate.wire.placeholders import VALUE
+from quorate.wire.template_parameters import VALUE
 
 HIDDEN_FIELDS = frozenset(("payload", "payloads", "output", "outputs"))
 # Fields of a definition that become payloads: a command line, and the items of a workflow step.

@@ -43,8 +43,8 @@ from cluster.machine.model import JobSpec
 from cluster.machine.results import Rejected
 from cluster.machine.state import State
 from quorate.wire.base import Items
-from quorate.wire.parsing import markers
-from quorate.wire.parsing.references import (
+from quorate.wire.parsing import secret_markers as markers
+from quorate.wire.parsing.secret_references import (
     SECRET_BYTES_MAX,
     SECRET_CHARACTERS_MIN,
     explicit_in,

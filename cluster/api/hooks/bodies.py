@@ -16,8 +16,8 @@ from urllib.parse import parse_qs
 import msgspec
 
 from cluster.api.errors import ProblemError
-from quorate.wire.parsing.nesting import is_too_deep
-from quorate.wire.parsing.text import decode_text
+from quorate.wire.parsing.nesting_depth import is_too_deep
+from quorate.wire.parsing.text_encodings import decode_text
 
 FORM = "application/x-www-form-urlencoded"
 COMPRESSED = ("gzip", "x-gzip", "deflate")

@@ -53,7 +53,7 @@ from cluster.machine.results import Rejected
 from quorate.wire.base import Page
 from quorate.wire.hooks import HookDelivery, HookRequest, HookView
 from quorate.wire.parsing.job_fields import AddressName
-from quorate.wire.parsing.secret_addresses import OWN_REFERENCE, filled
+from quorate.wire.parsing.secrets_in_urls import OWN_REFERENCE, filled
 
 # How long deliveries are deduplicated. Senders retry for at most three days.
 KNOWN_MS = 7 * 86_400_000

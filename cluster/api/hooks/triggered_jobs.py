@@ -25,9 +25,9 @@ from cluster.machine.results import Submitted
 from cluster.machine.workflows.conditions import value_at
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, LABEL_CHARACTERS_MAX, TAGS_MAX
-from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep
-from quorate.wire.parsing.references import quoted
-from quorate.wire.started import StartedRequest
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
+from quorate.wire.parsing.secret_references import quoted
+from quorate.wire.triggered_jobs import StartedRequest
 
 FIELDS = StartedRequest.__struct_fields__
 _decode = msgspec.json.Decoder(StartedRequest).decode

@@ -30,9 +30,9 @@ from cluster.api.http.validation_hints import (
 from cluster.api.msgpack_json import PIECE_BYTES, to_json
 from cluster.clock import Clock
 from cluster.machine.base.steps import Steps, at_once
-from quorate.wire.parsing.nesting import BODY_NESTED_MAX, is_too_deep
+from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from quorate.wire.parsing.surrogates import HALF_CHARACTER, find_half
-from quorate.wire.parsing.text import decode_text
+from quorate.wire.parsing.text_encodings import decode_text
 
 T = TypeVar("T")
 

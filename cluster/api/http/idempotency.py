@@ -25,7 +25,7 @@ from cluster.machine.commands import SubmitJobs
 from cluster.machine.jobs.keys.unique import find_request
 from cluster.machine.results import Rejected
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX
-from quorate.wire.parsing.labels import is_printable
+from quorate.wire.parsing.name_validation import is_printable
 
 REPLAYED = {"Idempotency-Replayed": "true"}
 ANSWERS_BYTES_MAX = 16 << 20  # the total size of cached responses; the oldest are evicted first

@@ -15,9 +15,9 @@ from multidict import MultiMapping
 
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import pointer_of
+from quorate.wire.parsing.booleans import parse_switch
 from quorate.wire.parsing.durations import parse_duration
-from quorate.wire.parsing.moments import parse_moment
-from quorate.wire.parsing.switches import parse_switch
+from quorate.wire.parsing.timestamps import parse_moment
 
 T = TypeVar("T")
 

@@ -12,8 +12,8 @@ from aiohttp import web
 
 from cluster.api.errors import ProblemError
 from cluster.api.http.codec import MSGPACK_TYPES, as_utf8, media_type
-from quorate.wire.parsing import markers
-from quorate.wire.parsing.references import EXPLICIT, without_explicit
+from quorate.wire.parsing import secret_markers as markers
+from quorate.wire.parsing.secret_references import EXPLICIT, without_explicit
 
 AT_ONCE_BYTES = 64 << 10  # larger bodies are rewritten in a thread
 

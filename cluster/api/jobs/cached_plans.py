@@ -30,10 +30,10 @@ from cluster.machine.commands import JobGroup
 from cluster.machine.declarations import Declarations
 from cluster.machine.model import JobSpec
 from quorate.wire.parsing.job_fields import RetryRequest, Traceparent
-from quorate.wire.parsing.nesting import SHALLOW_BYTES, is_too_deep
-from quorate.wire.parsing.origins import with_origin
-from quorate.wire.parsing.payload import ABSENT, NULL
-from quorate.wire.parsing.references import EXPLICIT
+from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES, is_too_deep
+from quorate.wire.parsing.payload_flags import ABSENT, NULL
+from quorate.wire.parsing.payload_trace import with_origin
+from quorate.wire.parsing.secret_references import EXPLICIT
 
 PLANS_MAX = 1_024
 OPTIONS_BYTES_MAX = 2_048  # Of a request without its payload. With PLANS_MAX, it bounds the memory.

@@ -27,7 +27,7 @@ from cluster.api.jobs.lookup import answer, find_job, parse_job_id
 from cluster.api.routing import Call, Header, ReadQuery, Routes
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
-from quorate.wire.parsing.growing import added, added_since, place
+from quorate.wire.parsing.appended_text import added, added_since, place
 
 routes = Routes("jobs")
 

@@ -30,7 +30,7 @@ from cluster.machine.jobs.notes import NoteJobs
 from cluster.machine.results import Rejected, Submitted
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.references import EXPLICIT
+from quorate.wire.parsing.secret_references import EXPLICIT
 
 if TYPE_CHECKING:
     Submitting = asyncio.Future[Submitted | Rejected]

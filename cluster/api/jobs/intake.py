@@ -56,10 +56,10 @@ from quorate.wire.parsing.job_fields import (
     LaterRequest,
     RetryRequest,
 )
-from quorate.wire.parsing.nesting import NESTED_MAX, SHALLOW_BYTES, is_too_deep
-from quorate.wire.parsing.origins import with_origin
-from quorate.wire.parsing.payload import ABSENT, NULL, given
-from quorate.wire.parsing.references import respelled
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, SHALLOW_BYTES, is_too_deep
+from quorate.wire.parsing.payload_flags import ABSENT, NULL, given
+from quorate.wire.parsing.payload_trace import with_origin
+from quorate.wire.parsing.secret_references import respelled
 from quorate.wire.schedules import ScheduleRequest
 
 # Advice for a payload that is too large. Clients can offload only job and workflow payloads.

@@ -78,7 +78,7 @@ from quorate.wire import jobs as wire
 from quorate.wire.base import Page
 from quorate.wire.durable import ONLY_DEAD_FROM_STEP
 from quorate.wire.jobs import JobChangesRequest, JobRequest, JobRetryRequest, RepeatRequest
-from quorate.wire.parsing.references import has_text_reference, respelled
+from quorate.wire.parsing.secret_references import has_text_reference, respelled
 from quorate.wire.schedules import ScheduleView
 
 routes = Routes("jobs")

@@ -33,7 +33,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.model import Attempt, JobSpec
 from cluster.machine.views import JobFilter, JobView, Kinds
 from quorate.wire import jobs as wire
-from quorate.wire.many_jobs import JobFilterRequest
+from quorate.wire.bulk_operations import JobFilterRequest
 
 T = TypeVar("T")
 

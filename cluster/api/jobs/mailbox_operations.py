@@ -22,9 +22,9 @@ from cluster.machine.levels import ISOLATION
 from cluster.machine.mailboxes.table import MAILBOX
 from quorate.wire.durable import Move
 from quorate.wire.mailboxes import NAME_PATTERN, NAME_RULE, VALUE_BYTES_MAX
-from quorate.wire.parsing.nesting import is_too_deep
-from quorate.wire.parsing.payload import NULL
-from quorate.wire.parsing.references import quoted
+from quorate.wire.parsing.nesting_depth import is_too_deep
+from quorate.wire.parsing.payload_flags import NULL
+from quorate.wire.parsing.secret_references import quoted
 
 MAILBOX_KINDS = frozenset(("receive", "reply", "reject", "give_back", "publish", "close_mailbox"))
 

@@ -50,8 +50,8 @@ from cluster.machine.results import Rejected, Result, Submitted
 from quorate.wire import mailboxes as wire
 from quorate.wire.base import WAIT_SECONDS_MAX, Page
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.payload import ABSENT, NULL
-from quorate.wire.parsing.references import quoted
+from quorate.wire.parsing.payload_flags import ABSENT, NULL
+from quorate.wire.parsing.secret_references import quoted
 
 routes = Routes("mailboxes", places={"name": wire.Name})
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.api.errors import ProblemError
-from quorate.wire.parsing.labels import is_label
+from quorate.wire.parsing.name_validation import is_label
 
 
 def refuse(pointer: str, detail: str) -> ProblemError:

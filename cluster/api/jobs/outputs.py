@@ -12,7 +12,7 @@ from cluster.api.store_prefixes import marks_of
 from cluster.machine import views
 from cluster.machine.workflows.views import is_output_consumed, is_output_inspected
 from cluster.raft_state import RaftState
-from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep_if_json
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep_if_json
 from quorate.wire.workers import OutputLimitAnswer
 
 TOO_LARGE = "output_too_large"

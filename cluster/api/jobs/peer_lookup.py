@@ -23,7 +23,7 @@ from cluster.api.http.codec import encode_json
 from cluster.consensus import PeerStatus
 from cluster.consensus_settings import api_url
 from cluster.history.transfer.gaps import without
-from quorate.wire.many_jobs import BulkAnswer, ItemResult
+from quorate.wire.bulk_operations import BulkAnswer, ItemResult
 
 ARCHIVE_SECONDS = 3.0  # enough for a linearizable read and one disk lookup
 ASKED_BY = "X-Quorate-Archive-Of"  # marks a peer's request, which is not forwarded again

@@ -16,7 +16,7 @@ from cluster.machine.views import JobView
 from cluster.machine.workers.placement import PARTS, Wants, release_of, with_release
 from quorate.wire.jobs import JobChangesRequest, JobPatchRequest, JobRequest
 from quorate.wire.parsing.job_fields import LaterRequest
-from quorate.wire.parsing.labels import is_printable
+from quorate.wire.parsing.name_validation import is_printable
 from quorate.wire.parsing.releases import ANY, RELEASE, SAME
 
 CHARACTERS_AT_ONCE = 1 << 20

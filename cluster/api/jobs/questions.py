@@ -37,7 +37,7 @@ from quorate.wire import questions as wire
 from quorate.wire.answer_schema import misfit, unknown_part
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label
-from quorate.wire.parsing.nesting import is_too_deep
+from quorate.wire.parsing.nesting_depth import is_too_deep
 
 SECRET_BYTES = 16  # sent as hex, so that no program cuts punctuation off the end of the link
 LOOKED_AT = 500  # questions scanned at a time when filtering by channel

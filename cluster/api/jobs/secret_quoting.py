@@ -26,7 +26,7 @@ from cluster.machine.durable.step_journal import Record
 from cluster.machine.model import JobSpec
 from cluster.step_store import with_values
 from quorate.wire import durable as wire
-from quorate.wire.parsing import references
+from quorate.wire.parsing import secret_references as references
 
 CACHED_JOBS_MAX = 256
 CACHED_NAMES_MAX = 100

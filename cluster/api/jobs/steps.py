@@ -54,7 +54,7 @@ from cluster.machine.views import JobView
 from cluster.policy.retry import retry_delay_ms
 from cluster.step_store import with_values
 from quorate.wire import durable as wire
-from quorate.wire.parsing.payload import ABSENT
+from quorate.wire.parsing.payload_flags import ABSENT
 
 routes = Routes("jobs")
 

@@ -35,8 +35,8 @@ from cluster.policy.dispatch import shut
 from cluster.policy.overload import HELD_FROM
 from cluster.projections.job_facts import facts_of
 from quorate.wire.jobs import Obstacle, StartEstimate, Why
-from quorate.wire.parsing.limits import ATTEMPTS_SKIPPED_MIN
 from quorate.wire.parsing.releases import RELEASE
+from quorate.wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 
 routes = Routes("jobs")
 

@@ -23,7 +23,7 @@ from cluster.api.routing import Call, Query, Routes
 from cluster.settings import Settings
 from cluster.vitals.stacks import task_stacks, thread_stacks
 from quorate.wire.health import DebugAnswer, DebugFile
-from quorate.wire.installed import release_of
+from quorate.wire.package_versions import release_of
 
 routes = Routes("health")
 

@@ -13,7 +13,7 @@ from cluster.actors.maintenance.log_feed import LogFeed, LogGoneError
 from cluster.api.access.rights import ADMIN
 from cluster.api.errors import ProblemError
 from cluster.api.routing import Call, Query, Routes
-from quorate.wire.kept_log import MAGIC
+from quorate.wire.log_archive import MAGIC
 
 routes = Routes("cluster")
 

@@ -19,7 +19,7 @@ from cluster.plan import Plan, Span, Trigger, Window
 from cluster.policy.timing import TimingError
 from quorate.wire import schedules as wire
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.moments import parse_moment
+from quorate.wire.parsing.cron.hours import DAY_S, is_time_of_day, time_of_day_s
 from quorate.wire.parsing.schedule_fields import (
     BlackoutRequest,
     DstRequest,
@@ -27,7 +27,7 @@ from quorate.wire.parsing.schedule_fields import (
     Weekday,
     WindowRequest,
 )
-from quorate.wire.parsing.timing.hours import DAY_S, is_time_of_day, time_of_day_s
+from quorate.wire.parsing.timestamps import parse_moment
 
 WEEKDAYS: tuple[Weekday, ...] = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 OFF_PEAK = Window(22 * 3600, 6 * 3600)

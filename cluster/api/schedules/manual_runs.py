@@ -25,7 +25,7 @@ from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, Tr
 from cluster.machine.results import BackfillStarted, Fired
 from cluster.machine.views import BackfillView
 from quorate.wire import schedules as wire
-from quorate.wire.parsing.references import respelled
+from quorate.wire.parsing.secret_references import respelled
 
 routes = Routes("schedules")
 

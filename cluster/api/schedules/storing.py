@@ -50,8 +50,8 @@ from cluster.machine.views import ScheduleView
 from cluster.plan import COUNT_MAX, Missed, Plan
 from cluster.policy.timing import Occurrence, TimingError, is_recent
 from quorate.wire import schedules as wire
-from quorate.wire.parsing.payload import ABSENT
-from quorate.wire.parsing.references import respelled
+from quorate.wire.parsing.payload_flags import ABSENT
+from quorate.wire.parsing.secret_references import respelled
 
 IF_MATCH = Header(
     "If-Match",

@@ -25,10 +25,12 @@ from cluster.api.workflows.intake import plans_of
 from cluster.api.workflows.resource import require_supported_features
 from cluster.machine.templates import Template, TemplateVersion
 from cluster.settings import Settings
-from quorate.wire.parsing import markers, references
+from quorate.wire.parsing import secret_markers as markers
+from quorate.wire.parsing import secret_references as references
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, TAGS_MAX
-from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep
-from quorate.wire.placeholders import (
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
+from quorate.wire.template_content import REQUESTS, content_of
+from quorate.wire.template_parameters import (
     CONTENT_BYTES_MAX,
     Parameter,
     Place,
@@ -37,7 +39,6 @@ from quorate.wire.placeholders import (
     places,
     values_of,
 )
-from quorate.wire.template_content import REQUESTS, content_of
 from quorate.wire.templates import TemplateContent, is_far_too_large, kind_of
 
 PAYLOADS = ("payload", "each")

@@ -36,9 +36,9 @@ from cluster.machine.model import JobSpec
 from cluster.machine.results import PerJob, Rejected
 from cluster.machine.templates import Template, TemplateVersion
 from cluster.machine.views import JobFilter, ScheduleView
-from quorate.wire.parsing.origins import split_origin
-from quorate.wire.parsing.payload import mark_of, marked
-from quorate.wire.placeholders import Unfit
+from quorate.wire.parsing.payload_flags import mark_of, marked
+from quorate.wire.parsing.payload_trace import split_origin
+from quorate.wire.template_parameters import Unfit
 from quorate.wire.templates import LeftAlone, kind_of
 
 PART_JOBS, HELD_JOBS = 500, 2_000  # The most jobs changed, or held, per log entry.

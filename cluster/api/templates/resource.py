@@ -63,10 +63,10 @@ from quorate.wire import templates as wire
 from quorate.wire.base import Page
 from quorate.wire.jobs import JobView
 from quorate.wire.parsing.job_fields import Label, PrintableLabel
-from quorate.wire.parsing.limits import COUNT_MAX
-from quorate.wire.placeholders import NO_CHOICE, Unfit
+from quorate.wire.parsing.size_limits import COUNT_MAX
 from quorate.wire.schedules import ScheduleView
 from quorate.wire.template_content import digest_of
+from quorate.wire.template_parameters import NO_CHOICE, Unfit
 from quorate.wire.workflows import WorkflowView
 
 TENANT_BYTES_MAX = BYTES_MAX // 8

@@ -27,10 +27,10 @@ from cluster.machine.model import JobSpec
 from cluster.machine.workers.placement import PARTS, release_of
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.origins import split_origin
-from quorate.wire.parsing.references import TEXT
+from quorate.wire.parsing.payload_trace import split_origin
 from quorate.wire.parsing.releases import RELEASE
-from quorate.wire.placeholders import PARAM, VALUE, Unfit, filled, places, read_at, values_of
+from quorate.wire.parsing.secret_references import TEXT
+from quorate.wire.template_parameters import PARAM, VALUE, Unfit, filled, places, read_at, values_of
 from quorate.wire.templates import TemplateContent, kind_of
 
 # The start time and deadlines, which a waiting job keeps.

@@ -33,7 +33,7 @@ from cluster.machine.undo.blocks import runs_of
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
 from cluster.machine.undo.refusals import can_foresee, foreseen
 from quorate.wire.base import Items
-from quorate.wire.many_jobs import ItemResult
+from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView, UndoId
 
 JOBS_AT_ONCE = 10_000

@@ -25,9 +25,9 @@ from quorate.wire.frames.from_worker import (
     Incoming,
     Released,
 )
-from quorate.wire.parsing.origins import MARK, split_origin
-from quorate.wire.parsing.payload import ABSENT, NULL
-from quorate.wire.parsing.searching import any_has
+from quorate.wire.parsing.marker_search import any_has
+from quorate.wire.parsing.payload_flags import ABSENT, NULL
+from quorate.wire.parsing.payload_trace import MARK, split_origin
 
 # The most payload bytes in one frame. Workers accept 64 MiB, but each frame is a copy in memory.
 JOBS_BYTES_MAX = 4 << 20

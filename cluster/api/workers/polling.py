@@ -35,9 +35,9 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.model import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
 from quorate.wire.frames.from_worker import LABEL_CHARACTERS_MAX, STEP_BYTES_MAX, PiecesItem
-from quorate.wire.parsing.limits import CHECKPOINT_BYTES_MAX
-from quorate.wire.parsing.origins import split_origin
-from quorate.wire.parsing.payload import ABSENT
+from quorate.wire.parsing.payload_flags import ABSENT
+from quorate.wire.parsing.payload_trace import split_origin
+from quorate.wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
 from quorate.wire.workers import (
     AssignmentAnswer,
     AttemptAnswer,

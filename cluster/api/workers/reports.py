@@ -19,7 +19,7 @@ from cluster.api.workers.resource_usage import StreamMeasures
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Ack
 from quorate.wire.frames.from_worker import Completed, Failed, Held, Released
-from quorate.wire.parsing.nesting import SHALLOW_BYTES
+from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES
 
 RESULTS_MERGED_MAX = 5_000  # items in one command, unless a single frame has more
 FRAME_RESULTS_MAX = 16_384  # the most that our workers send; larger frames are split

@@ -40,7 +40,7 @@ from cluster.machine.model import WorkerSpec
 from quorate.wire import frames as wire
 from quorate.wire.frames import Attempt, encode, from_node, from_worker
 from quorate.wire.frames.from_worker import Incoming
-from quorate.wire.parsing.traces import ALL, TRACES, said, seed_of
+from quorate.wire.parsing.trace_ids import ALL, TRACES, said, seed_of
 
 log = logging.getLogger("quorate.api.stream")
 

@@ -16,7 +16,7 @@ from cluster.actors.services import Services
 from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO
 from cluster.machine import views
-from quorate.wire.parsing.references import MARK, strings_in, with_strings_quoted
+from quorate.wire.parsing.secret_references import MARK, strings_in, with_strings_quoted
 from quorate.wire.workflows import StepRequest, WorkflowRequest
 
 _KEY = re.compile(r"job ([0-9]{1,18})")

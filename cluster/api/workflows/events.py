@@ -36,8 +36,8 @@ from cluster.machine.results import Delivered, DeliveredBefore, Rejected, Result
 from cluster.machine.workflows.events import answered_before, has_room
 from quorate.wire import events as wire
 from quorate.wire.parsing.job_fields import Label
-from quorate.wire.parsing.payload import ABSENT, NULL
-from quorate.wire.parsing.references import quoted
+from quorate.wire.parsing.payload_flags import ABSENT, NULL
+from quorate.wire.parsing.secret_references import quoted
 
 routes = Routes("workflows")
 

@@ -29,8 +29,8 @@ from cluster.machine.model import PRIORITY_MAX, JobSpec
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, Wait, outcome_of
 from cluster.machine.workflows.conditions import Condition
 from cluster.settings import Settings
-from quorate.wire.parsing.origins import with_origin
-from quorate.wire.parsing.payload import ABSENT
+from quorate.wire.parsing.payload_flags import ABSENT
+from quorate.wire.parsing.payload_trace import with_origin
 from quorate.wire.workflows import (
     STEP_ID,
     STEP_ID_RULE,

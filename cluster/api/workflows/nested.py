@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from cluster.api.errors import require_rules
 from cluster.api.jobs.name_validation import refuse
 from cluster.machine.base.steps import Steps
-from quorate.wire.parsing.limits import STEPS_MAX
-from quorate.wire.parsing.nesting import NESTED_MAX
+from quorate.wire.parsing.nesting_depth import NESTED_MAX
+from quorate.wire.parsing.size_limits import STEPS_MAX
 from quorate.wire.workflows import AfterRequest, StepRequest, UndoRequest, WorkflowRequest
 
 _NAMED = re.compile(rb'(\{\s*"\$(?:output|outcome)"\s*:\s*")([A-Za-z0-9_.-]+)("\s*\})')

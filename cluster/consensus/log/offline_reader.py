@@ -14,7 +14,7 @@ from cluster.consensus.members.identity import decode_identity
 from cluster.consensus.replication.applier import COMMAND
 from cluster.consensus.snapshots.file import SnapshotFile, read_copy
 from cluster.consensus.snapshots.store import SnapshotStore
-from quorate.wire.own_folders import OwnFolder
+from quorate.wire.temp_folders import OwnFolder
 
 from . import records
 from .archive import FIRST_INDEX, FOLDER, ArchivedSegment, Kept, kept_in

@@ -19,8 +19,8 @@ from cluster.backup import BackupError
 from cluster.backup.kept_log import utc
 from cluster.backup.writable import require_writable
 from cluster.machine.levels import HIGHEST_LEVEL
-from quorate.wire.own_folders import OwnFolder
-from quorate.wire.parsing.moments_of_day import MomentError, past_moment
+from quorate.wire.parsing.past_timestamps import MomentError, past_moment
+from quorate.wire.temp_folders import OwnFolder
 
 from .action_text import words_of
 from .bisect import Found, Range, find

@@ -17,7 +17,7 @@ from cluster.machine.base.registry import reduces
 from cluster.machine.base.tenant_quotas import full_text
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.plan import Ms
-from quorate.wire.parsing.references import BOUND_TASKS_MAX
+from quorate.wire.parsing.secret_references import BOUND_TASKS_MAX
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

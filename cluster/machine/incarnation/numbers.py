@@ -23,7 +23,7 @@ from cluster.machine.cluster_commands import BeginFencedLife
 from cluster.machine.commands import BeginLife, Command, RaiseLevel
 from cluster.machine.levels import COMMAND_LEVELS, ISOLATION, Common, MemberLevels
 from cluster.machine.state import State
-from quorate.wire.parsing.limits import ATTEMPTS_SKIPPED_MIN, COUNT_MAX
+from quorate.wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN, COUNT_MAX
 
 PLACES = 100_000
 IDS_APART = 1_000_000

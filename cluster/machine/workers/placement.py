@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from cluster.machine.limits.table import Name, Value
 from cluster.plan import COUNT_MAX, Count
-from quorate.wire.parsing import limits
+from quorate.wire.parsing import size_limits as limits
 from quorate.wire.parsing.releases import RELEASE
 
 RESOURCE = "resource."  # prefix of the labels that announce resources

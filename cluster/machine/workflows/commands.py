@@ -10,7 +10,7 @@ from cluster.machine.jobs.links.requests import Callback, Needs
 from cluster.machine.model import JobSpec
 from cluster.machine.workflows.conditions import Condition
 from cluster.plan import Count, Ms
-from quorate.wire.parsing.limits import STEPS_MAX
+from quorate.wire.parsing.size_limits import STEPS_MAX
 
 ITEM = -1  # in `StepPlan.inputs`: the current item of a map step
 

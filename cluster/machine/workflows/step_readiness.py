@@ -17,7 +17,7 @@ from cluster.machine.workflows.conditions import STORED, UNSEEN
 from cluster.machine.workflows.graph import Graph
 from cluster.machine.workflows.progress import outcome_so_far
 from cluster.machine.workflows.table import Step, Workflow
-from quorate.wire.parsing.nesting import NESTED_MAX, is_too_deep
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 
 PAYLOAD_BYTES_MAX = 4 << 20  # limit of a payload that contains outputs
 ITEMS_MAX = 100_000

@@ -21,6 +21,6 @@ from cluster.policy.timing.walk import (
     walk_in_steps,
 )
 from cluster.policy.timing.windows import OFF_PEAK
-from quorate.wire.parsing.timing.errors import TimingError
-from quorate.wire.parsing.timing.fields import is_recent
-from quorate.wire.parsing.timing.zones import RELEASES, local_text
+from quorate.wire.parsing.cron.errors import TimingError
+from quorate.wire.parsing.cron.fields import is_recent
+from quorate.wire.parsing.cron.zones import RELEASES, local_text

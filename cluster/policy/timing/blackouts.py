@@ -9,7 +9,7 @@ from cluster.plan import Plan
 from cluster.policy.timing.hits import Hit, clock_text
 from cluster.policy.timing.triggers import Hits
 from cluster.policy.timing.windows import is_open
-from quorate.wire.parsing.timing.zones import Zone, local_text
+from quorate.wire.parsing.cron.zones import Zone, local_text
 
 
 def outside_blackouts(plan: Plan, moment: Zone, hits: Hits) -> Hits:

@@ -15,8 +15,8 @@ from msgspec import Struct
 from cluster.plan import Plan
 from cluster.policy.timing.hits import Hit, Note, clock_text, day_text, merged
 from cluster.policy.timing.triggers import Hits
-from quorate.wire.parsing.timing.days import DAY_S, SATURDAY, weekday
-from quorate.wire.parsing.timing.zones import END_S, Zone
+from quorate.wire.parsing.cron.days import DAY_S, SATURDAY, weekday
+from quorate.wire.parsing.cron.zones import END_S, Zone
 
 Calendars = Mapping[str, frozenset[int]]  # name -> days since 1970-01-01, local dates
 

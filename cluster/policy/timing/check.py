@@ -9,11 +9,11 @@ from cluster.policy.timing.calendars import ON_HOLIDAY, Calendars
 from cluster.policy.timing.dst import GAPS, REPEATS
 from cluster.policy.timing.walk import next_occurrence
 from cluster.policy.timing.windows import OUTSIDE
-from quorate.wire.parsing.timing.days import DAY_S
-from quorate.wire.parsing.timing.errors import GaveUp, TimingError
-from quorate.wire.parsing.timing.fields import tidy
-from quorate.wire.parsing.timing.parse import parse
-from quorate.wire.parsing.timing.zones import END_S, zone
+from quorate.wire.parsing.cron.days import DAY_S
+from quorate.wire.parsing.cron.errors import GaveUp, TimingError
+from quorate.wire.parsing.cron.fields import tidy
+from quorate.wire.parsing.cron.parse import parse
+from quorate.wire.parsing.cron.zones import END_S, zone
 
 CATCHUPS = ("skip", "one", "all")
 TRIGGERS_MAX = 32

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from cluster.policy.timing.hits import Hit, Note, clock_text, day_text, merged
-from quorate.wire.parsing.timing.parse import Expression
-from quorate.wire.parsing.timing.zones import Stretch, Zone
+from quorate.wire.parsing.cron.parse import Expression
+from quorate.wire.parsing.cron.zones import Stretch, Zone
 
 GAPS = ("run", "skip", "shift")
 REPEATS = ("first", "second", "both")

@@ -7,10 +7,10 @@ from datetime import timedelta
 
 from cluster.plan import Plan, Trigger, Window
 from cluster.policy.timing.hits import clock_text
-from quorate.wire.parsing.timing.days import DAY_S, Days
-from quorate.wire.parsing.timing.fields import LAST_YEAR
-from quorate.wire.parsing.timing.parse import Expression, parse
-from quorate.wire.parsing.timing.zones import local_text
+from quorate.wire.parsing.cron.days import DAY_S, Days
+from quorate.wire.parsing.cron.fields import LAST_YEAR
+from quorate.wire.parsing.cron.parse import Expression, parse
+from quorate.wire.parsing.cron.zones import local_text
 
 TIMES_SPELLED_MAX = 6
 WEEKDAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from cluster.plan import Plan, Trigger
 from cluster.policy.timing.dst import Rule, cron_hits
 from cluster.policy.timing.hits import Hit, merged
-from quorate.wire.parsing.timing.parse import parse
-from quorate.wire.parsing.timing.zones import Zone, zone
+from quorate.wire.parsing.cron.parse import parse
+from quorate.wire.parsing.cron.zones import Zone, zone
 
 Hits = Callable[[int], Iterator[Hit]]  # from an instant (exclusive) to the hits after it
 

@@ -19,10 +19,10 @@ from cluster.policy.timing.calendars import Calendars, named_days, observed
 from cluster.policy.timing.hits import Hit, Note
 from cluster.policy.timing.triggers import Hits, named, next_every_ms
 from cluster.policy.timing.windows import closes_at_s, opens_at_s, within
-from quorate.wire.parsing.timing.days import DAY_S, YEARS_MAX, next_day
-from quorate.wire.parsing.timing.errors import GaveUp
-from quorate.wire.parsing.timing.parse import Expression, depends_on_id, parse
-from quorate.wire.parsing.timing.zones import Zone, zone
+from quorate.wire.parsing.cron.days import DAY_S, YEARS_MAX, next_day
+from quorate.wire.parsing.cron.errors import GaveUp
+from quorate.wire.parsing.cron.parse import Expression, depends_on_id, parse
+from quorate.wire.parsing.cron.zones import Zone, zone
 
 DAYS_MAX = 366  # in one jump
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from cluster.plan import Plan, Window
 from cluster.policy.timing.hits import Hit, Note, clock_text, day_text
 from cluster.policy.timing.triggers import Hits
-from quorate.wire.parsing.timing.days import DAY_S, weekday
-from quorate.wire.parsing.timing.zones import Zone
+from quorate.wire.parsing.cron.days import DAY_S, weekday
+from quorate.wire.parsing.cron.zones import Zone
 
 OUTSIDE = ("defer", "skip")
 OFF_PEAK = Window(22 * 3600, 6 * 3600)

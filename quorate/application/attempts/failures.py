@@ -37,7 +37,7 @@ THREADS = str(Path(futures.__file__).parent)
 NO_MASK = Mask()
 
 
-class ToldError(Exception):
+class ReportedRemoteError(Exception):
     """Stands in for an exception that another process raised and has already logged. Code must
     check the class, because a user's exception may have attributes with the same names."""
 
@@ -65,12 +65,14 @@ def is_built_in(error: BaseException) -> bool:
 
 def type_name(error: BaseException) -> str:
     """Returns the class name of the exception, or of the original in another process."""
-    return (isinstance(error, ToldError) and error.error_type) or type(error).__name__
+    return (isinstance(error, ReportedRemoteError) and error.error_type) or type(error).__name__
 
 
 def is_postponed(error: BaseException) -> bool:
     """Whether the exception defers the job (`RetryLater`) instead of failing it."""
-    return isinstance(error, RetryLater) or (isinstance(error, ToldError) and error.postpones)
+    return isinstance(error, RetryLater) or (
+        isinstance(error, ReportedRemoteError) and error.postpones
+    )
 
 
 def trace_of(error: BaseException) -> str:
@@ -78,7 +80,7 @@ def trace_of(error: BaseException) -> str:
     whose messages are enough."""
     if isinstance(error, PayloadInvalid):
         return ""
-    if isinstance(error, ToldError):
+    if isinstance(error, ReportedRemoteError):
         return error.traceback_text
     return "" if is_built_in(error) else short_traceback(error)
 
@@ -154,7 +156,7 @@ def log_failure(
 ) -> None:
     """Logs a failed attempt at level ERROR. A pool process logs its own failures, because the
     worker receives only the text of the exception."""
-    if isinstance(error, ToldError):
+    if isinstance(error, ReportedRemoteError):
         return
     try:
         _log_failure(key, task, error_type, message, error, mask)

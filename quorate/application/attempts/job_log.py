@@ -9,7 +9,7 @@ from collections.abc import MutableMapping
 from typing import TYPE_CHECKING, Any
 
 from ...clients.texts import logged_text
-from ...wire.parsing.text import DROPPED
+from ...wire.parsing.text_encodings import DROPPED
 
 if TYPE_CHECKING:
     from ..context import Context

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any, TextIO
 
-from ...clients.texts.hidden_records import hide, hide_in_text, text_of_record, trace_of_record
+from ...clients.texts.log_masking import hide, hide_in_text, text_of_record, trace_of_record
 from ..context import CURRENT, Context
 
 # Loggers that are not copied: those that write to the job's log themselves or describe the worker,

@@ -15,19 +15,19 @@ from weakref import WeakKeyDictionary
 
 from ...clients.durations import Duration, to_seconds
 from ...errors import NonRetryable
-from . import names
-from .names import Name
-from .plain import ThreadWait, WrongCall, blocks_in_threads, in_thread
+from . import step_names as names
+from .blocking_calls import ThreadWait, WrongCall, blocks_in_threads, in_thread
+from .step_names import Name
 
 if TYPE_CHECKING:
     from uuid import UUID
 
     from ..context import Context
     from ..tasks import Task
-    from .function import Event, Function
+    from .function_attempt import Event, Function
     from .mailbox import Message
     from .questions import Answer
-    from .tries import Options
+    from .step_retries import Options
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -86,7 +86,7 @@ class Calls:
             max_retries: How often the step is retried. Defaults to the job's `max_retries`.
             timeout: The time limit of each try. By default only the job's timeout applies.
         """
-        from .tries import Options
+        from .step_retries import Options
 
         seconds = None if timeout is None else to_seconds(timeout)
         return StepCaller(self, Options(max_retries, seconds))
@@ -176,7 +176,7 @@ class Calls:
             JobFailed: The child job failed and has no retries left.
             JobCancelled: The child job was cancelled.
         """
-        from . import called
+        from . import child_calls as called
 
         return await called.call(self.function(), name, called.called(task, args, kwargs))
 
@@ -327,7 +327,7 @@ class Calls:
     ) -> AbstractContextManager[None]:
         """`with ctx.inheriting(keys=True):` says what the jobs of `ctx.call` inside the block take
         over from this job. Outside of such a block they inherit the metadata, but not the keys."""
-        from .called import inheriting
+        from .child_calls import inheriting
 
         return inheriting(metadata=metadata, keys=keys)
 

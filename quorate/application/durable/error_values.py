@@ -26,8 +26,8 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from ...aliases import current_name, stored_name
-from . import http_values
-from .unsaved import Place, Unsavable
+from . import http_error_values as http_values
+from .unsaved_error_fields import Place, Unsavable
 
 TAG = "$"
 BYTES_MAX = 2 << 20  # For all fields of one error. A step may save twice as much.

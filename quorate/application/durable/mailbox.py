@@ -18,15 +18,15 @@ from msgspec import UNSET, Raw
 from ...errors import PayloadInvalid
 from ...wire.durable import Kind
 from ...wire.mailboxes import NAME_PATTERN, NAME_RULE, TOPICS_MAX, VALUE_BYTES_MAX
-from . import names
-from .function import SECONDS_MIN, end_of
-from .results import StepRefused, decoder_of, read_as, text_of
-from .store import Said
+from . import step_names as names
+from .function_attempt import SECONDS_MIN, end_of
+from .step_results import StepRefused, decoder_of, read_as, text_of
+from .step_store import Said
 
 if TYPE_CHECKING:
     from ...clients.durations import Duration
-    from .function import Function
-    from .names import Name
+    from .function_attempt import Function
+    from .step_names import Name
 
 T = TypeVar("T")
 REASON_CHARACTERS_MAX = 2_000

@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 from weakref import WeakKeyDictionary
 from ...clients.durations import Duration, to_seconds
 from ...errors import NonRetryable
-from . import names
-from .names import Name
-from .plain import ThreadWait, WrongCall, blocks_in_threads, in_thread
+from . import step_names as names
+from .blocking_calls import ThreadWait, WrongCall, blocks_in_threads, in_thread
+from .step_names import Name
 if TYPE_CHECKING:
     from uuid import UUID
     from ..context import Context
     from ..tasks import Task
-    from .function import Event, Function
+    from .function_attempt import Event, Function
     from .mailbox import Message
     from .questions import Answer
-    from .tries import Options
+    from .step_retries import Options
 P = ParamSpec('P')
 R = TypeVar('R')
 

@@ -10,19 +10,19 @@ import msgspec
 from msgspec import Raw
 
 from ...clients import payloads
+from ...clients.custom_codecs import has_pydantic_model
 from ...clients.durations import Duration, to_seconds
-from ...clients.foreign import has_pydantic_model
 from ...errors import TaskDefinitionError
 from ...wire.answer_schema import unknown_part
 from ...wire.questions import Asked
-from . import names
-from .function import end_of
-from .names import Name
-from .results import StepRefused, read_as
-from .store import Said
+from . import step_names as names
+from .function_attempt import end_of
+from .step_names import Name
+from .step_results import StepRefused, read_as
+from .step_store import Said
 
 if TYPE_CHECKING:
-    from .function import Function
+    from .function_attempt import Function
 
 T = TypeVar("T")
 

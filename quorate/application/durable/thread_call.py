@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from ..attempts.forks import end_child
+from ..attempts.forked_children import end_child
 
 
 class ThreadStopped(BaseException):

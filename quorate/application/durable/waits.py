@@ -17,12 +17,12 @@ from contextvars import Context as Variables
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...errors import QuorateError
-from .idle import BUSY, SEEN_SECONDS, TIMED, WAITING, state_of, tasks_of
-from .store import LOST, Said, Store
+from .idle_detection import BUSY, SEEN_SECONDS, TIMED, WAITING, state_of, tasks_of
+from .step_store import LOST, Said, Store
 
 if TYPE_CHECKING:
     from ..context import Context
-    from .function import Function
+    from .function_attempt import Function
 
 AWAY_SECONDS_MAX = 10 * 365 * 86_400.0
 PAUSES_MAX = 10  # the longest interval between idle checks, as a multiple of `stay_seconds`

@@ -7,10 +7,10 @@ from argparse import Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..answers import Shown, ask, rows
 from ..options import Commands, UsageError, leaf, with_client
 from ..output import print_done
-from ..pages import first_of
+from ..pagination import first_of
+from ..request_commands import Shown, ask, rows
 
 if TYPE_CHECKING:
     from ...clients.client import Client

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlencode, urlsplit
 
 from ...clients.texts.masking import without_user
-from ..answers import Shown, ask, done, item, plain, rows
 from ..options import Commands, UsageError, leaf, seconds, with_client
+from ..request_commands import Shown, ask, done, item, plain, rows
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -68,7 +68,7 @@ def add(verbs: Commands) -> None:
 
 def run_login(args: argparse.Namespace) -> int:
     """Runs `quorate access login`."""
-    from .verbs import print_key
+    from .commands import print_key
 
     if args.token:
         token = os.environ.get(TOKEN_VARIABLE, "").strip() or sys.stdin.read().strip()

@@ -8,10 +8,10 @@ from argparse import Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...wire.parsing.text import decode_secret
+from ...wire.parsing.text_encodings import decode_secret
+from ..generic_commands import add_delete, add_list
 from ..options import Commands, UsageError, leaf, with_client
 from ..output import complain, print_done
-from ..simple import add_delete, add_list
 
 if TYPE_CHECKING:
     from ...wire.secrets import SecretView

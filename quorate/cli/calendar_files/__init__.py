@@ -67,7 +67,7 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
     for mark, what in NO_CALENDARS:
         if raw.startswith(mark):
             raise CalendarRefused(f"this is {what}")
-    from . import mail
+    from . import eml_calendars as mail
 
     notes: list[str] = []
     texts = [_decoded(part, charset, notes) for part, charset in mail.parts_of(raw)]
@@ -82,14 +82,14 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
     else:
         if any(text.lstrip()[:1] == "<" for text in texts):
             raise CalendarRefused("this is a web page: download the calendar that it links to")
-        from .table import events_of as events_of_table
+        from .csv_holidays import events_of as events_of_table
 
         events = [event for text in texts for event in events_of_table(text, wanted.dates)]
     return Found(_days_of(events, wanted, notes), notes)
 
 
 def _decoded(raw: bytes, charset: str, notes: list[str]) -> str:
-    from ...wire.parsing.text import decode_text
+    from ...wire.parsing.text_encodings import decode_text
 
     if b"BEGIN:VCALENDAR" in raw[:10_000].upper() and _SPLIT_CHARACTER.search(raw):
         with suppress(UnicodeDecodeError):  # In another encoding, these bytes are whole characters.

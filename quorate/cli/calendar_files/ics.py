@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from . import CalendarRefused, Event, Wanted, one_line
-from .table import days_between
+from .csv_holidays import days_between
 
 if TYPE_CHECKING:
     from icalendar import Component

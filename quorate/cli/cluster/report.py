@@ -7,7 +7,7 @@ from typing import get_args
 
 from ...wire.report import By, Order, Span
 from ..options import command, option, with_client
-from ..output import complain, money, print_rows, print_table_file, wants_json
+from ..output import complain, money, print_csv, print_rows, wants_json
 
 COLUMNS = (
     "name", "completed", "failed", "success_rate", "worker_seconds", "median_seconds",
@@ -63,7 +63,7 @@ def run(args: argparse.Namespace) -> int:
     asked = {"span": args.span, "order": args.order or ("cost" if args.cost else "jobs")}
     if args.csv:
         text = with_client(args, lambda client: client.reports.csv(args.by, **asked))
-        print_table_file(text)
+        print_csv(text)
         return 0
     asked["limit"] = args.limit
     found = with_client(args, lambda client: client.reports.whole(args.by, **asked))

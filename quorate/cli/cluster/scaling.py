@@ -6,9 +6,9 @@ import argparse
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from ..answers import plain
 from ..options import UsageError, command, leaf, option, seconds, with_client
 from ..output import print_rows
+from ..request_commands import plain
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -81,7 +81,7 @@ def run_actuator(args: argparse.Namespace) -> int:
     import asyncio
     import signal
 
-    from .actuator import Actuator, Bounds, Command
+    from .autoscaler import Actuator, Bounds, Command
 
     if not 0 <= args.min <= args.max:
         raise UsageError("--min must be from 0 to --max")

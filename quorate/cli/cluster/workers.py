@@ -5,12 +5,12 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from ...clients.connection.paths import path_of
+from ...clients.connection.url_paths import path_of
 from ...wire.parsing.releases import RELEASE
-from ..answers import Shown, ask, done, rows
 from ..options import Commands, UsageError
 from ..output import complain, print_rows, wants_json
-from ..pages import all_of
+from ..pagination import all_of
+from ..request_commands import Shown, ask, done, rows
 
 if TYPE_CHECKING:
     from ...clients.client import Client

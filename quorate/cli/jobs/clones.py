@@ -6,9 +6,9 @@ from argparse import Namespace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from ..answers import Shown, ask, done
 from ..options import Commands, UsageError, seconds
-from .needs import NOTES, metadata_option, notes_of
+from ..request_commands import Shown, ask, done
+from .job_options import NOTES, metadata_option, notes_of
 
 if TYPE_CHECKING:
     from ...clients.client import Client

@@ -7,14 +7,14 @@ from argparse import Namespace
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from ...clients.connection.paths import path_of
-from ..answers import Shown, ask, item, rows
+from ...clients.connection.url_paths import path_of
 from ..options import Commands, UsageError, json_value, leaf, option, with_client
 from ..output import complain, print_done
-from ..pages import first_of
+from ..pagination import first_of
 from ..progress import progress
-from ..undo import way_back_for_many, way_back_from
-from .needs import metadata_option
+from ..request_commands import Shown, ask, item, rows
+from ..undo import bulk_undo_hint, undo_hint_after_interrupt
+from .job_options import metadata_option
 from .steps import explain_refusals, failed_steps_of, failed_steps_option
 
 if TYPE_CHECKING:
@@ -119,10 +119,10 @@ def _post(
             "POST", path, body, replayable=False, answer_seconds=60.0
         )
 
-    with progress(way_back_from):
+    with progress(undo_hint_after_interrupt):
         answer = with_client(args, post)
     left = "; there are more, run the command again" if answer["more"] else ""
-    summary = f"{past} {answer['count']} jobs{left}{way_back_for_many(args, answer.get('undo'))}"
+    summary = f"{past} {answer['count']} jobs{left}{bulk_undo_hint(args, answer.get('undo'))}"
     print_done(args, summary, answer)
     if verb == "replay" and not args.ids:
         explain_refusals(answer["items"])

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from .. import secret_option
 from ..options import UsageError, command, json_value, option, seconds, with_client
 from ..output import complain, print_done, print_json, wants_json, whole_output
-from .needs import needs_of, needs_options, notes_of, notes_options
+from .job_options import needs_of, needs_options, notes_of, notes_options
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -23,7 +23,7 @@ from ...clients.client import Client
 from ...clients.transport import DEFAULT_NODES
 from ...errors import QuorateError
 from ...launch import command_of
-from ..children import end_all
+from ..child_processes import end_all
 from ..options import json_value, variable
 from .reload import Sources
 

@@ -10,7 +10,7 @@ import os
 import sys
 
 from ...launch import command_of
-from .first_process import leave_first_place
+from .worker_supervisor import fork_under_supervisor
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -20,5 +20,5 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Replaces this process with the server, and does not return."""
-    leave_first_place()
+    fork_under_supervisor()
     os.execv(sys.executable, command_of("cluster.main", *args.rest))

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from ... import extend
-from ...clients.texts.log_lines import configure
-from ...wire.parsing.variables import bare
+from ...clients.texts.log_formats import configure
+from ...wire.parsing.env_values import bare
 from ..options import (
     UsageError,
     amounts_of,
@@ -33,8 +33,9 @@ from ..options import (
     seconds,
     size,
 )
-from . import container_options, engine_options, log_options, metrics, price_options
-from .first_process import begin_anew, leave_first_place, say_left
+from . import container_options, engine_options, log_options, price_options
+from . import metrics_options as metrics
+from .worker_supervisor import begin_anew, fork_under_supervisor, report_planned_exit
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -208,18 +209,18 @@ def run(args: argparse.Namespace) -> int:
     """Runs the worker, and returns 0 after a clean shutdown."""
     queues = queue_names(args.queues or None)  # None means the queue `default`.
     configure(args.log_level.upper(), is_json=args.log_format == "json")
-    leave_first_place(restarts=args.restart or bool(args.processes))
+    fork_under_supervisor(restarts=args.restart or bool(args.processes))
     try:
         return _work(args, queues)
     finally:
-        say_left()
+        report_planned_exit()
 
 
 def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     from ...errors import QuorateError
     from ...executors import JobLimits
     from ...worker import DEFAULT_GRACE_SECONDS, Worker, WorkerAborted
-    from ...worker.bound import RISKS, unconfined, what_strangers_may
+    from ...worker.built_in_tasks import RISKS, built_in_task_warnings, unconfined
 
     nodes = getattr(args, "nodes", None) or bare(os.environ.get("QUORATE_NODES", "")) or None
     app = _application(args, nodes)
@@ -270,7 +271,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
         metrics.serve(args.metrics, worker)
         worker.restarts, worker.fork_server = True, fork_server
         worker.on_hurry = partial(_end_in_time, worker)
-        for sentence in what_strangers_may([worker, *worker.beside]):
+        for sentence in built_in_task_warnings([worker, *worker.beside]):
             logger.info("%s", sentence)
         if worker.sandbox and (free := unconfined(worker)):
             logger.warning(
@@ -423,7 +424,7 @@ def _exit_if_threads_remain() -> None:
 
 def _exit_now(code: int) -> None:
     _flush()
-    say_left()
+    report_planned_exit()
     os._exit(code)
 
 
@@ -473,7 +474,7 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
 
 def load_app(spec: str) -> Scheduler:
     """Loads the Scheduler at `module:name`. Raises UsageError."""
-    from ...application.carriers import has_scheduler, scheduler_of
+    from ...application.scheduler_lookup import has_scheduler, scheduler_of
     from ...errors import TaskDefinitionError
 
     module, name = load_module(spec)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from ...clients.connection.paths import path_of
-from ..one_by_one import do_each
+from ...clients.connection.url_paths import path_of
+from ..bulk_actions import do_each
 from ..options import Commands, UsageError, leaf, option, with_client
 from ..output import complain, print_done
 from . import flags as schedule_flags
-from .file import read_schedules
+from .definition_file import read_schedules
 
 if TYPE_CHECKING:
     from ...clients.client import Client

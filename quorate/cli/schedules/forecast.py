@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ...clients.connection.paths import path_of
-from ..answers import Shown, ask, done, rows
+from ...clients.connection.url_paths import path_of
 from ..options import Commands, UsageError, moment, option
 from ..output import print_json, print_table, wants_json
+from ..request_commands import Shown, ask, done, rows
 from . import flags
 from .define import changes_of, require_one_trigger
 

@@ -17,7 +17,7 @@ import msgspec
 
 from ...wire.template_content import content_of, digest_of, whole
 from ...wire.templates import KINDS, TemplateContent
-from ..documents import YAML, read_document
+from ..config_files import YAML, read_document
 from ..options import UsageError
 
 ENDINGS = (".json", ".toml", *YAML)
@@ -25,7 +25,7 @@ PLAIN_NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,99}")
 UNUSUAL = re.compile(r"[^A-Za-z0-9_-]+")
 
 
-class Filed(NamedTuple):
+class TemplateFile(NamedTuple):
     """A template read from a file. `why` is set if the template is invalid. If `content` is set as
     well, a node can give a better error message for it."""
 
@@ -36,7 +36,7 @@ class Filed(NamedTuple):
     why: str = ""
 
 
-def read_all(paths: Sequence[str]) -> list[Filed]:
+def read_all(paths: Sequence[str]) -> list[TemplateFile]:
     """Reads the templates in files and folders, each folder in name order. Raises UsageError if
     there are none, or if two files define the same template."""
     found = [each for path in paths for file in _files(Path(path)) for each in _read(file)]
@@ -60,21 +60,21 @@ def _files(path: Path) -> Iterator[Path]:
             yield file
 
 
-def _read(file: Path) -> Iterator[Filed]:
+def _read(file: Path) -> Iterator[TemplateFile]:
     try:
         document = read_document(str(file), has_yaml=True)
     except UsageError as error:
-        yield Filed(file.stem, file, why=str(error))
+        yield TemplateFile(file.stem, file, why=str(error))
         return
     for each in document if isinstance(document, list) else [document]:
         name = str(each.get("name") or file.stem) if isinstance(each, dict) else file.stem
         try:
             content = content_in(each)
-            yield Filed(name, file, content, digest_of(content))
+            yield TemplateFile(name, file, content, digest_of(content))
         except msgspec.ValidationError as error:
-            yield Filed(name, file, msgspec.json.encode(each), why=f"{file}: {error}")
+            yield TemplateFile(name, file, msgspec.json.encode(each), why=f"{file}: {error}")
         except (msgspec.MsgspecError, ValueError) as error:
-            yield Filed(name, file, why=f"{file}: {error}")
+            yield TemplateFile(name, file, why=f"{file}: {error}")
 
 
 def content_in(document: Any) -> bytes:
@@ -113,7 +113,7 @@ def text_of(name: str, content: bytes) -> str:
     return json.dumps(document, indent=2, ensure_ascii=False) + "\n"
 
 
-def write(folder: Path, name: str, content: bytes, there: Sequence[Filed]) -> str:
+def write(folder: Path, name: str, content: bytes, there: Sequence[TemplateFile]) -> str:
     """Writes a template to its existing file or a new one, and returns "new", "changed" or "same".
     `there` lists the templates in the folder. Raises ValueError if that would overwrite other
     content or change the file's format."""

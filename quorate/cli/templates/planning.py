@@ -13,7 +13,7 @@ import msgspec
 from ...errors import QuorateError, Unavailable, ValidationError
 from ..options import UsageError
 from ..output import print_json, wants_json
-from .files import Filed
+from .files import TemplateFile
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -38,7 +38,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-async def _why(client: Client, each: Filed) -> str:
+async def _why(client: Client, each: TemplateFile) -> str:
     """Returns the error for an invalid file, preferably from a node, which can suggest a fix."""
     if each.content:
         document = msgspec.json.decode(each.content)
@@ -52,7 +52,7 @@ async def _why(client: Client, each: Filed) -> str:
 
 
 async def plan(
-    client: Client, filed: Sequence[Filed], *, prunes: bool = False, is_draft: bool = False
+    client: Client, filed: Sequence[TemplateFile], *, prunes: bool = False, is_draft: bool = False
 ) -> list[Step]:
     """Returns the plan, in file order. One request identifies all unchanged templates."""
     import asyncio  # Too slow to import for `--help`.
@@ -61,7 +61,7 @@ async def plan(
     compared = await client.templates.compare({n: each.digest for n, each in sound.items()})
     semaphore = asyncio.Semaphore(AT_ONCE)
 
-    async def plan_one(each: Filed) -> Step:
+    async def plan_one(each: TemplateFile) -> Step:
         details: dict[str, Any] = {"name": each.name, "file": str(each.file), "digest": each.digest}
         if each.why:
             return Step(does="refused", error=await _why(client, each), **details)

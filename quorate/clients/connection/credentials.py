@@ -15,8 +15,8 @@ from pathlib import Path
 import aiohttp
 from yarl import URL
 
-from ...wire.parsing.text import decode_secret
-from ...wire.parsing.variables import bare
+from ...wire.parsing.env_values import bare
+from ...wire.parsing.text_encodings import decode_secret
 
 KEY_HEADER = "X-Quorate-Key"
 LOOK_SECONDS = 1.0  # The minimum time between two checks of the key file.

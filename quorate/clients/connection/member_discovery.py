@@ -23,9 +23,9 @@ import msgspec
 from ...errors import ClientClosed
 from ...wire.cluster import MembersAnswer
 from .addresses import Addresses
+from .blocking_sockets import Sockets
 from .credentials import Credentials
 from .http1 import NOT_SENT, Answer, Timeout, target_of
-from .sockets import Sockets
 
 FIRST_SECONDS = 1.0  # The initial delay. Short scripts need no discovery.
 HOLD_FIRST_SECONDS = 2.0  # The first long poll after a change is short.

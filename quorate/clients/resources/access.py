@@ -20,9 +20,9 @@ from ...wire.keys import (
 )
 from ...wire.sign_on import Grant, SignOn, SignOnView
 from ...wire.tenants import EncryptionAnswer, EncryptionRequest, Quotas, TenantView
-from ..connection.paths import path_of
+from ..connection.url_paths import path_of
 from ..durations import Duration, to_seconds
-from ..pages import items_of
+from ..pagination import items_of
 from ..transport import Transport
 from ..views import Page
 from .base import Deletable, Listed, Readable, Resource

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from ...wire.alerts import AlertRequest, AlertView, IncidentView
 from ...wire.channels import ChannelRequest, ChannelView, DeliveryView
 from ..durations import Duration, to_seconds
-from ..pages import items_of
+from ..pagination import items_of
 from ..views import Page
 from .base import Deletable, Listed, Readable
 

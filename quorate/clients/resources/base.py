@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Generic, ParamSpec, Protocol, TypeVar
 
 from .. import payloads
-from ..connection.paths import path_of
-from ..pages import items_of
+from ..connection.url_paths import path_of
+from ..pagination import items_of
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency, Transport
 from ..views import Page, read
 

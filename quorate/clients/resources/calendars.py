@@ -16,7 +16,7 @@ from ...wire.calendars import (
     CalendarView,
     ImportRequest,
 )
-from ..pages import items_of
+from ..pagination import items_of
 from ..transport import Consistency
 from .base import Deletable, Readable
 

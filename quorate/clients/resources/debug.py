@@ -21,8 +21,8 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from ..atomic_files import NewFile
 from ..connection.blocking import on_loop
-from ..files import NewFile
 from ..texts.masking import masked, without_user
 from ..transport import CONNECT_TIMEOUT_SECONDS, Transport
 

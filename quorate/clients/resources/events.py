@@ -11,7 +11,7 @@ import aiohttp
 import msgspec
 
 from ...errors import Unavailable
-from ...wire.parsing.growing import added
+from ...wire.parsing.appended_text import added
 from ..transport import CONNECT_TIMEOUT_SECONDS, Response, Transport, refuse
 from ..views import JobView, Progress
 

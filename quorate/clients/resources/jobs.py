@@ -9,13 +9,13 @@ import msgspec
 
 from ...errors import Conflict, OutcomeUnknown
 from ...wire.base import Page
+from ...wire.bulk_operations import BulkAnswer, BulkRequest, ItemResult, JobFilterRequest
 from ...wire.dead_letters import DeadAnswer, PurgeRequest
 from ...wire.durable import Name, SavedStep, name_text
 from ...wire.jobs import FailedSteps, JobView, LogEntry, Logs, Timeline, TimelineEvent, Why
-from ...wire.many_jobs import BulkAnswer, BulkRequest, ItemResult, JobFilterRequest
 from .. import payloads
-from ..connection.repeated import or_done
-from ..pages import walk
+from ..connection.retry_conflicts import or_done
+from ..pagination import walk
 from ..releases import known_release
 from ..requests import SubmitOptions, option_fields
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency

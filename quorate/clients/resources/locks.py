@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Self
 from ...errors import Conflict, LockLost, QuorateError
 from ...wire.locks import LockHolder, LockRenewal, LockRequest, LockSize, LockView
 from ..current_job import CURRENT
+from ..deadlock_detection import LOCK_OWNERS, unless_endless
 from ..durations import Duration, to_seconds
-from ..endless import LOCK_OWNERS, unless_endless
 from .base import Paged, Readable
 
 if TYPE_CHECKING:

@@ -20,11 +20,11 @@ from ...errors import (
 from ...wire.mailboxes import DEFAULT_TOPIC, MailboxView, MessageView, SentMessage, StateView
 from .. import payloads
 from ..connection import blocking
-from ..connection.paths import path_of
+from ..connection.url_paths import path_of
 from ..current_job import waiting_for_others
 from ..durations import Duration, to_seconds
 from ..handle import WAIT_SECONDS, Handle
-from ..pages import items_of
+from ..pagination import items_of
 from ..requests import HasId, JobRequest, texts_of
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
 from ..views import Page

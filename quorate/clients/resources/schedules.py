@@ -28,7 +28,7 @@ from ...wire.schedules import (
     Triggered,
 )
 from ..durations import Duration, to_rfc3339
-from ..pages import items_of
+from ..pagination import items_of
 from ..requests import Priority, option_fields
 from ..schedule_options import (
     Moment,

@@ -29,9 +29,9 @@ from ...wire.templates import (
 )
 from ...wire.workflows import WorkflowView
 from .. import payloads
+from ..child_jobs import claim
 from ..durations import Duration, to_seconds
 from ..handle import Handle
-from ..offspring import claim
 from ..views import read
 from .base import Named
 from .workflows import Run

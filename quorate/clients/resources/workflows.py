@@ -32,15 +32,15 @@ from ...wire.workflows import (
 )
 from .. import payloads
 from ..batching import is_about_trace
+from ..child_jobs import BAD, awaited, claim, is_repeated
 from ..connection import blocking
-from ..connection.repeated import or_done
+from ..connection.retry_conflicts import or_done
 from ..current_job import CURRENT, comes_first, waiting_for_others
+from ..deadlock_detection import unless_endless
 from ..durations import Duration, to_seconds
-from ..endless import unless_endless
 from ..large_outputs import LargeOutputs
 from ..large_payloads import LargePayloads
-from ..offspring import BAD, awaited, claim, is_repeated
-from ..pages import walk
+from ..pagination import walk
 from ..requests import FIRST, JobRequest
 from ..submission_watchers import submitting, trace_here
 from ..transport import Consistency, Response, Transport

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from .secret_forms import PIECE_CHARACTERS, forms_of
+from .secret_encodings import PIECE_CHARACTERS, forms_of
 
 HIDDEN = "(hidden)"
 

@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...application import django_connections
-from ...application.definitions import check_schedule
+from ...application.definition_checks import check_schedule
 from ...clients.resources.schedules import ScheduleSpec
-from . import ids, signals
+from . import signals
+from . import task_ids as ids
 from .canvas import Signature
 from .exceptions import ImproperlyConfigured
 from .request import Message

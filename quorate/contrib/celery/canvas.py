@@ -187,7 +187,7 @@ class Signature(dict[str, Any]):
 
     def apply_async(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         """Sends the signature. These options override its own."""
-        from .graph import send
+        from .canvas_submission import send
 
         given = {name: value for name, value in options.items() if value is not None}
         if self.kind is None and self.task in self.app.tasks:  # The task may override apply_async.
@@ -199,7 +199,7 @@ class Signature(dict[str, Any]):
 
     def apply(self, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         """Runs the signature eagerly in this process."""
-        from .local import run_canvas
+        from .eager_execution import run_canvas
 
         throw = options.pop("throw", None)
         throws = self.app.conf.task_eager_propagates if throw is None else throw
@@ -207,7 +207,7 @@ class Signature(dict[str, Any]):
 
     def freeze(self, _id: str | None = None, **more: Any) -> Any:
         """Assigns the task ids before anything is sent, and returns the future result."""
-        from .plans import plan_of, result_of
+        from .canvas_plans import plan_of, result_of
 
         self._assign_ids(_id)
         return result_of(plan_of(self), self.app)

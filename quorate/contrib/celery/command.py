@@ -203,7 +203,7 @@ def shown_name(pattern: str) -> str:
 
 def _beat(args: Any, spec: str, app: Celery) -> int:
     """Runs beat until a signal arrives. If it exited when idle, a supervisor would restart it."""
-    from ...clients.texts.log_lines import configure
+    from ...clients.texts.log_formats import configure
     from .beat import Beat
     from .lifecycle import set_up_logging
     from .worker import equip

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from .canvas import MAP
-from .ids import task_id_of
-from .records import Store
 from .serialization import decode
+from .state_records import Store
+from .task_ids import task_id_of
 
 if TYPE_CHECKING:
     from ...wire.workers import WorkerView
@@ -130,7 +130,7 @@ class Control:
 
     def rate_limit(self, task_name: str, rate_limit: Any, **more: Any) -> None:
         """Sets the rate limit of a task, which applies to all workers together."""
-        from .limits import rate_text
+        from .rate_limits import rate_text
 
         client, thread = self._app.scheduler.sync_parts()
         thread.call(client.task_names.change(task_name, rate=rate_text(rate_limit)))

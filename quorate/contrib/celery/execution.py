@@ -26,8 +26,13 @@ from msgspec.structs import replace
 from ...application.context import Context, current
 from ...application.durable.thread_call import ThreadCall
 from ...errors import RETRY_LATER_SECONDS_MAX, QuorateError, RetryLater
-from ...wire.parsing.limits import CHECKPOINT_BYTES_MAX
-from . import builtin, ids, plans, records, signals, states
+from ...wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
+from . import canvas_jobs as builtin
+from . import canvas_plans as plans
+from . import signals, states
+from . import state_records as records
+from . import task_ids as ids
+from .canvas_submission import WorkerSender, is_temporary
 from .exceptions import (
     EncodeError,
     Ignore,
@@ -38,7 +43,6 @@ from .exceptions import (
     TaskRevokedError,
     exception_of,
 )
-from .graph import WorkerSender, is_temporary
 from .request import Message, Request, running
 from .serialization import decode, encode
 

@@ -19,11 +19,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...application.watchers import Outcome as Ended
-from ...application.watchers import Watcher, watch
+from ...application.observers import Outcome as Ended
+from ...application.observers import Watcher, watch
 from ...application.worker_defaults import WorkerFlags
-from ...clients.texts.log_lines import TEXT, JsonLines
-from . import beat, limits, signals, states
+from ...clients.texts.log_formats import TEXT, JsonLines
+from . import beat, signals, states
+from . import rate_limits as limits
 from .exceptions import LOST, TIMEOUT, exception_of
 from .execution import ExceptionInfo, Kept, Outcome, request_of_job, tell
 from .request import Message, running

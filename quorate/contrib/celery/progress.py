@@ -10,10 +10,10 @@ import msgspec
 from ...application.context import PROGRESS_CHARS_MAX
 from ...errors import QuorateError
 from .exceptions import OperationalError
-from .records import state_of
+from .state_records import state_of
 
 if TYPE_CHECKING:
-    from .graph import WorkerSender
+    from .canvas_submission import WorkerSender
 
 logger = logging.getLogger("quorate.celery")
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
-from ...application.annotations import header_of
-from ...application.binding import members_of
-from ...clients.foreign import is_pydantic_model
+from ...application.lazy_annotations import header_of
+from ...application.payload_binding import members_of
+from ...clients.custom_codecs import is_pydantic_model
 from .app.task import INSTEAD, UNUSED, Task, retrying
 from .conf import ACKED, ACKS
 from .exceptions import ImproperlyConfigured, NotRegistered

@@ -17,7 +17,7 @@ from .exceptions import ChordError, TimeoutError
 
 if TYPE_CHECKING:
     from .app import Celery
-    from .lookup import Seen
+    from .state_lookup import Seen
 
 logger = logging.getLogger("quorate.celery")
 
@@ -104,7 +104,7 @@ class AsyncResult(ResultBase):
 
     @cached_property
     def _lookup(self) -> Any:
-        from .lookup import Lookup
+        from .state_lookup import Lookup
 
         return Lookup(self.app, self.id, self._job_id)
 
@@ -281,7 +281,7 @@ class ResultSet(ResultBase):
         **more: Any,
     ) -> list[Any]:
         """Waits for all tasks and returns their results, in the order of the set."""
-        from .lookup import Patience, wait_for_all
+        from .state_lookup import Patience, wait_for_all
 
         patience, values = Patience(timeout), []
         if propagate:
@@ -346,7 +346,7 @@ class GroupResult(ResultSet):
 
     def _store(self, value: Any) -> None:
         from .app import current_application
-        from .records import Store
+        from .state_records import Store
 
         store = Store(self.app or current_application())
         store.run(store.write([f"group:{self.id}"], {"result": value}))
@@ -355,7 +355,7 @@ class GroupResult(ResultSet):
     def restore(cls, id: str, backend: Any = None, app: Celery | None = None) -> Any:
         """Returns None for a group that was not saved."""
         from .app import current_application
-        from .records import Store
+        from .state_records import Store
 
         store = Store(app or current_application())
         jobs = store.run(store.jobs_of(f"group:{id}"))

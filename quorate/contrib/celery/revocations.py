@@ -11,10 +11,11 @@ import signal
 from typing import TYPE_CHECKING, Any
 
 from ...clients.views import EndedJob
-from . import ids, signals, states
-from .records import Store
+from . import signals, states
+from . import task_ids as ids
 from .request import Request
 from .serialization import decode
+from .state_records import Store
 
 if TYPE_CHECKING:
     from .app import Celery

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from ...application.tasks import NO_TIMEOUT_SECONDS
 from ...clients.requests import JobRequest, job_request
-from . import ids, signals
+from . import signals
+from . import task_ids as ids
 from .canvas import Signature, listed
-from .plans import stored_links
+from .canvas_plans import stored_links
 from .request import ON_FAILURE, PROTOCOL, Message
 from .routes import priority_of, queue_name, route_of
 from .serialization import encode

@@ -12,8 +12,9 @@ from ...application.context import current
 from ...application.worker_defaults import WorkerDefaults, WorkerFlags
 from ...clients.requests import job_request
 from ...clients.views import EndedJob
-from . import beat, ids, revocations, signals
-from .builtin import INTERNAL
+from . import beat, revocations, signals
+from . import task_ids as ids
+from .canvas_jobs import INTERNAL
 from .exceptions import ImproperlyConfigured
 from .execution import work
 from .lifecycle import Lifecycle, concurrency_of, run_django_checks

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from .backend import TaskBackend
     from .options import job_options
-    from .project import app
+    from .worker_app import app
 
-_HOME = {"TaskBackend": "backend", "job_options": "options", "app": "project"}
+_HOME = {"TaskBackend": "backend", "job_options": "options", "app": "worker_app"}
 
 
 def __getattr__(name: str) -> Any:

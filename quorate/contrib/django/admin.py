@@ -22,9 +22,9 @@ from ...clients.client import Client
 from ...clients.views import ItemResult, JobView, Page
 from ...errors import AccessDenied, NotFound, QuorateError
 from ...wire.jobs import Status
-from .calls import loaded
 from .clients import clusters
 from .models import Job
+from .task_payloads import loaded
 
 PAGE_JOBS = 50
 FILTERS = ("status", "queue", "name")

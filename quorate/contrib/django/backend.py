@@ -13,15 +13,15 @@ from django.core import checks
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils import timezone
 
-from ...application.annotations import header_of
-from ...application.keyed import computed, is_computed
+from ...application.computed_keys import computed, is_computed
+from ...application.lazy_annotations import header_of
 from ...clients.views import JobView
 from ...errors import NotFound, QuorateError, Unavailable
-from .calls import Call, find_task, job_priority, name_in, new_id
 from .clients import scheduler_for
 from .options import FOR_WORKERS, options_of, read_options
 from .outbox import written_result
 from .results import result, result_of
+from .task_payloads import Call, find_task, job_priority, name_in, new_id
 from .tasks_api import BaseTaskBackend, InvalidTaskBackend, TaskResultDoesNotExist, signal
 
 JOB_ID_DIGITS_MAX = 18

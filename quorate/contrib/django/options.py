@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from msgspec import Struct
 
-from ...application.definitions import check_task
+from ...application.definition_checks import check_task
 from ...clients.requests import JobOptions, NeedsOptions
 from ...errors import TaskDefinitionError
 

@@ -9,11 +9,11 @@ import msgspec
 from django.db import connections
 from msgspec import Struct
 
-from ..outbox.addresses import CONNECT_SECONDS
+from ..outbox.database_urls import CONNECT_SECONDS
 from ..outbox.databases import Database, mysql_timeouts, of_mysql, of_postgresql, of_sqlite
 from ..outbox.table import MYSQL, POSTGRESQL, REFUSED, SQLITE, TABLE
-from .calls import Call, as_called, find_task
 from .results import result
+from .task_payloads import Call, as_called, find_task
 from .tasks_api import TaskError, TaskResultStatus
 
 KINDS = {

@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from ...cli.children import end_all
+from ...cli.child_processes import end_all
 from ...cli.processes.reload import Sources
 
 POLL_SECONDS = 0.5

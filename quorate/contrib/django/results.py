@@ -12,7 +12,7 @@ import msgspec
 from ...clients.client import Client
 from ...clients.views import JobView, TimelineEvent
 from ...errors import AccessDenied
-from .calls import Call, as_called
+from .task_payloads import Call, as_called
 from .tasks_api import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 
 STATUSES = {

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from .backup import BackupDrill
-from .dr import DisasterRecovery
+from .base import Script
+from .disaster_recovery import DisasterRecovery
 from .failover import Failover
-from .script import Script
 from .worker_loss import WorkerLoss
 
 SCRIPTS: dict[str, type[Script]] = {

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
-from ...cli.answers import Shown, ask, done
 from ...cli.options import Commands, UsageError, leaf, option, seconds, with_client
 from ...cli.output import print_json, wants_json
+from ...cli.request_commands import Shown, ask, done
 
 if TYPE_CHECKING:
     from ...clients.client import Client
+    from .drill_context import Options
     from .report import Report
-    from .scene import Options
 
 RETRY_SECONDS = 130.0  # The client must outlast the failure that is rehearsed.
 DRILLS = (
@@ -171,7 +171,7 @@ def _discard_output(stream: TextIO) -> None:
 
 
 def _options(args: argparse.Namespace) -> Options:
-    from .scene import Options
+    from .drill_context import Options
 
     for name in ("jobs", "sample", "minutes", "rto_seconds", "rpo_seconds"):
         value = getattr(args, name, None)
@@ -191,7 +191,7 @@ def _options(args: argparse.Namespace) -> Options:
 def _program(name: str, line: str) -> Sequence[str]:
     """Parses a command option now, because an error after the leader is killed would be too
     late."""
-    from .command import parse
+    from .leader_commands import parse
     from .step import DrillError
 
     try:
@@ -202,7 +202,7 @@ def _program(name: str, line: str) -> Sequence[str]:
 
 def _kept_log(folder: str) -> Path:
     """Validates --kept-log before the drill submits any work."""
-    from .region import newest_backup
+    from .restored_cluster import newest_backup
     from .step import DrillError
 
     try:
@@ -216,8 +216,8 @@ async def _run(client: Client, name: str, options: Options) -> Report:
     import asyncio
 
     from .catalogue import SCRIPTS
-    from .engine import run
-    from .scene import Scene
+    from .drill_context import Scene
+    from .runner import run
 
     loop = asyncio.get_running_loop()
 
@@ -233,7 +233,7 @@ async def _run(client: Client, name: str, options: Options) -> Report:
 
 async def run_abort(client: Client, args: argparse.Namespace) -> Shown:
     """Runs `quorate drill abort`."""
-    from .announcement import end_all
+    from .marker_job import end_all
 
     ended = await end_all(client)
     return done(

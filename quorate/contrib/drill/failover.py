@@ -11,11 +11,11 @@ from typing import Any
 from ...clients.transport import Consistency
 from ...errors import QuorateError
 from . import criteria, jobs
-from .command import Command
-from .journal import Run
+from .attempt_journal import Run
+from .base import Script
+from .drill_context import Scene
+from .leader_commands import Command
 from .load import Load, longest_gap
-from .scene import Scene
-from .script import Script
 from .step import DrillError, Step
 
 WATCH_SECONDS = 5.0  # Observation time before and after the fault.

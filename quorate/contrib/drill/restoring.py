@@ -7,13 +7,15 @@ import time
 from pathlib import Path
 
 from ...clients.client import Client
-from . import books, compare, criteria, jobs
-from .crew import Crew
+from . import criteria, jobs
+from . import job_comparison as compare
+from . import restored_counts as books
+from .base import Script
+from .drill_context import Scene
 from .jobs import Counts, Jobs
-from .region import Region, newest_backup, offline
-from .scene import Scene
-from .script import Script
+from .restored_cluster import Region, newest_backup, offline
 from .step import DrillError
+from .worker_pool import Crew
 
 REGION_RETRY_SECONDS = 60.0
 
@@ -128,9 +130,9 @@ class Restoring(Script):
         own = {i: job for i, job in first.items() if i in self.before}
         others: compare.Jobs = {i: job for i, job in first.items() if i not in self.before}
         if not self.scene.options.history:
-            others = compare.but_ended(others, self.later, self.restored)
+            others = compare.without_ended_before_backup(others, self.later, self.restored)
         for name, looked in (("the drill's jobs", own), ("random jobs", others)):
-            found = compare.brought_back(looked, self.later, self.restored)
+            found = compare.restore_differences(looked, self.later, self.restored)
             judge(criteria.no_differences(f"{name}, restored", len(looked), found))
         assert self.counts and self.later_counts and self.away_counts
         for judged in books.judged(self.counts, self.later_counts, self.away_counts):

@@ -6,10 +6,10 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from ...cli.children import Child
+from ...cli.child_processes import Child
 from . import criteria, jobs
-from .journal import worker_of
-from .script import Script
+from .attempt_journal import worker_of
+from .base import Script
 from .step import DrillError, Step
 
 POLL_SECONDS = 0.02

@@ -30,9 +30,9 @@ import msgspec
 
 from ...application.context import Context
 from ...errors import NonRetryable, RetryLater
-from .lives import Begun, Life, Outcome
-from .spoken import INPUT_BYTES_MAX, variables_of
-from .transcript import Transcript, place_of
+from .external_runs import Begun, Life, Outcome
+from .output_parser import Transcript, place_of
+from .stdout_protocol import INPUT_BYTES_MAX, variables_of
 
 logger = logging.getLogger("quorate.worker")
 

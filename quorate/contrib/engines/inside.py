@@ -18,7 +18,7 @@ import threading
 from typing import Any
 
 from ...attached import Attached, attach
-from ...executors import process_wire as wire
+from ...executors import process_messages as wire
 from ...executors.process_child import Process
 
 STOP_SECONDS = 2  # The time for a function to notice `ctx.cancelled`.

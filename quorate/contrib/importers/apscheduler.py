@@ -7,14 +7,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
-from ...application.annotations import header_of
+from ...application.lazy_annotations import header_of
 from ...application.tasks import Task
 from ...clients.durations import to_rfc3339
-from ...wire.parsing.timing.fields import DAY, HOUR, MINUTE, MONTH, SECOND
-from . import pickled
+from ...wire.parsing.cron.fields import DAY, HOUR, MINUTE, MONTH, SECOND
+from . import safe_pickle as pickled
 from .cron_lines import Field, expand, spelled
-from .documents import json_documents, line_of
-from .planned import (
+from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
     WEEK_SECONDS,
@@ -36,6 +35,7 @@ from .python_values import (
     plain,
     required_zone,
 )
+from .yaml_documents import json_documents, line_of
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 TOLD = "runs the task that is named after the function: decorate the function with @app.task()"

@@ -14,11 +14,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from ...clients.durations import to_rfc3339
-from ...wire.parsing.timing.fields import DAY, HOUR, MINUTE, MONTH, WEEKDAY
-from . import pickled
+from ...wire.parsing.cron.fields import DAY, HOUR, MINUTE, MONTH, WEEKDAY
+from . import safe_pickle as pickled
 from .cron_lines import Field, cron_line, expand
-from .documents import line_of
-from .planned import (
+from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
     WEEK_SECONDS,
@@ -31,6 +30,7 @@ from .planned import (
     interval,
 )
 from .python_values import has_dates, kind, moment, moment_span, plain, zone_name
+from .yaml_documents import line_of
 
 SECONDS = {
     "days": 86_400.0, "hours": 3_600.0, "minutes": 60.0, "seconds": 1.0, "microseconds": 1e-6,

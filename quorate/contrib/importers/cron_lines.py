@@ -12,9 +12,9 @@ from collections.abc import Collection, Iterable
 from itertools import groupby
 from typing import NamedTuple
 
-from ...wire.parsing.timing.errors import TimingError
-from ...wire.parsing.timing.fields import DAY, FIELDS, LIMITS, MONTH, WEEKDAY, values
-from .planned import CannotCarry
+from ...wire.parsing.cron.errors import TimingError
+from ...wire.parsing.cron.fields import DAY, FIELDS, LIMITS, MONTH, WEEKDAY, values
+from .import_plan import CannotCarry
 
 _NAMES = {
     MONTH: (

@@ -11,9 +11,9 @@ import shutil
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
-from ...wire.parsing.timing.fields import LIMITS, MINUTE, WEEKDAY
+from ...wire.parsing.cron.fields import LIMITS, MINUTE, WEEKDAY
 from .cron_lines import BackwardRange, Field, expand, spelled
-from .planned import WEEK_SECONDS, CannotCarry, Entry, Planned, Refused, about
+from .import_plan import WEEK_SECONDS, CannotCarry, Entry, Planned, Refused, about
 
 # A name, which may be quoted, then an equals sign with optional blanks around it.
 _VARIABLE = re.compile(r"""(?:"([^"]*)"|'([^']*)'|([^\s=#"'][^\s=]*))[ \t]*=[ \t]*(.*)""")

@@ -10,9 +10,8 @@ from datetime import datetime
 from typing import Any
 
 from ...clients.durations import to_rfc3339, to_seconds
-from .documents import Document, line_of
 from .go_cron import field_count, timing
-from .planned import (
+from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
     WEEK_SECONDS,
@@ -22,6 +21,7 @@ from .planned import (
     Refused,
     about,
 )
+from .yaml_documents import Document, line_of
 
 HTTP_SECONDS = 30.0
 NEVER = "0001-"  # how Go writes a time that is not set

@@ -6,10 +6,10 @@ import re
 from datetime import datetime
 from typing import Any
 
+from ...wire.parsing.cron.fields import DAY, LIMITS, NAMES, WEEKDAY
 from ...wire.parsing.durations import parse_duration
-from ...wire.parsing.timing.fields import DAY, LIMITS, NAMES, WEEKDAY
 from .cron_lines import Field, cron_line, expand
-from .planned import CannotCarry, in_zone, interval
+from .import_plan import CannotCarry, in_zone, interval
 
 _ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+")
 _HAS_STAR = re.compile(r"(?:^|,)\*(?:/0*1)?(?:,|$)")

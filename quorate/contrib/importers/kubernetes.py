@@ -11,11 +11,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from .documents import Document, line_of
 from .go_cron import field_count, timing
+from .import_plan import (
+    SWITCHED_OFF,
+    UNANCHORED,
+    WEEK_SECONDS,
+    CannotCarry,
+    Entry,
+    Planned,
+    Refused,
+)
+from .kubernetes_environment import Values, expanded, text_of
 from .kubernetes_pods import payload_of
-from .kubernetes_values import Values, expanded, text_of
-from .planned import SWITCHED_OFF, UNANCHORED, WEEK_SECONDS, CannotCarry, Entry, Planned, Refused
+from .yaml_documents import Document, line_of
 
 OVERLAPS = {"Allow": "allow_all", "Forbid": "skip", "Replace": "terminate_other"}
 # The backoff of the Job controller after a failed pod.

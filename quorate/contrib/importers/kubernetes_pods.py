@@ -12,8 +12,8 @@ from typing import Any
 
 from ..engines.base import GRACE_SECONDS_MAX
 from ..engines.kubernetes.spec import MAIN
-from .kubernetes_values import text_of
-from .planned import CannotCarry
+from .import_plan import CannotCarry
+from .kubernetes_environment import text_of
 
 GRACE_SECONDS_DEFAULT = 30  # in Kubernetes
 APPARMOR = "container.apparmor.security.beta.kubernetes.io/"

@@ -8,10 +8,10 @@ from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from math import isfinite
 from typing import Any
 
-from ...wire.parsing.timing.zones import zone
-from . import pickled
-from .pickled import Made
-from .planned import CannotCarry
+from ...wire.parsing.cron.zones import zone
+from . import safe_pickle as pickled
+from .import_plan import CannotCarry
+from .safe_pickle import Made
 
 CLASS, STATE, PICKLE = "__apscheduler_class__", "__apscheduler_state__", "__apscheduler_pickle__"
 

@@ -18,8 +18,8 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from ... import __version__
 from ...application.context import Context
-from ...application.watchers import Outcome, Watcher, outcome_of, watch
-from ...clients.texts.hidden_records import hide_in_text
+from ...application.observers import Outcome, Watcher, outcome_of, watch
+from ...clients.texts.log_masking import hide_in_text
 
 if TYPE_CHECKING:
     from ...application.tasks import Task

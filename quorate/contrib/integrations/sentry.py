@@ -17,8 +17,8 @@ from sentry_sdk.utils import event_from_exception
 
 from ...application.attempts import failures
 from ...application.context import Context
-from ...application.watchers import Outcome, Watcher, outcome_of, watch
-from ...clients.texts.hidden_records import hide_in
+from ...application.observers import Outcome, Watcher, outcome_of, watch
+from ...clients.texts.log_masking import hide_in
 
 if TYPE_CHECKING:
     from ...application.tasks import Task

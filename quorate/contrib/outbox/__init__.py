@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from .models import outbox_table
+    from .outbox_handles import NotSubmitted, Written
     from .relay import Relay
     from .submitting import submit, submit_sync
     from .table import OutboxMissing, table_sql
-    from .written import NotSubmitted, Written
 
 _HOME = {
     "Relay": "relay",
@@ -24,8 +24,8 @@ _HOME = {
     "OutboxMissing": "table",
     "outbox_table": "models",
     "table_sql": "table",
-    "NotSubmitted": "written",
-    "Written": "written",
+    "NotSubmitted": "outbox_handles",
+    "Written": "outbox_handles",
 }
 
 

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from ...cli.options import Commands, UsageError, leaf, option
 from ...cli.output import complain, print_done, print_rows
-from ...wire.parsing.variables import bare
+from ...wire.parsing.env_values import bare
 
 if TYPE_CHECKING:
-    from .claims import Claims
     from .databases import Database
+    from .row_claims import Claims
 
 ADDRESS = "QUORATE_OUTBOX"  # Also read by `quorate worker --outbox`.
 COLUMNS = ("id", "name", "queue", "status", "age_seconds", "error")
@@ -78,7 +78,7 @@ def _database(args: argparse.Namespace, *, creates: bool = False) -> Database:
 
 
 def _claims(args: argparse.Namespace) -> Claims:
-    from .claims import Claims
+    from .row_claims import Claims
 
     return Claims(_database(args))
 
@@ -104,7 +104,7 @@ def run_relay(args: argparse.Namespace) -> None:
     """Runs `quorate outbox relay`."""
     import asyncio
 
-    from ...clients.texts.log_lines import configure
+    from ...clients.texts.log_formats import configure
     from ...worker.signals import listen
     from . import Relay
 

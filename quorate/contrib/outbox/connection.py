@@ -40,7 +40,7 @@ SQLITE_STEPS = 100_000  # of its virtual machine, between two checks of the cloc
 #
 # SQLite's own busy handler backs off to ten attempts a second. A program that writes back to back
 # frees the lock for only a tenth of a millisecond, so it would starve a relay for seconds.
-def execute_patiently(cursor: Any, statement: str, values: Sequence[Any]) -> None:
+def execute_retrying_locks(cursor: Any, statement: str, values: Sequence[Any]) -> None:
     """Executes a statement, retrying while the database is locked. A locked attempt has no
     effect."""
     give_up_at, pause_seconds = time.monotonic() + PATIENCE_SECONDS, PAUSE_MIN_SECONDS
@@ -152,7 +152,7 @@ class Connection:
             self._limit(time.monotonic() + SILENCE_SECONDS)
             cursor = self._raw.cursor()
             if self._sql is SQLITE:
-                execute_patiently(cursor, statement, values)
+                execute_retrying_locks(cursor, statement, values)
             else:
                 cursor.execute(statement, values or None)
             yield cursor

@@ -14,7 +14,7 @@ from ...application import django_connections
 from ...clients.texts.masking import masked
 from ...errors import QuorateError
 from . import connection as limits
-from .addresses import CONNECT_SECONDS, mysql_options, postgresql_url
+from .database_urls import CONNECT_SECONDS, mysql_options, postgresql_url
 from .table import MYSQL, POSTGRESQL, SQLITE, Dialect
 
 KINDS = {
@@ -79,7 +79,7 @@ def of_sqlite(connection: Any) -> Any:
     connection.isolation_level = None
     # If a power cut undid a claim, its jobs would be submitted twice.
     connection.execute("PRAGMA synchronous = FULL")
-    connection.execute("PRAGMA busy_timeout = 0")  # We retry in `execute_patiently`.
+    connection.execute("PRAGMA busy_timeout = 0")  # We retry in `execute_retrying_locks`.
     return connection
 
 

@@ -17,12 +17,12 @@ from uuid import uuid4
 from ...clients.client import Client
 from ...clients.job_threads import JobThreads
 from ...clients.sync import LoopThread
-from . import waking
-from .claims import Claim, Claims, Outcome, logger
+from . import relay_wakeup as waking
+from .batch_submission import hand_over
 from .connection import Locked
 from .databases import database_at
-from .handing_over import hand_over
-from .lanes import route_of
+from .deferred_rows import route_of
+from .row_claims import Claim, Claims, Outcome, logger
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler

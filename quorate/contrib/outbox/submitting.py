@@ -7,16 +7,16 @@ from typing import Any
 
 import msgspec
 
-from ...application.definitions import judged
+from ...application.definition_checks import judged
 from ...clients import secret
 from ...clients.handle import Handle
 from ...clients.requests import JobRequest, texts_of
 from ...clients.sync import SyncHandle
 from ...errors import ValidationError
 from ...wire.jobs import JobRequest as WholeRequest
-from .waking import wake_relays
+from .outbox_handles import written, written_sync
+from .relay_wakeup import wake_relays
 from .writing import write, write_sync
-from .written import written, written_sync
 
 _decode = msgspec.json.Decoder(WholeRequest).decode
 

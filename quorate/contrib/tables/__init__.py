@@ -13,6 +13,6 @@ from .copying import copy, copy_async, start_anew
 from .csv_files import CSV
 from .errors import LoadRefused
 from .loads import Loaded
-from .places import Query
+from .table_addresses import Query
 
 __all__ = ["CSV", "LoadRefused", "Loaded", "Query", "copy", "copy_async", "start_anew"]

@@ -11,15 +11,15 @@ from typing import Any
 from ...application.context import Context, current
 from ...clients.durations import to_seconds
 from . import cursors
+from .column_types import Column, requested_kind
 from .csv_files import CSV
 from .csv_types import WantedKind
+from .database_connection import SQLiteStore, Store
 from .files import TargetFile, source_file
-from .kinds import Column, requested_kind
 from .loads import STOP, Load, Loaded
-from .places import Place, Query, is_file, open_store, place_of
 from .reading import Order, Reader
-from .rows import Made, RowDict, Rows
-from .stores import SQLiteStore, Store
+from .row_conversion import Made, RowDict, Rows
+from .table_addresses import Place, Query, is_file, open_store, place_of
 from .writing import Target
 
 BATCH_ROWS = 10_000

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from .kinds import FLOAT_DIGITS, NUMBERS
-from .stores import Store, literal, quoted
+from .column_types import FLOAT_DIGITS, NUMBERS
+from .database_connection import Store, literal, quoted
 
 SAMPLE_ROWS = 10_000
 # Returns the name of the kind that the target has for a column, "csv" if the target is a CSV file,

@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from . import cursors
+from .column_types import DATES
+from .database_connection import Row
 from .errors import LoadRefused
-from .kinds import DATES
 from .reading import Order, Reader
-from .stores import Row
 
 Place = tuple[Any, ...]
 # Timestamps in different formats or time zones sort wrongly only within this distance.

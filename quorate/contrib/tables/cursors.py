@@ -14,8 +14,8 @@ from typing import Any
 from uuid import UUID
 
 from ...clients.durations import to_seconds
+from .column_types import INFINITE
 from .errors import LoadRefused
-from .kinds import INFINITE
 
 _TYPES: dict[str, Callable[[str], Any]] = {
     "int": int, "str": str, "float": float, "Decimal": Decimal, "UUID": UUID,

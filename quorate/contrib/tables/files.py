@@ -13,18 +13,18 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from ...clients.files import sync_folder
+from ...clients.atomic_files import sync_folder
 from ...clients.uploads import is_address
 from ...errors import QuorateError
-from ...wire.outgoing.pieces import put_file
-from ...wire.own_folders import OwnFolder
+from ...wire.outgoing.file_transfer import put_file
+from ...wire.temp_folders import OwnFolder
+from .column_types import Kind
 from .csv_files import CSV, relation_of
 from .csv_types import WantedKind
+from .database_connection import DuckDBStore, Store, literal, quoted
 from .errors import LoadRefused
-from .kinds import Kind
-from .places import Place, duckdb, open_memory
 from .reading import Reader
-from .stores import DuckDBStore, Store, literal, quoted
+from .table_addresses import Place, duckdb, open_memory
 from .writing import REJECTED, Target
 
 TABLE = quoted("rows")

@@ -15,10 +15,10 @@ from ...application.context import Context
 from ...application.durable.thread_call import ThreadStopped
 from . import cursors
 from .cursor_checks import CursorChecks
+from .database_connection import Row
 from .errors import LoadRefused
 from .reading import Order, Reader
-from .rows import Batch, Rows
-from .stores import Row
+from .row_conversion import Batch, Rows
 from .writing import Locate, Progress, Target
 
 STOP: ContextVar[threading.Event] = ContextVar("quorate_tables_stop")

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from . import cursors
+from .column_types import Column, Kind
+from .database_connection import MARK, Row, SQLiteStore, Store, quoted
 from .errors import LoadRefused
-from .kinds import Column, Kind
-from .stores import MARK, Row, SQLiteStore, Store, quoted
 
 # The kinds that have values which Python cannot represent.
 _VERBATIM = ("nested", "other", "json", "date", "time", "timestamp", "timestamptz")

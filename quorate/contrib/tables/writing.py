@@ -16,12 +16,8 @@ from hashlib import sha256
 from typing import NamedTuple, TypeVar
 from uuid import uuid4
 
-from .errors import LoadRefused
-from .kinds import Column
-from .places import Place
-from .reading import Reader
-from .rows import Batch, Reject, as_json
-from .stores import (
+from .column_types import Column
+from .database_connection import (
     MARK,
     DuckDBStore,
     PostgreSQLStore,
@@ -32,6 +28,10 @@ from .stores import (
     own_name,
     quoted,
 )
+from .errors import LoadRefused
+from .reading import Reader
+from .row_conversion import Batch, Reject, as_json
+from .table_addresses import Place
 
 LOADS, REJECTED = "quorate_loads", "quorate_rejected"
 SPARE = "quorate_loading_"  # followed by a hash: collects the rows of a load with replace=True

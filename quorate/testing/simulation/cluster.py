@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from .late import CalmLedger
+from .deferred_replication import CalmLedger
 from .node import Disk, MemoryHistory, SimulatedNode, WorldClock, settings_of
 from .processes import LIVES, PROCESS, Process
 from .running_loop import NEVER, SimulatedLoop

@@ -19,7 +19,7 @@ from cluster.consensus import (
 )
 from cluster.consensus.interface import ReplicatedMachine, RoleCallback
 from cluster.consensus.members.members import MemberList, first_members
-from quorate.testing.simulation.ledger import Ledger, Proposal, unsettled_outcome
+from quorate.testing.simulation.replicated_log import Ledger, Proposal, unsettled_outcome
 
 PROPOSAL_TIMEOUT_S = 10.0
 EXPIRE_CHECK_S = 0.5

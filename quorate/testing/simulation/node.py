@@ -19,9 +19,9 @@ from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
 from .consensus import Snapshot
-from .late import LateConsensus, LateState
-from .ledger import Ledger
+from .deferred_replication import LateConsensus, LateState
 from .processes import LIVES, Process
+from .replicated_log import Ledger
 from .running_loop import NEVER, SimulatedLoop
 
 ALL_TIME_MS = 1 << 60

@@ -20,8 +20,8 @@ from weakref import WeakKeyDictionary
 
 from ...application.durable.thread_call import ThreadStopped
 from ...clients.job_threads import JobThread
+from .monkeypatching import replace
 from .processes import LIVES, PROCESS, Process, call_as
-from .replacing import replace
 from .stepped_threads import Baton
 
 if TYPE_CHECKING:

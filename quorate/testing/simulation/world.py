@@ -17,14 +17,14 @@ import msgspec
 from cluster.machine.jobs import lifecycle
 
 from ...clients.durations import Duration, to_seconds
-from ...wire.parsing.origins import split_origin
+from ...wire.parsing.payload_trace import split_origin
 from .cluster import Cluster
 from .node import WorldClock
-from .pace import Pace
+from .process_patches import surroundings
 from .running_loop import SimulatedLoop, begin, end
-from .stalls import Stalls
+from .slow_test_detection import Pace
+from .stall_detection import Stalls
 from .stepped_threads import OwnLoop
-from .surroundings import surroundings
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects, Finished

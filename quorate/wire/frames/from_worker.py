@@ -9,7 +9,7 @@ from typing import Annotated, get_args
 
 from msgspec import Meta, Raw, Struct, field
 
-from ..parsing.limits import CHECKPOINT_BYTES_MAX
+from ..parsing.size_limits import CHECKPOINT_BYTES_MAX
 
 JobNumber = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 AttemptNumber = Annotated[int, Meta(ge=0, le=(1 << 31) - 1)]

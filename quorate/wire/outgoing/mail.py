@@ -12,8 +12,8 @@ from email.policy import SMTP
 from email.utils import formatdate, make_msgid
 from typing import Any, cast
 
-from ..parsing.secret_addresses import MailAddress
-from .addresses import AddressRules
+from ..parsing.secrets_in_urls import MailAddress
+from .address_rules import AddressRules
 
 PORT, SAFE_PORT = 587, 465
 CONNECT_SECONDS = 10.0  # For each IP address of the host.

@@ -9,7 +9,7 @@ from urllib.request import getproxies_environment, proxy_bypass
 
 from yarl import URL
 
-from .addresses import literal
+from .address_rules import literal
 
 logger = logging.getLogger("quorate.wire.outgoing")
 

@@ -11,9 +11,9 @@ from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
-from ..rules import ABSENT, GIVEN, NULL, Broken, Rule, Rules, is_given
-from .limits import AMOUNT_MAX, COUNT_MAX, KEYS_MAX, LOCKS_MAX, WANTS_MAX
-from .origins import TRACEPARENT
+from ..cross_field_rules import ABSENT, GIVEN, NULL, Broken, Rule, Rules, is_given
+from .payload_trace import TRACEPARENT
+from .size_limits import AMOUNT_MAX, COUNT_MAX, KEYS_MAX, LOCKS_MAX, WANTS_MAX
 
 LABEL_CHARACTERS_MAX = 128
 KEY_CHARACTERS_MAX = 255

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct, field
 
-from ..rules import (
+from ..cross_field_rules import (
     Broken,
     Rule,
     Rules,

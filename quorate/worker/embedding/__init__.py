@@ -21,7 +21,7 @@ from ...clients.durations import Duration
 from ...clients.sync import LoopThread
 from ...errors import QuorateError
 from .. import DEFAULT_GRACE_SECONDS, ResultsUndelivered, Worker
-from .home import Home
+from .data_folder import Home
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler

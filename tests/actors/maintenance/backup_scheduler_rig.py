@@ -17,7 +17,7 @@ from cluster.consensus.members.members import first_members
 from cluster.consensus.snapshots.file import SnapshotFile, write_content
 from cluster.machine import snapshot
 from cluster.machine.state import State
-from quorate.testing.simulation.clock import SimClock
+from quorate.testing.simulation.node_clock import SimClock
 
 CLUSTER = b"c" * 16
 STORE = "memory://bucket"

@@ -17,7 +17,7 @@ from cluster.actors.maintenance import backup_destination_check as backup_places
 from cluster.actors.maintenance import backup_scheduler as keeping
 from cluster.preflight import NodeStartError
 from quorate.testing import free_port
-from quorate.testing.simulation.clock import SimClock
+from quorate.testing.simulation.node_clock import SimClock
 
 
 @pytest.fixture(autouse=True)

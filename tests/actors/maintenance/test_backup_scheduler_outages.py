@@ -15,7 +15,7 @@ from backup_scheduler_rig import STORE, Rig, lived
 from cluster.actors.maintenance import backup_scheduler as keeping
 from cluster.backup.kept_log import KeptLog, kept_files, read_entries
 from cluster.backup.take import Taken
-from quorate.testing.simulation.clock import SimClock
+from quorate.testing.simulation.node_clock import SimClock
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ import pytest
 from cluster.actors.maintenance import log_feed
 from cluster.actors.maintenance.log_feed import LogFeed, LogGoneError
 from cluster.raft_state import RaftState
-from quorate.wire.kept_log import MAGIC, Reached, record, synced
+from quorate.wire.log_archive import MAGIC, Reached, record, synced
 
 
 class Raft:

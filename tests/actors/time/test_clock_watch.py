@@ -16,7 +16,7 @@ from cluster.clock import WAIT_MS, GuardedClock, Trust, Votes
 from cluster.consensus import ConsensusConfig, PeerStatus, Role
 from cluster.consensus.members.members import MemberList, first_members
 from cluster.raft_state import RaftState
-from quorate.testing.simulation.clock import SimClock
+from quorate.testing.simulation.node_clock import SimClock
 
 BOUND_MS = 10_000
 HOUR_MS = 3_600_000

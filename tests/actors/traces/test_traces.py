@@ -19,7 +19,7 @@ from cluster.settings import Settings
 from quorate import Client, Context, Scheduler, Worker
 from quorate.testing import local_node
 from quorate.wire.outgoing import Answer
-from quorate.wire.parsing import traces
+from quorate.wire.parsing import trace_ids as traces
 
 
 class Collector:

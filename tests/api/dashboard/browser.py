@@ -55,11 +55,15 @@ class Browsing:
         await self.page.wait_for_selector("nav [aria-current]")
 
     async def click(self, name: str, role: str = "button") -> None:
-        """In the question that is asked, if it has that: an answered one may still be there."""
+        """Clicks the first element with this name that no dialog covers.
+
+        A dialog is rendered after the click that opens it, and shown a frame later. Until then,
+        the name could match an element behind it. So this waits for the rendering, and counts a
+        dialog from the moment that it is in the document."""
         self.clicks += 1
-        asked = self.page.locator("dialog[open]").get_by_role(role, name=name)
-        found = asked if await asked.count() else self.page.get_by_role(role, name=name)
-        await found.first.click()
+        await self.page.evaluate("new Promise((rendered) => setTimeout(rendered))")
+        reachable = self.page.locator("dialog *, body:not(:has(dialog)) *")
+        await self.page.get_by_role(role, name=name).and_(reachable).first.click()
 
     async def sees(self, text: str) -> None:
         await self.page.get_by_text(text).first.wait_for()

@@ -13,7 +13,7 @@ from cluster.api.jobs.many import payload_merge
 from cluster.api.jobs.many.payload_merge import mended, merged
 from cluster.clock.system import ManualClock
 from cluster.machine.state import State
-from quorate.wire.parsing.payload import ALONE, NAMED
+from quorate.wire.parsing.payload_flags import ALONE, NAMED
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.wire.parsing.timing.errors import GaveUp
+from quorate.wire.parsing.cron.errors import GaveUp
 
 MINUTELY = {"name": "t", "schedule": "* * * * *", "payload": {"a": 1}}
 HOUR = {"from": "2026-11-18T10:00:00Z", "to": "2026-11-18T11:00:00Z"}

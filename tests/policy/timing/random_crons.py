@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from random import Random
 
-from quorate.wire.parsing.timing.zones import Stretch, zone
+from quorate.wire.parsing.cron.zones import Stretch, zone
 
 FIRST_S, LAST_S = 31_536_000, 2_871_763_200  # 1971 to 2060
 YEAR_S = 31_536_000

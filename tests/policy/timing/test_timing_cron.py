@@ -14,9 +14,9 @@ from timing_helpers import NO_CALENDARS, ahead, at, cron, shown
 from cluster.plan import Plan, Trigger
 from cluster.policy.timing import TimingError, check
 from cluster.policy.timing.explain import explain
-from quorate.wire.parsing.timing import fields
-from quorate.wire.parsing.timing.days import DAY_MAX, _next_other, next_day
-from quorate.wire.parsing.timing.parse import parse
+from quorate.wire.parsing.cron import fields
+from quorate.wire.parsing.cron.days import DAY_MAX, _next_other, next_day
+from quorate.wire.parsing.cron.parse import parse
 
 NOW_MS = at("2026-11-21T10:00")
 

@@ -21,7 +21,7 @@ from cluster.policy.timing import (
     walk_in_steps,
 )
 from cluster.policy.timing.catchup import Decision, decide
-from quorate.wire.parsing.timing.errors import GaveUp
+from quorate.wire.parsing.cron.errors import GaveUp
 
 EVERY_SECOND = Trigger(cron="* * * * * *")
 DAY_MS = 86_400_000

@@ -25,8 +25,8 @@ from cronsim import CronSim, CronSimError
 from timing_helpers import NO_CALENDARS, cron
 
 from cluster.policy.timing import Occurrence, TimingError, local_text, walk
-from quorate.wire.parsing.timing.parse import parse
-from quorate.wire.parsing.timing.zones import zone
+from quorate.wire.parsing.cron.parse import parse
+from quorate.wire.parsing.cron.zones import zone
 
 SHARDS, AT_NIGHT = 5, 20
 CASES = 1_000

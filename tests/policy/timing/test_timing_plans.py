@@ -12,7 +12,7 @@ from timing_helpers import steps as walked
 from cluster.plan import Plan, Span, Trigger, Window
 from cluster.policy.timing import OFF_PEAK, Occurrence, TimingError, check, next_occurrence
 from cluster.policy.timing.calendars import group_of
-from quorate.wire.parsing.timing.days import weekday
+from quorate.wire.parsing.cron.days import weekday
 
 BERLIN = "Europe/Berlin"
 NOON = 12 * 3600

@@ -9,7 +9,7 @@ import random_crons
 from timing_helpers import at
 
 from cluster.policy.timing import RELEASES, TimingError, local_text
-from quorate.wire.parsing.timing.zones import ABBREVIATIONS, EXAMPLES, zone
+from quorate.wire.parsing.cron.zones import ABBREVIATIONS, EXAMPLES, zone
 
 DAY_S = 86_400
 

@@ -30,7 +30,7 @@ RULES = ContainerRules(("python", "shop:*"), ("/data:ro", "models"))
 async def docker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[DockerServer]:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/docker.sock")
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
-    monkeypatch.setattr("quorate.contrib.engines.transcript.FIRST_SECONDS", 0)
+    monkeypatch.setattr("quorate.contrib.engines.output_parser.FIRST_SECONDS", 0)
     monkeypatch.delenv("DOCKER_API_VERSION", raising=False)
     monkeypatch.setattr(base, "PAUSE_SECONDS", 0)
     async with docker_at(tmp_path / "docker.sock") as server:

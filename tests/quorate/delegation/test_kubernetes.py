@@ -19,7 +19,7 @@ from quorate.contrib.engines.kubernetes.api import KubernetesApi
 from quorate.contrib.engines.kubernetes.credentials import Access, find_access
 from quorate.contrib.engines.kubernetes.engine import KubernetesEngine, names_of_all
 from quorate.contrib.engines.kubernetes.spec import KubernetesPayload, manifest_of
-from quorate.contrib.engines.transcript import GAP_NOTICE
+from quorate.contrib.engines.output_parser import GAP_NOTICE
 from quorate.errors import RetryLater
 from quorate.testing import ContextStub
 
@@ -69,8 +69,8 @@ class Rig:
 @pytest.fixture
 async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    monkeypatch.setattr("quorate.contrib.engines.transcript.INTERVAL_SECONDS", 1e-6)
-    monkeypatch.setattr("quorate.contrib.engines.transcript.FIRST_SECONDS", 0)
+    monkeypatch.setattr("quorate.contrib.engines.output_parser.INTERVAL_SECONDS", 1e-6)
+    monkeypatch.setattr("quorate.contrib.engines.output_parser.FIRST_SECONDS", 0)
     monkeypatch.setattr(base, "PAUSE_SECONDS", 0.01)
     monkeypatch.setattr(engines, "TAIL_SECONDS", 0.01)
     monkeypatch.setattr(engines, "STOP_SECONDS", 0.01)

@@ -13,9 +13,9 @@ import pytest
 
 from quorate.application.context import GetContext
 from quorate.clients.connection.credentials import Credentials
-from quorate.contrib.engines import leftovers
+from quorate.contrib.engines import orphan_cleanup as leftovers
 from quorate.contrib.engines.executors.delegated import Delegated
-from quorate.contrib.engines.lives import Begun, Name, job_mark
+from quorate.contrib.engines.external_runs import Begun, Name, job_mark
 from quorate.errors import NotFound
 from quorate.executors import Tools
 

@@ -10,7 +10,7 @@ import pytest
 from msgspec import Struct
 
 from quorate import Client, Context, EndedJob, JobFailed, Scheduler, SyncContext, Worker
-from quorate.application.durable.store import Patience, Store
+from quorate.application.durable.step_store import Patience, Store
 from quorate.testing import local_node
 
 LEAVES = Patience(0.01, 0.01, 0.0)
@@ -198,7 +198,7 @@ async def test_calls_of_a_tenant_stay_there_whoever_runs_them() -> None:
 async def test_calls_wait_for_room_without_the_slot_that_would_make_it(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: Patience
 ) -> None:
-    monkeypatch.setattr("quorate.application.durable.function.FULL_PAUSE_SECONDS", 0.1)
+    monkeypatch.setattr("quorate.application.durable.function_attempt.FULL_PAUSE_SECONDS", 0.1)
     monkeypatch.setattr(Store, "patience", patience)
     await app.client.queues.change("default", jobs_max=2)
     runs: list[int] = []

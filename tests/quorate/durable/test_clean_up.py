@@ -13,7 +13,7 @@ import pytest
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.schedules.overlap import REPLACED_TEXT
 from quorate import BeginAgain, Client, Context, NonRetryable, Retry, Scheduler, SyncContext, Worker
-from quorate.application.durable import clean_up
+from quorate.application.durable import cleanup_detection as clean_up
 from quorate.testing import local_node, simulated
 
 CLEAN_UP = ["reserve", "release", "refund"]

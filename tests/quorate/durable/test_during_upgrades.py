@@ -10,7 +10,8 @@ import pytest
 from cluster.machine.levels import LINES, MANY
 from quorate import Context, Handle, Scheduler, SyncContext
 from quorate.testing import free_port, local_node
-from quorate.worker import Worker, steps
+from quorate.worker import Worker
+from quorate.worker import step_store as steps
 
 app = Scheduler()
 

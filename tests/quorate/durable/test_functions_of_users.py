@@ -9,7 +9,7 @@ from attempts import Attempts
 from functions_of_users import MAY_REPEAT, RETURNS, Function, Steps
 
 from quorate import Context
-from quorate.application.durable.store import Said
+from quorate.application.durable.step_store import Said
 from quorate.testing.memory_store import MemoryStore
 from quorate.wire.durable import MoveAnswer
 

@@ -11,7 +11,7 @@ from attempts import Attempts
 from test_step_frames import Stream
 
 from quorate import Context
-from quorate.application.durable.store import Said, held
+from quorate.application.durable.step_store import Said, held
 from quorate.executors.process_steps import PipeStore, ProcessSteps
 from quorate.testing.memory_store import MemoryStore
 from quorate.wire.durable import MoveAnswer

@@ -11,7 +11,7 @@ import pytest
 from attempts import Attempts
 
 from quorate import Context
-from quorate.application.durable.store import Patience, Said
+from quorate.application.durable.step_store import Patience, Said
 from quorate.testing.memory_store import MemoryStore
 from quorate.wire.durable import MoveAnswer
 

@@ -31,7 +31,7 @@ from quorate import (
     SyncContext,
     Worker,
 )
-from quorate.application.durable.store import Patience, Store
+from quorate.application.durable.step_store import Patience, Store
 from quorate.cli.command_line import run
 from quorate.testing import ContextStub, eager, local_node, run_task, survives_interruptions
 

@@ -10,7 +10,7 @@ import pytest
 from attempts import Attempts
 
 from quorate import Context
-from quorate.application.durable.store import Said
+from quorate.application.durable.step_store import Said
 from quorate.testing.memory_store import MemoryStore
 from quorate.wire.durable import MoveAnswer, StepsAnswer
 

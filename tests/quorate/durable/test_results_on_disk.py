@@ -17,7 +17,7 @@ from cluster import scratch, step_store
 from cluster.backup.__main__ import main
 from cluster.history import maintenance as upkeep
 from quorate import Client, Context, NotFound, QuorateError, Scheduler, Worker
-from quorate.application.durable.store import Patience, Store
+from quorate.application.durable.step_store import Patience, Store
 from quorate.testing import free_port, local_node
 
 SECRET = "their-own-business " * 100

@@ -30,7 +30,7 @@ from attempts import Attempts
 from pydantic import BaseModel, Field, ValidationError
 
 from quorate import Context, FieldNotSaved
-from quorate.application.durable import raised
+from quorate.application.durable import saved_errors as raised
 from quorate.wire.durable import STEP_BYTES_MAX
 
 SECRET = "s3cr3t-value"

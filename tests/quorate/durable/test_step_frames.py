@@ -11,12 +11,12 @@ import msgspec
 import pytest
 from test_step_link import Cluster
 
-from quorate.application.durable.store import Said
+from quorate.application.durable.step_store import Said
 from quorate.clients.connection.credentials import Credentials
 from quorate.wire.frames.from_node import Begun, Saved
 from quorate.worker import step_frames
 from quorate.worker.step_frames import StepOutbox
-from quorate.worker.steps import StepLink
+from quorate.worker.step_store import StepLink
 
 
 class Stream(Cluster):

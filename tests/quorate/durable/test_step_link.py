@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from quorate.application.durable.store import Said
+from quorate.application.durable.step_store import Said
 from quorate.clients.connection.credentials import Credentials
 from quorate.errors import (
     Conflict,
@@ -21,8 +21,8 @@ from quorate.errors import (
     Unavailable,
     ValidationError,
 )
-from quorate.worker import steps
-from quorate.worker.steps import StepLink
+from quorate.worker import step_store as steps
+from quorate.worker.step_store import StepLink
 
 Moves = list[dict[str, Any]]
 

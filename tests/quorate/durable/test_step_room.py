@@ -14,7 +14,7 @@ from cluster.actors import step_backpressure as step_room
 from cluster.actors.maintenance import dead_step_pruner
 from cluster.machine.durable import table
 from quorate import Context, JobFailed, Scheduler, Worker
-from quorate.application.durable.store import Patience, Store
+from quorate.application.durable.step_store import Patience, Store
 from quorate.testing import local_node
 
 LEAVES = Patience(0.01, 0.01, 0.0)
@@ -118,7 +118,7 @@ async def test_every_step_that_ran_is_saved_when_a_function_reaches_the_limit(
 async def test_a_result_that_does_not_fit_waits_without_its_slot(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.application.durable.function.FULL_PAUSE_SECONDS", 0.1)
+    monkeypatch.setattr("quorate.application.durable.function_attempt.FULL_PAUSE_SECONDS", 0.1)
     paid: list[int] = []
 
     @app.task(max_retries=0)
@@ -163,7 +163,7 @@ async def test_the_oldest_dead_letters_make_room_for_live_functions(app: Schedul
 async def test_a_step_beyond_the_last_one_allowed_does_not_run(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.application.durable.function.STEPS_MAX", 3)
+    monkeypatch.setattr("quorate.application.durable.function_attempt.STEPS_MAX", 3)
     paid: list[int] = []
 
     @app.task(max_retries=0)

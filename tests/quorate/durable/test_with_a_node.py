@@ -10,7 +10,8 @@ import pytest
 
 from quorate import BeginAgain, Context, Scheduler, current
 from quorate.testing import local_node
-from quorate.worker import Worker, function_port
+from quorate.worker import Worker
+from quorate.worker import durable_job_services as function_port
 
 APART = """
 import asyncio, sys
@@ -114,6 +115,6 @@ def test_jobs_without_steps_do_not_load_the_engine() -> None:
     count, modules = told.stdout.splitlines()
     assert (
         count == "1"
-        and "quorate.application.durable.function" not in modules
+        and "quorate.application.durable.function_attempt" not in modules
         and "calls" in modules
     )

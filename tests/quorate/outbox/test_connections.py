@@ -17,8 +17,8 @@ from urllib.parse import urlsplit
 import pytest
 from consensus_helpers import until
 
-from quorate.contrib.outbox.claims import Claims
 from quorate.contrib.outbox.databases import database_at
+from quorate.contrib.outbox.row_claims import Claims
 from quorate.outbox import Relay, connection, databases
 
 pytestmark = pytest.mark.e2e

@@ -13,7 +13,7 @@ from cronsim import CronSim
 from cluster.plan import Plan, Trigger
 from cluster.policy.timing import Occurrence, walk
 from quorate.contrib.importers.crontab import has_user_column, read
-from quorate.contrib.importers.planned import Planned, Refused
+from quorate.contrib.importers.import_plan import Planned, Refused
 
 USER = r"""# m h  dom mon dow   command
 CRON_TZ = "Europe/Berlin"

@@ -8,8 +8,8 @@ from random import Random
 from msgspec.structs import replace
 
 from quorate.contrib.importers.crontab import read
-from quorate.contrib.importers.matching import LEFT, steps
-from quorate.contrib.importers.planned import Planned
+from quorate.contrib.importers.import_plan import Planned
+from quorate.contrib.importers.reimport_matching import LEFT, steps
 from quorate.wire.schedules import ScheduleView
 
 COMMANDS = ("dump --all", "dump --new", "clean /tmp", "mail -s x a@b", "report", "/opt/report -v")

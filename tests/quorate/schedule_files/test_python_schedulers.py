@@ -19,8 +19,9 @@ import pytest
 from cluster.plan import Plan, Trigger
 from cluster.policy.timing import Occurrence, TimingError, walk
 from quorate import Scheduler
-from quorate.contrib.importers import celery_beat, pickled
-from quorate.contrib.importers.planned import Planned, Refused
+from quorate.contrib.importers import celery_beat
+from quorate.contrib.importers import safe_pickle as pickled
+from quorate.contrib.importers.import_plan import Planned, Refused
 
 START = datetime(2027, 1, 31, 22, 30, tzinfo=UTC)
 

@@ -16,8 +16,8 @@ from quorate import Client
 from quorate.cli import main
 from quorate.contrib.importers.cli import import_formats, importing
 from quorate.contrib.importers.cli.importing import Refusal, Row, _checked
-from quorate.contrib.importers.matching import Step
-from quorate.contrib.importers.planned import Planned
+from quorate.contrib.importers.import_plan import Planned
+from quorate.contrib.importers.reimport_matching import Step
 from quorate.testing import local_node
 from quorate.wire.schedules import ScheduleView
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from tables_rig import Postgres, Shop, duck
 
-from quorate.contrib.tables.kinds import Kind, converted
+from quorate.contrib.tables.column_types import Kind, converted
 from quorate.tables import LoadRefused, Query, copy
 
 pytest.importorskip("duckdb")

@@ -37,6 +37,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobFilter
 from quorate.wire import jobs as wire
 from quorate.wire.base import Page
+from quorate.wire.bulk_operations import IDS_MAX
 from quorate.wire.dead_letters import (
     DeadAnswer,
     DeadFilterRequest,
@@ -45,7 +46,6 @@ from quorate.wire.dead_letters import (
     PurgeRequest,
     ReplayRequest,
 )
-from quorate.wire.many_jobs import IDS_MAX
 
 routes = Routes("dead letters")
 

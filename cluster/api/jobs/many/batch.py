@@ -46,7 +46,7 @@ from cluster.machine.jobs.keys.table import KeySet
 from cluster.machine.levels import BILLS
 from cluster.machine.results import Submitted
 from cluster.machine.views import JobFilter
-from quorate.wire.many_jobs import (
+from quorate.wire.bulk_operations import (
     TAKES_ALIKE,
     TAKES_HEADER,
     BatchAnswer,

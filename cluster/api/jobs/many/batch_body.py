@@ -30,8 +30,8 @@ from cluster.api.http.item_count import has_far_more, has_more
 from cluster.api.jobs.many.homogeneous_batch import CompactBatch
 from cluster.api.msgpack_json import to_json
 from cluster.machine.base.steps import Steps
+from quorate.wire.bulk_operations import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE, BatchRequest
 from quorate.wire.jobs import JobRequest
-from quorate.wire.many_jobs import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE, BatchRequest
 
 BATCH_JOBS_MAX = 10_000
 EXPLAINED_MAX = 100  # Hints are slow to compute, so later errors get none.

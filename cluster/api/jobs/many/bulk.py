@@ -41,8 +41,7 @@ from cluster.machine.jobs.dead_letters.table import failed_steps_of
 from cluster.machine.levels import RELAYS
 from cluster.machine.results import Rejected
 from cluster.machine.views import JobFilter
-from quorate.wire.jobs import JobChangesRequest
-from quorate.wire.many_jobs import (
+from quorate.wire.bulk_operations import (
     IDS_MAX,
     BulkAnswer,
     BulkRequest,
@@ -50,6 +49,7 @@ from quorate.wire.many_jobs import (
     ItemResult,
     StatusRequest,
 )
+from quorate.wire.jobs import JobChangesRequest
 
 LOOKED_UP = 250  # jobs per lookup for a filter; each lookup reads three sources
 

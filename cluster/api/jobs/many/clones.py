@@ -18,8 +18,8 @@ from cluster.api.routing import Call, Query, Routes
 from cluster.machine.jobs.lifecycle import FOR_JOBS_MS
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.views import JobFilter, JobView
+from quorate.wire.bulk_operations import ClonedJob, ClonesAnswer, ClonesRequest
 from quorate.wire.jobs import JobChangesRequest
-from quorate.wire.many_jobs import ClonedJob, ClonesAnswer, ClonesRequest
 
 AT_ONCE = 500  # jobs examined per request
 

@@ -24,7 +24,7 @@ from cluster.machine import views
 from cluster.machine.views import JobFilter
 from cluster.machine.workers.requirement_checks import Places
 from cluster.policy.dispatch import Facts, shut
-from quorate.wire.many_jobs import CountAnswer, HeldAnswer, HeldJobs
+from quorate.wire.bulk_operations import CountAnswer, HeldAnswer, HeldJobs
 
 routes = Routes("jobs")
 

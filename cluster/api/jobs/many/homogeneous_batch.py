@@ -18,7 +18,7 @@ from cluster.machine.commands import JobGroup
 from cluster.machine.model import JobSpec
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.payload import ABSENT, given
+from quorate.wire.parsing.payload_flags import ABSENT, given
 
 Requests = Sequence[JobRequest | ProblemError]
 MakeGroup = Callable[[JobRequest, int, Settings], JobGroup]

@@ -22,8 +22,8 @@ from cluster.machine import views
 from cluster.machine.commands import JobChanges, RetryJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.results import PerJob, Rejected
-from quorate.wire.parsing.payload import ABSENT, mark_of, marked
-from quorate.wire.parsing.references import respelled
+from quorate.wire.parsing.payload_flags import ABSENT, mark_of, marked
+from quorate.wire.parsing.secret_references import respelled
 
 Fields = Mapping[str, Raw]
 GROWTH_BYTES_MAX = 64 << 20  # the most that one request may add to all payloads together

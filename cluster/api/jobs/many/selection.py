@@ -12,7 +12,7 @@ from cluster.api.jobs.lookup import DEAD_STATUSES, dead_ids, job_id_of, kinds_of
 from cluster.api.jobs.submission import PART_JOBS
 from cluster.machine import views
 from cluster.machine.views import JobFilter
-from quorate.wire.many_jobs import IDS_MAX
+from quorate.wire.bulk_operations import IDS_MAX
 
 
 class Selection(NamedTuple):

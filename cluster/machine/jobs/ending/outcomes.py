@@ -10,7 +10,7 @@ from msgspec import Struct
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
-from quorate.wire.parsing.references import quoted
+from quorate.wire.parsing.secret_references import quoted
 
 REASON_CHARACTERS_MAX = 500
 

@@ -17,7 +17,7 @@ from cluster.machine.base.columns import same_length
 from cluster.machine.limits.table import Kind, Name, Subject
 from cluster.machine.workers.placement import Bookings, Wants
 from cluster.plan import Count
-from quorate.wire.parsing import limits
+from quorate.wire.parsing import size_limits as limits
 
 if TYPE_CHECKING:
     from cluster.machine.tables import Job, Tables

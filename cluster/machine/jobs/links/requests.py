@@ -11,7 +11,7 @@ from cluster.machine.jobs.notes import NoteText
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.model import JobSpec
 from cluster.plan import Count, Ms
-from quorate.wire.parsing import limits
+from quorate.wire.parsing import size_limits as limits
 
 LOCKS_MAX = limits.LOCKS_MAX  # the total of lock places that one job may take
 

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 
 from ....application import django_project
 from ....application.app import Scheduler
-from .. import builtin
+from .. import canvas_jobs as builtin
 from ..canvas import MAP, STARMAP, Signature, signature
 from ..conf import Settings
 from ..connection import Connection
@@ -255,7 +255,7 @@ class Celery:
 
     def send_task(self, name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
         """Sends a task by name. The task does not have to be registered in this process."""
-        from ..graph import send
+        from ..canvas_submission import send
 
         return send(Signature(name, args, kwargs, options, app=self))
 

@@ -13,7 +13,7 @@ from functools import lru_cache, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from ....application.annotations import header_of
+from ....application.lazy_annotations import header_of
 from ..exceptions import Ignore, ImproperlyConfigured, MaxRetriesExceededError, Reject, Retry
 from ..request import Request, request_of, running
 
@@ -195,7 +195,7 @@ class Task:
         **options: Any,
     ) -> EagerResult:
         """Runs the task in this process, with its hooks, signals and retries."""
-        from ..local import run_here
+        from ..eager_execution import run_here
 
         throws = self.app.conf.task_eager_propagates if throw is None else throw
         options |= {"task_id": task_id, "link": link, "link_error": link_error, "retries": retries}

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from ....errors import QuorateError
 from ..base import Ended, EngineAway, Line, restart_notice
-from . import there
+from . import remote_code as there
 from .spec import DaskPayload
 
 CONNECT_SECONDS = 10.0

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ....cli.options import UsageError
-from ....wire.parsing.text import decode_text
-from ....wire.parsing.timing.zones import zone
-from ..planned import Entry
+from ....wire.parsing.cron.zones import zone
+from ....wire.parsing.text_encodings import decode_text
+from ..import_plan import Entry
 from . import import_formats as formats
 from .import_formats import STANDARD_INPUT, Read
 

@@ -16,8 +16,9 @@ from urllib.parse import quote
 from ....cli.options import UsageError
 from ....clients.texts.masking import masked
 from ....errors import QuorateError
-from .. import apscheduler, celery_beat, crontab, dkron, documents, kubernetes
-from ..planned import Entry
+from .. import apscheduler, celery_beat, crontab, dkron, kubernetes
+from .. import yaml_documents as documents
+from ..import_plan import Entry
 
 STANDARD_INPUT = "standard input"
 SQLITE = b"SQLite format 3\0"

@@ -8,7 +8,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Any
 
 from ....cli.output import print_json, wants_json
-from ..planned import Planned, Refused
+from ..import_plan import Planned, Refused
 
 if TYPE_CHECKING:
     from .importing import Plan, Row

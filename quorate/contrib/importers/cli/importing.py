@@ -17,19 +17,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from ....application.definitions import check_definition
+from ....application.definition_checks import check_definition
 from ....cli.options import UsageError
 from ....cli.output import complain
 from ....cli.secret_option import with_explicit_references
-from ....clients.connection.paths import path_of
+from ....clients.connection.url_paths import path_of
 from ....clients.resources.locks import Lock
 from ....errors import NotFound, PayloadInvalid, QuorateError, Unavailable, ValidationError
 from ....wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from ....wire.parsing.schedule_fields import NOTE_CHARACTERS_MAX
 from ....wire.schedules import ScheduleView
-from .. import matching
-from ..matching import Step
-from ..planned import Entry, Planned, Refused
+from .. import reimport_matching as matching
+from ..import_plan import Entry, Planned, Refused
+from ..reimport_matching import Step
 from .import_files import Source
 from .import_formats import machine_zone
 

@@ -1,0 +1,133 @@
+"""Checkpoints, from which the next attempt of a job resumes (`ctx.checkpoint`, `ctx.step`).
+
+The cluster stores one JSON value for each job: {"state": ..., "steps": {name: ...}}. `WorkDone`
+passes each new value to a callback, which sends it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from types import TracebackType
+from typing import Any, Self, TypeVar
+
+import msgspec
+
+from ...clients import payloads
+from ...errors import QuorateError
+from ...wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
+
+T = TypeVar("T")
+
+
+class CheckpointTooLarge(QuorateError, ValueError):
+    """The checkpoint exceeds the size limit. Save a position in the data, not the data itself."""
+
+    code = "checkpoint_too_large"
+
+
+class StepSaved(msgspec.Struct, omit_defaults=True):
+    """The stored state of one `ctx.step` block."""
+
+    cursor: Any = None
+    done: bool = False
+    result: Any = None
+
+
+class Saved(msgspec.Struct):
+    """The stored checkpoint of a job."""
+
+    state: Any = None
+    steps: dict[str, StepSaved] = {}
+
+
+class WorkDone:
+    """The checkpoint of one attempt. It starts with the value that the previous attempt saved."""
+
+    def __init__(self, left: bytes, save: Callable[[bytes], None]) -> None:
+        self._save = save
+        try:
+            self._saved = msgspec.json.decode(left, type=Saved) if left else Saved()
+        except msgspec.MsgspecError:  # A worker in another language wrote it.
+            self._saved = Saved(msgspec.json.decode(left))
+
+    @property
+    def state(self) -> Any:
+        """The value that was last passed to `keep`."""
+        return self._saved.state
+
+    def keep(self, state: Any) -> None:
+        """Saves the state. If it raises CheckpointTooLarge, the previous state is kept."""
+        self._write(Saved(state, self._saved.steps))
+
+    def step(self, name: str) -> Step:
+        """Returns the step with this name, with its saved progress."""
+        return Step(name, self._saved.steps.get(name, StepSaved()), self._keep_step)
+
+    def _keep_step(self, name: str, saved: StepSaved) -> None:
+        self._write(Saved(self._saved.state, {**self._saved.steps, name: saved}))
+
+    def _write(self, saved: Saved) -> None:
+        text = payloads.encode(saved)
+        if len(text) > CHECKPOINT_BYTES_MAX:
+            raise CheckpointTooLarge(
+                f"the checkpoint has {len(text)} bytes of JSON, and the limit is "
+                f"{CHECKPOINT_BYTES_MAX}: save a position instead of the data, such as a "
+                "file name and an offset"
+            )
+        self._save(text)
+        self._saved = saved
+
+
+class Step:
+    """A part of a job whose progress is checkpointed: `with ctx.step("upload") as step: ...`.
+
+    Attributes:
+        is_done: Whether the block has completed, in this attempt or an earlier one.
+        cursor: The progress within the step. Assigning to it saves it.
+        result: A value for later steps. It is saved when the block completes.
+    """
+
+    def __init__(self, name: str, saved: StepSaved, keep: Callable[[str, StepSaved], None]) -> None:
+        self.name = name
+        self.result: Any = saved.result
+        self._saved = saved
+        self._keep = keep
+
+    @property
+    def is_done(self) -> bool:
+        return self._saved.done
+
+    @property
+    def cursor(self) -> Any:
+        return self._saved.cursor
+
+    @cursor.setter
+    def cursor(self, value: Any) -> None:
+        self._put(StepSaved(value))
+
+    def rest(self, items: Iterable[T]) -> Iterator[T]:
+        """Yields the items after the cursor and advances it. Yields nothing if the step is done."""
+        if self.is_done:
+            return
+        done = self.cursor or 0
+        for item in islice(items, done, None):
+            yield item
+            done += 1
+            self.cursor = done
+
+    def _put(self, saved: StepSaved) -> None:
+        self._keep(self.name, saved)
+        self._saved = saved
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        if error is None and not self.is_done:
+            self._put(StepSaved(None, True, self.result))

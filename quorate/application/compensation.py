@@ -1,0 +1,66 @@
+"""Undo (saga compensation): the task that reverses the effect of a workflow step or a called
+task."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Unpack, overload
+
+from msgspec import UNSET
+
+from ..clients.requests import JobRequest, job_request
+from ..errors import TaskDefinitionError
+from ..wire.parsing.releases import ANY
+from .computed_keys import require_fixed
+
+if TYPE_CHECKING:
+    from .task_types import TaskOptions
+    from .tasks import Task
+
+
+class Undoable:
+    """A task or a workflow step, for which an undo can be declared."""
+
+    undo_task: Task[Any] | None = None
+
+    @property
+    def _title(self) -> str:
+        raise NotImplementedError
+
+    @overload
+    def undo(self, function: Callable[..., Any], /) -> Task[Any]: ...
+    @overload
+    def undo(
+        self, /, **options: Unpack[TaskOptions]
+    ) -> Callable[[Callable[..., Any]], Task[Any]]: ...
+    def undo(
+        self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]
+    ) -> Any:
+        """Declares the decorated function as the undo (saga compensation), which runs when a later
+        part of the work fails.
+
+        The function takes `job: EndedJob`. The options are those of `app.task`.
+        """
+        if function is None:
+            return partial(self._declare_undo, options)
+        return self._declare_undo(options, function)
+
+    def _declare_undo(self, options: Mapping[str, Any], function: Callable[..., Any]) -> Task[Any]:
+        if self.undo_task is not None:
+            raise TaskDefinitionError(f"{self._title} already has an undo: {self.undo_task.name}")
+        self.undo_task = self._declare(function, options)
+        return self.undo_task
+
+    def _declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
+        raise NotImplementedError
+
+    def undo_request(self) -> JobRequest | None:
+        """Returns the request that the cluster submits to run the undo, or None if there is no
+        undo."""
+        if self.undo_task is None:
+            return None
+        options = require_fixed(self.undo_task.options, self.undo_task.name)
+        # The undo may run long after the current release is gone.
+        options = {**options, "release": ANY}
+        return job_request(self.undo_task.name, UNSET, options)

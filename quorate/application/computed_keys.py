@@ -1,0 +1,77 @@
+"""Computes the `keys` and `costs` of a job from its arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ..errors import TaskDefinitionError
+from .lazy_annotations import header_of
+
+COMPUTED = ("keys", "costs")
+Values = Mapping[str, Any]
+
+
+def is_computed(options: Values) -> bool:
+    """Whether any key or cost is a function. Raises TypeError if either option is not a mapping."""
+    if "keys" not in options and "costs" not in options:
+        return False  # most tasks
+    return any(callable(value) for name in COMPUTED for value in named(options, name).values())
+
+
+def named(options: Values, name: str) -> Values:
+    """Returns the option `keys` or `costs`. Raises TypeError if it is not a mapping."""
+    values = options.get(name) or {}
+    if not isinstance(values, Mapping):
+        raise TypeError(f"{name} must be a mapping: write {name}={{'customer': ...}}")
+    return values
+
+
+def require_fixed(options: Values, task: str) -> Values:
+    """Rejects computed keys and costs, for a job whose arguments are not known in advance."""
+    if is_computed(options):
+        raise TaskDefinitionError(
+            f"{task} is a step of a workflow, so its keys and costs must be fixed values, not "
+            "functions"
+        )
+    return options
+
+
+def computed(options: Values, arguments: Values, task: str) -> dict[str, Any]:
+    """Returns the options with each function replaced by its value. A key whose function returns
+    None is left out."""
+    found = dict(options)
+    for name in COMPUTED:
+        if name in options:
+            values = {
+                key: _value(value, arguments, f"task {task}, {name}[{key!r}]")
+                for key, value in options[name].items()
+            }
+            found[name] = {
+                key: str(value) if name == "keys" else value
+                for key, value in values.items()
+                if value is not None
+            }
+    if "costs" in found:
+        known = found.get("keys", {})
+        found["costs"] = {key: cost for key, cost in found["costs"].items() if key in known}
+    return found
+
+
+def _value(value: Any, arguments: Values, where: str) -> Any:
+    return value(**_taken(value, arguments, where)) if callable(value) else value
+
+
+def _taken(function: Callable[..., Any], arguments: Values, where: str) -> dict[str, Any]:
+    """Selects the job's arguments that a key function takes, by name. A single parameter with
+    another name receives the first argument."""
+    parameters = header_of(function).parameters
+    names = [name for name, each in parameters.items() if each.default is each.empty]
+    if all(name in arguments for name in names):
+        return {name: arguments[name] for name in parameters if name in arguments}
+    if len(names) == 1 and arguments:
+        return {names[0]: next(iter(arguments.values()))}
+    raise TaskDefinitionError(
+        f"{where}: its function takes {', '.join(names)}, but the job's arguments are "
+        f"{', '.join(arguments)}"
+    )

@@ -1,0 +1,95 @@
+"""Event rules, which start a task when an event arrives: `@app.on("payment:*")`.
+
+Workers store the rules in the cluster when they start. A rule that is removed from the code stays
+until an operator deletes it, because a worker of the previous release may still be running.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Literal, TypedDict
+
+import msgspec
+
+from ..clients import payloads
+from ..clients.durations import Duration
+from ..clients.requests import option_fields
+from ..errors import PayloadInvalid, TaskDefinitionError
+from ..wire.event_rules import RuleRequest
+from .computed_keys import is_computed
+from .context import Context
+
+if TYPE_CHECKING:
+    from .app import Scheduler
+    from .tasks import Task
+
+
+class ReactionOptions(TypedDict, total=False):
+    """The options of `app.on`.
+
+    `when={"currency": "EUR"}` matches only events with these field values. `key="customer"` names
+    the field that becomes the job's key. Jobs with the same key start in order, unless
+    `on_conflict` says otherwise.
+    """
+
+    when: Mapping[str, Any]
+    key: str
+    on_conflict: Literal["reject", "return", "replace", "after", "in_order", "in_strict_order"]
+    delay: Duration
+    delay_max: Duration
+
+
+class Reaction(msgspec.Struct, frozen=True):
+    """A declared event rule. The request is built when a worker starts, because follow-up tasks may
+    be defined later."""
+
+    name: str
+    event: str
+    task: Task[Any]
+    options: ReactionOptions
+
+    def rule(self) -> RuleRequest:
+        """Returns the request that stores this rule. Raises TaskDefinitionError."""
+        about = f"@app.on({self.event!r}) of task {self.task.name}"
+        if is_computed(self.task.options):
+            raise TaskDefinitionError(
+                f"{about}: its keys and costs have to be fixed values, not functions"
+            )
+        when = [
+            {"op": "==", "value": value, "pointer": _pointer(name)}
+            for name, value in self.options.get("when", {}).items()
+        ]
+        own = {name: value for name, value in self.options.items() if name not in ("when", "key")}
+        job = {**option_fields({**self.task.options, **own}), "name": self.task.name}
+        if "key" in self.options:
+            job["key"] = _pointer(self.options["key"])
+        try:
+            # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
+            encoded = payloads.encode({"event": self.event, "job": job, "when": when})
+            return msgspec.json.decode(encoded, type=RuleRequest)
+        except (msgspec.ValidationError, PayloadInvalid) as error:
+            raise TaskDefinitionError(f"{about}: {error}") from None
+
+
+def begun_by(app: Scheduler, given: Any) -> Task[Any]:
+    """Returns the task that an event starts. For a workflow, it declares a task that submits the
+    workflow idempotently. Raises TaskDefinitionError for anything else."""
+    if given in app.tasks.values():
+        task: Task[Any] = given
+        return task
+    from .workflow_functions import Flow
+
+    if not isinstance(given, Flow):
+        raise TaskDefinitionError("put @app.on above @app.task, or call it with a workflow")
+
+    async def begin(event: str, body: Any, ctx: Context) -> str:
+        run = await given.submit(payload={"event": event, "body": body}, key=f"job {ctx.job_id}")
+        return run.id
+
+    made: Task[Any] = app.task(name=f"begin {given.name}")(begin)
+    return made
+
+
+def _pointer(name: str) -> str:
+    """Converts a field name to a JSON Pointer (RFC 6901). A pointer is returned unchanged."""
+    return name if name.startswith("/") else f"/{name}"

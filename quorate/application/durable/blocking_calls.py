@@ -1,0 +1,334 @@
+"""Makes durable calls from plain functions, where they block instead of returning awaitables.
+
+Each call runs as a coroutine on the event loop, as it does for an `async def`. The calling thread
+waits for it, and meanwhile runs the step's function, as if it had called that directly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
+from functools import partial, wraps
+from queue import Empty, SimpleQueue
+from types import FrameType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ...errors import NonRetryable
+from .step_threads import INSIST_SECONDS, StepStopped, run_in_thread
+from .unawaited_calls import Unawaited
+
+if TYPE_CHECKING:
+    from ...clients.sync import LoopThread
+    from ..context import Context
+    from .thread_call import ThreadCall
+
+T = TypeVar("T")
+Order = Callable[[], None]
+
+STOP_SECONDS = 2.0  # for a step of a cancelled job to end by itself
+LOOK_SECONDS = 1.0  # Python cannot interrupt a blocked thread, so the thread polls.
+
+
+class WrongCall(NonRetryable, TypeError):
+    """A durable call has missing, extra or conflicting arguments."""
+
+
+_CALLED: ContextVar[bool] = ContextVar("quorate_called", default=False)
+
+
+@contextmanager
+def called_directly() -> Iterator[None]:
+    """Makes durable calls block even on an event loop, for a plain task that a test calls directly.
+    A coroutine that the task returns runs later, and gets awaitables."""
+    token = _CALLED.set(True)
+    try:
+        yield
+    finally:
+        _CALLED.reset(token)
+
+
+def blocks_in_threads(kind: type[T]) -> type[T]:
+    """A class decorator that makes public coroutine methods block where no event loop runs. An
+    instance must be a context, or hold one as `_calls`."""
+    for name, method in list(vars(kind).items()):
+        if inspect.iscoroutinefunction(method) and not name.startswith("_"):
+            setattr(kind, name, _either(method))
+    return kind
+
+
+def _either(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
+    @wraps(method)
+    def call(owner: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if asyncio._get_running_loop() is not None and not _CALLED.get():
+            try:
+                made = method(owner, *args, **kwargs)
+            except TypeError as error:
+                raise _wrong_call(error) from None
+            context = getattr(owner, "_calls", owner)
+            if context.unawaited is None:
+                context.unawaited = Unawaited()
+            context.unawaited.add(made)
+            return made
+        context = getattr(owner, "_calls", owner)
+        return ThreadWait(context, partial(_made, method, owner, *args, **kwargs)).value()
+
+    return call
+
+
+def _made(
+    method: Callable[..., Coroutine[Any, Any, Any]], /, *args: Any, **kwargs: Any
+) -> Coroutine[Any, Any, Any]:
+    try:
+        return method(*args, **kwargs)
+    except TypeError as error:
+        raise _wrong_call(error) from None
+
+
+def _wrong_call(error: TypeError) -> WrongCall:
+    """Rewords Python's error about arguments, so that it names `ctx` instead of the class
+    `Calls`."""
+    message = f"ctx.{str(error).partition('.')[2]}"
+    advice = ': say how long to wait, as in timeout="2d"' if "'timeout'" in message else ""
+    return WrongCall(message + advice)
+
+
+class ThreadWait:
+    """One durable call from a thread, which blocks until the event loop has carried it out."""
+
+    def __init__(self, context: Context, work: Callable[[], Awaitable[Any]]) -> None:
+        thread = threading.current_thread()
+        # Whether this is the job's own thread, rather than one that the job has started.
+        self.is_own = hasattr(thread, "ended") or thread is threading.main_thread()
+        self.thread_ended: asyncio.Future[Any] | None = getattr(thread, "ended", None)
+        self.thread_id = threading.get_ident()
+        self._is_called = _CALLED.get()
+        self._context = context
+        self._work = work
+        self._loop = context.event_loop or _spare_loop()
+        self._orders: SimpleQueue[Order | None] = SimpleQueue()
+        self._task: asyncio.Task[None] | None = None
+        self._ended: tuple[Any, BaseException | None] | None = None
+        self._runs_step = False
+        self._is_stopped = False
+        self._is_alone = False  # The thread has stopped waiting.
+        self.frame: FrameType | None = None  # The top of the thread's stack while it waits.
+
+    # -- in the thread ---------------------------------------------------------------------------
+
+    def value(self) -> Any:
+        """Blocks and returns the call's result. Raises its error, or ThreadStopped if the job must
+        end."""
+        from ..attempts.failures import own_trace
+        from .thread_call import ThreadStopped
+
+        try:
+            self.frame = sys._getframe()
+            self._loop.call_soon_threadsafe(self._begin, context=copy_context())
+            while (order := self._next()) is not None:
+                order()
+        except BaseException as error:
+            self._is_alone = True
+            with suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(self._cancel)
+            if isinstance(error, RuntimeError) and self._loop.is_closed():
+                raise ThreadStopped from None
+            raise
+        finally:
+            self.frame = None
+        if self._ended is None:
+            raise ThreadStopped
+        value, raised = self._ended
+        self._ended = None
+        if raised is None:
+            return value
+        try:
+            raise raised.with_traceback(own_trace(raised))
+        finally:
+            del raised  # its traceback holds this frame
+
+    def _next(self) -> Order | None:
+        while True:
+            try:
+                return self._orders.get(timeout=LOOK_SECONDS)
+            except Empty:
+                if self._loop.is_closed():
+                    raise RuntimeError("the event loop has ended") from None
+
+    def _run_step(self, call: ThreadCall, ended: asyncio.Future[Any]) -> None:
+        value: Any = None
+        error: BaseException | None = None
+        try:
+            value = call()
+        except BaseException as raised:  # Any exception ends the step.
+            error = raised
+        try:
+            self._loop.call_soon_threadsafe(_resolve, ended, (value, error))
+        finally:
+            error = None  # its traceback holds this frame
+
+    # -- on the loop -----------------------------------------------------------------------------
+
+    def _begin(self) -> None:
+        from ..context import CURRENT
+
+        _WAITING.set(self)
+        _CALLED.set(False)
+        if CURRENT.get(None) is None:  # A thread that the job started lacks its context variables.
+            CURRENT.set(lambda: self._context)
+        self._task = self._loop.create_task(self._run())
+        self._task.add_done_callback(self._over)
+        context = self._context
+        if context.threads is None:
+            context.threads = Threads()
+        context.threads.begin(self, is_over=context.is_stopped)
+
+    async def _run(self) -> None:
+        """Runs the call and stores its outcome. It never raises, as a SystemExit would end the
+        loop."""
+        try:
+            self._ended = await self._work(), None
+        except asyncio.CancelledError:
+            return
+        except BaseException as error:
+            self._ended = None, error
+
+    def _over(self, task: asyncio.Task[None]) -> None:
+        if self._context.threads is not None:
+            self._context.threads.waits.discard(self)
+        self._orders.put(None)
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def stop(self) -> None:
+        """Stops the call because the job has to end. It is thread-safe."""
+        with suppress(RuntimeError):  # the loop has ended
+            self._loop.call_soon_threadsafe(self._stop)
+
+    def _stop(self) -> None:
+        """Cancels the call, unless a step is running in the thread. That step sees `ctx.cancelled`,
+        and its result is still saved."""
+        if self._runs_step:
+            self._is_stopped = True
+            if self._context.is_cleaning_up:  # The worker does not interrupt a clean-up.
+                self._loop.call_later(STOP_SECONDS, self._cancel)
+        else:
+            self._cancel()
+
+    async def serve(self, function: Callable[[], Any]) -> Any:
+        """Runs the function in the waiting thread and returns its result. If this coroutine is
+        cancelled, it interrupts the function and waits for its end."""
+        from .thread_call import ThreadCall
+
+        ended: asyncio.Future[Any] = self._loop.create_future()
+        variables = copy_context()
+        variables.run(_CALLED.set, self._is_called)
+        call = ThreadCall(partial(variables.run, function), StepStopped)
+        self._runs_step = True
+        self._orders.put(partial(self._run_step, call, ended))
+        try:
+            value, error = await asyncio.shield(ended)
+        except asyncio.CancelledError:  # The step timed out.
+            while not ended.done() and not self._is_alone:
+                call.interrupt()
+                await asyncio.wait((ended,), timeout=INSIST_SECONDS)
+            raise
+        finally:
+            self._runs_step = False
+            if self._is_stopped:
+                self._loop.call_soon(self._cancel)  # after the result has been sent
+        if error is None:
+            return value
+        raise error
+
+    def serves(self, task: asyncio.Task[Any] | None) -> bool:
+        return task is self._task and not self._is_alone
+
+
+_WAITING: ContextVar[ThreadWait | None] = ContextVar("quorate_thread_wait", default=None)
+
+
+class Threads:
+    """The threads of one attempt that wait for durable calls. Use it only on the event loop."""
+
+    def __init__(self) -> None:
+        self.waits: set[ThreadWait] = set()
+        self._has_stopped = False
+
+    def begin(self, wait: ThreadWait, *, is_over: bool) -> None:
+        self.waits.add(wait)
+        if is_over and not self._has_stopped:
+            self.stop()
+
+    def stop(self) -> None:
+        """Stops the calls in progress. Calls that the threads make afterwards, to clean up, still
+        run."""
+        for wait in [*self.waits]:
+            self._has_stopped = True
+            wait.stop()
+
+    @property
+    def has_own(self) -> bool:
+        """Whether the job's own thread is among the waiting threads, and is therefore idle."""
+        return any(wait.is_own for wait in self.waits)
+
+    def joined(self) -> list[asyncio.Future[Any]]:
+        """See `Context.joined`."""
+        return [wait.thread_ended for wait in self.waits if wait.thread_ended is not None]
+
+
+def waiting_call() -> ThreadWait | None:
+    """Returns the thread's call that the current task carries out, if any."""
+    wait = _WAITING.get()
+    return wait if wait is not None and wait.serves(asyncio.current_task()) else None
+
+
+def finish_from_thread(context: Context, error: BaseException | None) -> None:
+    """Runs `Function.finish` for a function in a pool process, which has no event loop of its
+    own."""
+    if context.has_steps and context.function().needs_finish:
+        finishing = context.function().finish(error)
+        asyncio.run_coroutine_threadsafe(finishing, context.event_loop or _spare_loop()).result()
+
+
+def waiting_thread() -> int:
+    """Returns the id of the thread that waits for the current call, or 0."""
+    wait = _WAITING.get()
+    return 0 if wait is None else wait.thread_id
+
+
+async def in_thread(function: Callable[[], Any]) -> Any:
+    """Runs the function in the thread that waits for the current call, or else in a pool thread."""
+    wait = _WAITING.get()
+    if wait is None or not wait.serves(asyncio.current_task()):
+        return await run_in_thread(function)
+    return await wait.serve(function)
+
+
+def _resolve(ended: asyncio.Future[Any], outcome: object) -> None:
+    if not ended.done():
+        ended.set_result(outcome)
+
+
+_spare: list[LoopThread] = []
+_making = threading.Lock()
+
+
+def _spare_loop() -> asyncio.AbstractEventLoop:
+    """Returns a background event loop, for calls outside a worker and in pool processes."""
+    from ...clients.sync import LoopThread
+
+    with _making:
+        if not _spare or not _spare[0].is_alive:  # also in a forked child
+            _spare[:] = [LoopThread(_nothing)]
+        return _spare[0].loop
+
+
+async def _nothing() -> None:
+    return

@@ -1,0 +1,141 @@
+"""`ctx.call`: runs another task as a child job, and waits durably for its result."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+from msgspec import UNSET, Raw
+
+from ...clients import payloads, secret
+from ...clients.large_outputs import MARK, LargeOutputs
+from ...clients.requests import JobRequest, job_request, texts_of
+from ...errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
+from . import step_names as names
+from .blocking_calls import in_thread
+from .function_attempt import Function
+from .step_names import Name
+from .step_results import read_as
+from .step_retries import Options
+from .step_store import Said
+
+if TYPE_CHECKING:
+    from ..tasks import Task
+
+
+INHERITED_BY_DEFAULT = ("metadata",)
+INHERITED: ContextVar[tuple[str, ...]] = ContextVar("quorate_inherit", default=INHERITED_BY_DEFAULT)
+
+
+@contextmanager
+def inheriting(**wanted: bool) -> Iterator[None]:
+    """See `Context.inheriting`."""
+    token = INHERITED.set(tuple(name for name, is_wanted in wanted.items() if is_wanted))
+    try:
+        yield
+    finally:
+        INHERITED.reset(token)
+
+
+class Outcome(msgspec.Struct):
+    """The outcome of the called job, as the cluster reports it."""
+
+    id: str
+    status: str = "completed"
+    attempt: int = 0
+    error_type: str | None = None
+    error_message: str | None = None
+    output: Raw = Raw(b"null")
+
+
+class Called(NamedTuple):
+    """A prepared call: the job request, its undo, and how to decode its result."""
+
+    request: JobRequest
+    undo: JobRequest | None
+    returns: Any
+    outputs: LargeOutputs
+    task: Task[Any] | None
+
+
+def called(task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Called:
+    """Validates the arguments and prepares the call. Raises the same errors as `submit`."""
+    if isinstance(task, str):
+        if len(args) > 1:
+            raise TypeError(
+                f"a call of {task!r} by its name takes one payload: pass a dict of its arguments"
+            )
+        request = job_request(task, args[0] if args else UNSET, kwargs)
+        return Called(request, None, Any, LargeOutputs(), None)
+    if not hasattr(task, "undo_request"):
+        raise NonRetryable(
+            f"ctx.call takes a task or its name, not {task!r}: decorate it with "
+            "@app.task(), or run it as a step with ctx.run"
+        )
+    if task.outbox is not None:
+        raise TypeError(
+            f"ctx.call cannot submit {task.name} with an outbox, because a job has no transaction"
+        )
+    outputs, returns = task.app.client.large_outputs, task.signature().returns
+    return Called(task.job(*args, **kwargs), task.undo_request(), returns, outputs, task)
+
+
+async def call(function: Function, name: Name, asked: Called) -> Any:
+    """Submits the job once across all attempts, and returns its result."""
+    if function.store.is_alone:
+        run = function.store.run_call or _run_here
+        return await function.run(name, lambda: run(asked), asked.returns, Options(0))
+    key = names.key_of(name)
+    found = await function.wait(name, Said("call"), partial(_text_of, asked))
+    assert found is not None, "a call has no timeout"
+    outcome = msgspec.json.decode(found.result, type=Outcome)
+    if outcome.status != "completed":
+        function.fail_for_good(_error_of(outcome))
+    output = bytes(outcome.output)
+    if MARK in output:
+        value = msgspec.json.decode(output)
+        value = await asked.outputs.load(value, is_needed=asked.returns is not Any)
+        output = msgspec.json.encode(value)
+    decode = payloads.decoder_for(asked.returns, f"what job {outcome.id} returned")
+    return read_as(decode, output, key)
+
+
+async def _text_of(asked: Called) -> Raw:
+    request = asked.request
+    if asked.task is not None:
+        (request,) = await asked.task.app.client._large_payloads.stored([request])
+    text = b'{"job":%b' % texts_of([request])[0]
+    if asked.undo is not None:
+        text += b',"undo":%b' % asked.undo.to_json()
+    if (inherited := INHERITED.get()) != INHERITED_BY_DEFAULT:
+        text += b',"inherit":%b' % msgspec.json.encode(inherited)
+    return Raw(secret.resolved(text + b"}"))
+
+
+def _error_of(outcome: Outcome) -> QuorateError:
+    if outcome.status == "cancelled":
+        return JobCancelled(outcome.id)
+    if outcome.status == "skipped":
+        return JobSkipped(outcome.id, outcome.error_message)
+    return JobFailed(
+        outcome.error_message or f"job {outcome.id} failed",
+        job_id=outcome.id, error_type=outcome.error_type, attempt=outcome.attempt,
+    )  # fmt: skip
+
+
+async def _run_here(asked: Called) -> Any:
+    """Runs the task in this process, for tests without a cluster."""
+    if asked.task is None:
+        raise TypeError(
+            f"without a cluster, ctx.call cannot find {asked.request.name!r} by its name: "
+            "pass the task itself"
+        )
+    raw = b"" if asked.request.payload is UNSET else bytes(asked.request.payload)
+    call = partial(asked.task, **asked.task.signature().bind(raw))
+    value = call() if asked.task.kind == "async" else await in_thread(call)
+    return await value if inspect.isawaitable(value) else value

@@ -1,0 +1,1376 @@
+"""The engine of one attempt of a durable function: it replays saved steps and runs new ones."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import sys
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from contextvars import Context as Variables
+from datetime import datetime
+from functools import cached_property, partial
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+import msgspec
+from msgspec import Raw
+from msgspec.structs import replace
+
+from ...clients import payloads, secret
+from ...clients.durations import Duration, signed_seconds, to_seconds
+from ...errors import BeginAgain
+from ...wire.durable import CLEAN_UP_NAME, STEPS_MAX, MoveAnswer, StepView
+from ...wire.parsing.payload_flags import given
+from . import asyncio_timeouts as timers
+from . import cleanup_detection as clean_up
+from . import saved_errors as raised
+from . import step_names as names
+from . import stream_chunks as sending
+from .asyncio_timeouts import Timer
+from .blocking_calls import STOP_SECONDS, waiting_call
+from .idle_detection import steps_of
+from .recorded_decisions import CUT_OFF, JOB_CANCELLED, TIMED_OUT, TOOK_OVER, Decision
+from .replay_order import TURNS, TURNS_MAX, Recall, turns
+from .step_journal import OLDER_MESSAGE, SLEPT, Past
+from .step_names import Name, StepNameError
+from .step_results import StepRefused, decoder_of, read_as, text_of
+from .step_retries import NO_OPTIONS, Options, Tries
+from .step_store import ASKS, LOST, Said, Store, held
+from .step_threads import INSIST_SECONDS, STEP, StepThreads
+from .waits import Waits
+
+if TYPE_CHECKING:
+    from ..context import Context
+
+# Error codes which mean that the cluster has no capacity for the step or call right now.
+FULL = ("steps_full", "queue_full", "memory_full", "too_busy", "quota_exceeded", "overloaded")
+FULL_PAUSE_SECONDS = 5.0
+ENDS = ("completed", "failed", "slept", "missed")  # moves that deliver a result to the code
+# The delay before a call of a stopped function is refused, because the code may retry in a loop.
+REFUSED_SECONDS = 0.1
+SECONDS_MIN = 0.001  # the shortest timeout of a wait
+NUMBERS = 1_000_000  # the range of wait numbers that each attempt has
+CLOCK_SECONDS = 0.005  # by which the clocks of node and worker may disagree about a sleep
+EARLY_SECONDS = 1e-5  # by which rounding may make a timer fire early
+STUCK_SECONDS = 0.1  # until the first check whether anything will cut a replayed call off again
+STUCK_SECONDS_MAX = 5.0
+CUT_OFF_SECONDS = 5.0  # that a completed function waits for threads whose steps it has cut off
+
+Call = Callable[[], Awaitable[Any]]
+
+
+class Event(NamedTuple):
+    """A named event that `ctx.event` has received."""
+
+    name: str
+    payload: Any
+
+
+class Function:
+    """Runs and replays the steps and waits of one attempt. It lives on the worker's event loop."""
+
+    def __init__(self, context: Context, store: Store) -> None:
+        self._context = context
+        self.store = store
+        self.used: set[bytes] = set()
+        self._past = Past(store)
+        self._tasks: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
+        self.timers = timers.Timers()
+        self._recall = Recall(self._past.saved, self.timers.resume)
+        self._live = Recall({})  # Orders the new results of concurrent calls.
+        self._knows_past = False
+        # Results that the store has not acknowledged yet.
+        self._saving: dict[bytes, asyncio.Future[None]] = {}
+        self._room_asked_at = -math.inf
+        self._last_wait = context.attempt * NUMBERS
+        self.calls = 0  # How many calls have begun.
+        self._open: dict[_Call, None] = {}  # The calls that have not ended.
+        self._received = 0  # The number of the last result that the code has received.
+        self._undecided: list[Decision] = []  # Made, but not saved yet.
+        self._deciding: asyncio.Task[None] | None = None  # Saves them.
+        # By its key, each timer of a task that awaits open calls, with those calls.
+        self._timed: dict[object, tuple[Timer, dict[_Call, None]]] = {}
+        self._detached: dict[_Call, None] = {}  # Open calls that the function does not await yet.
+        self._watched_main: asyncio.Task[Any] | None = None  # The main task, once it made a call.
+        self._awaited: set[asyncio.Task[Any]] = set()  # Tasks that may be under new timers.
+        self._replayed_cuts: set[asyncio.Future[None]] = set()  # Calls that await their cut-off.
+        self._sleeps: dict[_Call, tuple[float, int]] = {}  # Earliest end, and `_received` then.
+        # Work that continues for cancelled calls: a running thread, or a request in flight.
+        self._lingering: dict[bytes, asyncio.Task[None]] = {}
+        self._threads: set[StepThreads] = set()  # of those calls
+        self._unanswered: set[bytes] = set()  # Names of cancelled calls whose last move was sent.
+        self._abandoned: dict[bytes, None] = {}  # Cancelled waits, which may have received events.
+        self._is_finishing = False  # The function has returned or raised.
+        self._has_clean_up = False
+        self._announcing: asyncio.Task[None] | None = None  # Tells the cluster about the clean-up.
+        self._cancelling: asyncio.Task[None] | None = None  # While a cancellation spreads.
+        self._is_cancel_replayed = False  # The recorded cancellation awaits its turn.
+        self._cancelled_task: asyncio.Task[Any] | None = None
+        self._receives: dict[bytes, _Call] = {}  # Waits for messages that have not returned.
+        self._event_waits: dict[bytes, _Call] = {}  # Waits for named events that have not returned.
+        self._unclaimed: frozenset[int] = frozenset()  # Message ids, as reported to the cluster.
+        # For each receive that has rejected a message: the wait at which it goes on if it is
+        # cancelled and called again.
+        self.next_receives: dict[bytes, Name] = {}
+        # Counters for `now`, `uuid` and `random` without a name.
+        self._counts: dict[bytes, int] = {}
+        self._patches: dict[bytes, bool] = {}
+        self._failed: list[BaseException] = []  # The final errors of steps.
+        self._is_new = False  # The replay is over, and new work has begun.
+        self._held: list[str] = []  # Log lines that may be repeats; see `silences`.
+        self.expects_past = False  # The job has saved steps that were not read yet.
+        self.waits = Waits(context, self, store)
+        store.listen(self._listen)
+
+    # -- what is there ---------------------------------------------------------------------------
+
+    @cached_property
+    def _poll_lock(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
+    @cached_property
+    def _asking_for_room(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
+    async def look(self) -> None:
+        """Reads new journal records, and wakes the waits that they end."""
+        async with self._poll_lock:
+            # Earlier results, which a replay would deliver first too.
+            before: list[asyncio.Future[None]] = []
+            for key, is_told in await self._past.look():
+                if key in self._saving:
+                    before.append(self._saving[key])
+                elif is_told:
+                    if before:
+                        await asyncio.wait(before)
+                    self.waits.tell(key)
+        if self._abandoned:
+            self._report_unclaimed()
+        if self._is_cancel_due:
+            self._spawn(self._cancel_when_possible())
+
+    def _listen(self) -> None:
+        self.waits.look_at_clock()
+        self._spawn(self.look())
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Runs work in a background task outside the function's context. Its error is not
+        logged."""
+        task = asyncio.get_running_loop().create_task(work, context=Variables())
+        self._tasks.add(task)
+        task.add_done_callback(self._forget)
+        return task
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.exception()
+
+    @property
+    def open(self) -> int:
+        """How many calls have begun and not ended."""
+        return len(self._open)
+
+    @property
+    def known(self) -> int:
+        """How many journal records have ended, as far as this attempt knows."""
+        return self._past.seen + self._past.own
+
+    @property
+    def told(self) -> int:
+        """How many waits were ended from outside, by an event or a child job for example."""
+        return self._past.told
+
+    def silences(self, line: str = "") -> bool:
+        """Whether log output is suppressed because the function is replaying. A line after the last
+        saved step may be new, so it is held back until that is known."""
+        if self._is_new or not (self._past.seen > self._past.inherited or self.expects_past):
+            return False
+        if line and self._past.saved.keys() <= self._abandoned.keys():
+            self._held.append(line)
+        return True
+
+    def held(self) -> list[str]:
+        """Takes the held-back log lines, which have turned out to be new."""
+        held, self._held = self._held, []
+        return held
+
+    # -- calls -----------------------------------------------------------------------------------
+
+    def _begin(self, name: Name, kind: str) -> _Call:
+        """Opens a call whose name is not in use. The caller must close it, usually by `async with`,
+        and begins with `_enter`."""
+        key = names.key_of(name)
+        if key in self.used and not self._is_refused:
+            raise StepNameError(
+                f"two steps are named {names.shown(key)!r}: results are saved by name, so "
+                'make each name unique by including its item, as in ("mail", address)'
+            )
+        call = _Call(self, key, kind, kind != "step")
+        self.used.add(key)
+        self.calls += 1
+        self._open[call] = None
+        return call
+
+    def _is_straight(self, step: _Call) -> bool:
+        """The fast path of a step in straight-line code: the main task makes it, nothing else is
+        open, and nothing is left of a replay, a race or a cancellation. Then `_enter`, `_take` and
+        `_go_on` would only note the task, which this method does instead.
+
+        Invariant: whatever makes one of those three act is tested here."""
+        past, task = self._past, self._watched_main
+        if (
+            not self._is_new
+            or task is not asyncio.current_task()
+            or task is None
+            or len(self._open) > 1
+            or past.saved
+            or past.cancellation
+            or (past.decisions and past.decisions.get(step.key))
+            or self._recall.is_giving
+            or self._lingering
+            or self._timed
+            or self._sleeps
+            or self._undecided
+            or self._deciding
+            or self._abandoned
+            or self._is_finishing
+            or self.waits.has_left
+            or self._context.cancelled
+            or timers.may_be_awaited(task)
+            or isinstance(sys.exception(), GeneratorExit)
+        ):
+            return False
+        if not self.store.is_alone:
+            last = getattr(task.get_coro(), "cr_frame", None)
+            # The two frames below this one are those of `run` and of its caller in this package.
+            exists, step.is_clean_up = clean_up.on_stack(sys._getframe(3), last)
+            if exists:
+                self._has_clean_up = True
+            if self._has_clean_up and not past.has_clean_up:
+                return False
+        step.runner = step.task = task
+        return True
+
+    async def _enter(self, call: _Call) -> None:
+        """Prepares a call, and replays the decisions that earlier attempts saved for it."""
+        if isinstance(sys.exception(), GeneratorExit):
+            raise GeneratorExit  # The worker is gone, and Python is closing the coroutine.
+        if self._is_refused:
+            await self._refuse()
+        self._inspect_caller(call)
+        if not self._knows_past:
+            await self.read_past()
+        while decisions := self._past.decisions.get(call.key):
+            await self._repeat(call, decisions)
+        if call.key in self._lingering:
+            # A step never runs concurrently with itself.
+            await asyncio.wait((self._lingering[call.key],))
+
+    async def read_past(self) -> None:
+        """Reads the step journal that earlier attempts have saved."""
+        await self._past.ready()
+        self.waits.holds = self._past.holds
+        if not (self._past.seen or self._past.opened):
+            await self._wait_for_room()  # The room that is left is for functions that have begun.
+        for key in self._past.unclaimed:
+            self._abandoned[key] = None
+        self._knows_past = True
+        if self.expects_past:
+            self.expects_past = False
+            if self._past.seen > self._past.inherited:
+                self._held = []
+            elif self._past.inherited and not self._past.opened:  # This round has only begun.
+                for line in self.held():
+                    self._context.log(line)
+
+    async def _wait_for_room(self) -> None:
+        """Returns when the cluster can save another step. This is a wait like any other: it takes
+        no slot, and the function may leave its worker. Clean-up after a cancellation goes on."""
+        while (pause := self._past.room_pause_seconds) and not self._context.cancelled:
+            since = self.store.time()
+            await self.waits.until(since + pause)
+            async with self._asking_for_room:  # One request serves all parallel steps.
+                if self._room_asked_at <= since:
+                    await self.look()
+                    self._room_asked_at = self.store.time()
+
+    @property
+    def _is_lost(self) -> bool:
+        return self.waits.has_left or self._context.stop_reason == "lost"
+
+    @property
+    def _is_refused(self) -> bool:
+        """Whether no call may begin. In particular, `finally` must not run its steps when the
+        function is only interrupted, because the next attempt continues inside the `try`."""
+        if self._is_finishing or self.waits.has_left:
+            return True
+        return self._context.cancelled and self._context.will_resume
+
+    async def _refuse(self) -> NoReturn:
+        if not self._is_finishing:
+            await asyncio.sleep(REFUSED_SECONDS)
+        raise asyncio.CancelledError("another attempt continues this job")
+
+    def _take(self, call: _Call) -> StepView | None:
+        """Takes the saved record of this call, if there is one, and checks its kind."""
+        if (found := self._past.saved.pop(call.key, None)) is None:
+            return None
+        key, kind = call.key, call.kind
+        call.result = found
+        before = found.kind if found.kind in ("step", "sleep") else "wait"
+        if before != kind:
+            raise StepRefused(
+                f"{names.shown(key)!r} was the name of a {before} in an earlier attempt "
+                f"of this job, and is the name of a {kind} now: give the {kind} a name of "
+                "its own"
+            )
+        return found
+
+    def _ask_turn(self, call: _Call, place: float) -> asyncio.Future[None]:
+        """Returns a future that is done when the replay reaches `place`. Pauses the call's
+        timers."""
+        if call.task is not None:
+            asyncio.get_running_loop().call_soon(self.timers.pause, call.task, context=Variables())
+        return self._recall.turn(place)
+
+    async def _replay(self, call: _Call, place: float) -> None:
+        """Returns when the code is to receive the saved result of this call."""
+        await self._ask_turn(call, place)
+        past = self._past
+        if self._is_cancel_due and past.last_step < past.cancellation < place:
+            await self._cancel_at(call)  # The wait has ended only after the cancellation.
+        self._received = max(self._received, int(place))
+
+    async def _go_on(self, call: _Call) -> None:
+        """Prepares for new work: finishes the replay, and saves the decisions that have led
+        here."""
+        if self._past.saved or self._recall.is_giving:
+            await self._recall.over()
+        if len(self._open) > 1:
+            await turns(TURNS)  # Calls that the code has just cancelled notice it.
+        if self._timed:
+            for timer, calls in [*self._timed.values()]:
+                if timer.has_expired():
+                    self._note_expired(next(iter(calls)))
+        if self._sleeps:
+            await self._await_due_sleeps()
+        if self._past.cancellation:
+            await self._cancel_at(call)
+        if self._has_clean_up and not self._past.has_clean_up:
+            self._announcing = self._announcing or self._spawn(self._announce_clean_up())
+            await asyncio.wait((self._announcing,))
+        if self._undecided or self._deciding is not None:
+            await self.save_decisions()
+        if self._is_refused and not (self._is_finishing and call.kind == "step"):
+            await self._refuse()
+        if self._abandoned:
+            self._report_unclaimed()
+        if not self._is_new:
+            self._is_new = True
+            self._held.clear()
+
+    async def _await_due_sleeps(self) -> None:
+        """A replay places a sleep whose end was not saved by the node's clock. So nothing may build
+        on a result while a sleep that may have been due before that result is still undecided."""
+        now = self.store.time() + CLOCK_SECONDS
+        due = [
+            call.ended()
+            for call, (earliest, received) in self._sleeps.items()
+            if earliest <= now and received != self._received
+        ]
+        if due:
+            await asyncio.wait(due)
+            await turns(3 * TURNS)  # The code may cancel the caller now.
+
+    # -- decisions -------------------------------------------------------------------------------
+
+    def _decide(self, kind: str, call: _Call) -> Decision:
+        decision = Decision(kind, msgspec.json.decode(call.key), after=self._received)
+        self._undecided.append(decision)
+        return decision
+
+    @property
+    def has_unsaved_decisions(self) -> bool:
+        return bool(self._undecided) or self._deciding is not None
+
+    async def save_decisions(self) -> None:
+        """Returns when all decisions so far are saved."""
+        while self.has_unsaved_decisions:
+            deciding = self._deciding = self._deciding or self._spawn(self._save_decisions())
+            await asyncio.wait((deciding,))
+            deciding.result()
+
+    async def _save_decisions(self) -> None:
+        await asyncio.sleep(0)  # `_note_timer` has run.
+        decisions, self._undecided = self._undecided, []
+        try:
+            await asyncio.gather(*(self.say(each.said(), is_result=False) for each in decisions))
+        except BaseException:
+            self._undecided[:0] = decisions  # Nothing may go on without them.
+            raise
+        finally:
+            self._deciding = None
+
+    def _inspect_caller(self, call: _Call) -> None:
+        """Inspects the calling code for clean-up blocks and for `asyncio.wait`."""
+        task, thread = asyncio.current_task(), waiting_call()
+        assert task is not None
+        call.runner = task
+        if thread is None:
+            call.task = task
+            if task is not self._watched_main or timers.may_be_awaited(task):
+                self._inspect_awaiters(call, task)
+        if not self.store.is_alone:
+            # The frames of this method and of `_enter` have no clean-up and are never the last.
+            # A frame that held itself in a variable would also be left to the garbage collector.
+            top = sys._getframe(2) if thread is None else thread.frame
+            last = getattr(task.get_coro(), "cr_frame", None)
+            exists, call.is_clean_up = clean_up.on_stack(top, last)
+            if exists:
+                self._has_clean_up = True
+
+    def _inspect_awaiters(self, call: _Call, task: asyncio.Task[Any]) -> None:
+        """Finds the timers and the clean-up of the tasks that await the task of this call."""
+        is_new_task = not timers.is_watched(task)
+        if is_new_task and task is self._context.main_task and not timers.may_be_awaited(task):
+            timers.watch(task, self._task_awaited, self._wait_timed_out)
+            self._watched_main = task
+            return
+        awaiters = self._find_timers(call)
+        for each in [task, *awaiters] if is_new_task else ():
+            timers.watch(each, self._task_awaited, self._wait_timed_out)
+            if each is not task and not self._has_clean_up and not self.store.is_alone:
+                codes = (getattr(step, "cr_code", None) for step in steps_of(each))
+                self._has_clean_up = any(clean_up.of_code(c).exists for c in codes if c)
+        if not awaiters and task is self._context.main_task:
+            self._watched_main = task
+
+    def _find_timers(self, call: _Call) -> list[asyncio.Task[Any]]:
+        """Adds the timers of the tasks that await the task of this call, and returns those tasks.
+        A decision names a timer by its position in the call's list, so none is ever removed."""
+        assert call.task is not None
+        awaiters = timers.with_awaiters(call.task)[1:]
+        if awaiters:
+            call.awaiters = call.awaiters.union(awaiters)
+        if self._context.main_task in (call.task, *awaiters):
+            self._detached.pop(call, None)
+        else:
+            self._detached[call] = None
+        for timer in self.timers.of_tasks(awaiters):
+            calls = self._timed.setdefault(timer.key, (timer, {}))[1]
+            if call not in calls:
+                calls[call] = None
+                call.timers += (timer,)
+        return awaiters
+
+    def _forget_timers(self, call: _Call) -> None:
+        # The code that has made this call may await another one by now, under the same timers.
+        for other in [*self._detached]:
+            self._find_timers(other)
+        for timer in call.timers:
+            calls = self._timed.get(timer.key, (timer, {}))[1]
+            calls.pop(call, None)
+            if not calls:
+                self._timed.pop(timer.key, None)
+
+    def _task_awaited(self, task: asyncio.Task[Any]) -> None:
+        """The code may wait for open calls under a new timer. It is suspended a turn later."""
+        if self._open and not task.get_loop().is_closed():
+            if not self._awaited:
+                task.get_loop().call_soon(self._find_new_timers, context=Variables())
+            self._awaited.add(task)
+
+    def _find_new_timers(self) -> None:
+        tasks, self._awaited = self._awaited, set()
+        for call in self._open:
+            if call.task in tasks or not tasks.isdisjoint(call.awaiters):
+                for each in self._find_timers(call):
+                    if not timers.is_watched(each):
+                        timers.watch(each, self._task_awaited, self._wait_timed_out)
+
+    def _wait_timed_out(self, key: object) -> None:
+        if key not in self.timers.recorded and key in self._timed:
+            self.timers.recorded.add(key)
+            call = next(iter(self._timed[key][1]))
+            self._timed_out(call, [[timer.key for timer in call.timers].index(key)])
+
+    def _note_expired(self, call: _Call) -> None:
+        """Records timers that have expired without cancelling this call, as around `shield`."""
+        if places := self.timers.claim(call.timers):
+            self._timed_out(call, places)
+
+    def _timed_out(self, call: _Call, places: list[int]) -> None:
+        if not self._is_finishing and not self._context.is_stopped:
+            decision = self._decide(TIMED_OUT, call)
+            decision.outer_timers, decision.is_late = places, call not in self._open
+            if call.returned:  # The timer has expired while that result was on its way.
+                decision.after = min(decision.after, call.returned - 1)
+
+    def _close_timers(self, call: _Call, *, has_returned: bool) -> None:
+        """The call has ended, and the tasks that await its task find that out a few turns later."""
+        if has_returned:
+            call.returned = self._received
+            self._note_expired(call)
+        timers.hold(call.timers, partial(self._forget_timers, call))
+
+    def _cut_off(self, call: _Call) -> bool:
+        """Handles the cancellation of a call. Returns whether that is a new decision of the
+        function."""
+        key = call.key
+        self.used.discard(key)
+        if call.result is not None and call.kind != "sleep":
+            self._past.saved[key] = call.result  # For the next call with this name.
+        if key in self._unanswered:
+            self._unanswered.discard(key)
+            if key not in self._lingering:
+                self._linger(key, self._flush())
+        if self._is_finishing or self.waits.has_left or self._context.is_stopped:
+            return False
+        if call.kind == "wait":
+            self._abandoned[key] = None
+        if call.is_cut_off_again:
+            return False
+        if number := call.wait or self._past.opened.pop(key, (0, 0.0))[0]:
+            self._linger(key, self._flush(Said("close", key, wait=number)))
+        decision = self._decide(CUT_OFF, call)
+        if call.task is not None:
+            loop = asyncio.get_running_loop()
+            loop.call_soon(self._note_timer, decision, call, context=Variables())
+        return call.task is not None
+
+    def _note_timer(self, decision: Decision, call: _Call) -> None:
+        assert call.task is not None
+        if call.task.done():
+            return
+        known = {timer.key for timer in call.timers}
+        found = self.timers.of_tasks(timers.with_awaiters(call.task)[1:])
+        outer = [*call.timers, *(timer for timer in found if timer.key not in known)]
+        decision.outer_timers = self.timers.claim(outer)
+        decision.timers = self.timers.claim(self.timers.of_tasks([call.task]))
+
+    async def _repeat(self, call: _Call, recorded: deque[Decision]) -> None:
+        """Replays the decisions that an earlier attempt saved for this call. The decisions after a
+        cut-off belong to the next call with the same name."""
+        while recorded and (not call.is_cut_off_again or recorded[0].is_late):
+            decision = recorded.popleft()
+            call.is_cut_off_again = call.is_cut_off_again or decision.kind == CUT_OFF
+            # This also happens if an earlier decision has ended the call by then.
+            turn = self._ask_turn(call, decision.place)
+            turn.add_done_callback(partial(self._carry_out, call, decision), context=Variables())
+            self._is_cancel_replayed = self._is_cancel_replayed or decision.kind == JOB_CANCELLED
+        if call.is_cut_off_again:
+            await self._await_cut_off(call)
+
+    def _carry_out(self, call: _Call, decision: Decision, _: object) -> None:
+        if decision.kind == JOB_CANCELLED:
+            self._cancel(None)
+        elif call.task is not None and (decision.timers or decision.outer_timers):
+            self._spawn(self._fire(call, call.task, decision))
+
+    async def _fire(self, call: _Call, task: asyncio.Task[Any], decision: Decision) -> None:
+        for _ in range(TURNS_MAX):  # The code may still be on its way to the timer.
+            if call not in self._open or max(decision.outer_timers, default=-1) < len(call.timers):
+                break
+            self._find_timers(call)
+            await asyncio.sleep(0)
+        own = self.timers.of_tasks([task]) if call in self._open else []
+        for found, places in ((call.timers, decision.outer_timers), (own, decision.timers)):
+            for place in places:
+                if place < len(found):
+                    self.timers.fire(found[place])
+
+    async def _await_cut_off(self, call: _Call) -> None:
+        """Waits to be cancelled. Returns if nothing is left that could cancel the call, as after a
+        deploy that has removed a timeout, or a retry of the step that had failed beside it."""
+        loop, pause = asyncio.get_running_loop(), STUCK_SECONDS
+        call.is_idle = True
+        while True:
+            check: asyncio.Future[None] = loop.create_future()
+            timer = loop.call_later(pause, self._check_stuck, check, context=Variables())
+            self._replayed_cuts.add(check)
+            try:
+                await check
+            except _NotStuck:
+                pause = min(2 * pause, STUCK_SECONDS_MAX)
+            else:
+                call.is_cut_off_again = call.is_idle = False
+                return
+            finally:
+                self._replayed_cuts.discard(check)
+                timer.cancel()
+
+    def _check_stuck(self, check: asyncio.Future[None]) -> None:
+        if check.done():
+            return
+        is_idle = not (self._recall.is_giving or self._live.is_giving or self._lingering)
+        if is_idle and self.waits.is_all_waiting(self._replayed_cuts):
+            check.set_result(None)
+        else:
+            check.set_exception(_NotStuck())
+
+    # -- what goes on after a call is cancelled --------------------------------------------------
+
+    def _linger(self, key: bytes, work: Coroutine[Any, Any, None]) -> None:
+        def forget(task: asyncio.Task[None]) -> None:
+            if self._lingering.get(key) is task:
+                del self._lingering[key]
+
+        self._lingering[key] = self._spawn(work)
+        self._lingering[key].add_done_callback(forget)
+
+    def _flush(self, said: Said = ASKS) -> Coroutine[Any, Any, None]:
+        """Sends a move at once. Its response comes after those of all earlier moves."""
+        answer = asyncio.ensure_future(self.store.say(said))
+
+        async def wait() -> None:
+            await answer
+
+        return wait()
+
+    async def _save_late(
+        self, key: bytes, threads: StepThreads, tries: Tries, began: int, text: bytes | None
+    ) -> None:
+        """Saves the result of a step whose call was cancelled, as soon as there is one."""
+        self._threads.add(threads)
+        try:
+            if running := threads.running:
+                await asyncio.wait(running)
+        finally:
+            self._threads.discard(threads)
+        if text is None:
+            if (returned := threads.result()) is None:
+                return
+            text = text_of(returned[0], key)
+        await sending.settled(self._context)
+        await self.say(Said("completed", key, Raw(text), began, tries.seconds), is_result=False)
+        self._past.saved[key] = _completed(text, began)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether work for cancelled calls is still running outside the function's own tasks."""
+        return bool(self._lingering)
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether `finish` would have anything to wait for."""
+        return bool(self._open or self._lingering)
+
+    @property
+    def needs_finish(self) -> bool:
+        """Whether `finish` would do anything."""
+        return (
+            self.is_unfinished
+            or bool(self._receives or self._event_waits)
+            or self._context.is_cleaning_up
+            or bool(self._past.unclaimed or self._abandoned)
+        )
+
+    async def finish(
+        self, error: BaseException | None, gives_up: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Winds up open steps and waits after the function has returned, or has raised `error`."""
+        unawaited = self._context.unawaited
+        if not self.needs_finish and (unawaited is None or not unawaited.may_begin()):
+            self._is_finishing = True
+            return
+        if self._context.is_cleaning_up:
+            with suppress(asyncio.CancelledError):  # The attempt is stopped, or leaves its worker.
+                await self._clean_up_branches()
+        await self._finish_steps(has_failed=error is not None, gives_up=gives_up)
+        if (error is None or isinstance(error, BeginAgain)) and not gives_up():
+            await self._give_back(begins_again=error is not None)
+
+    async def _clean_up_branches(self) -> None:
+        """`gather` raises when its first branch has cleaned up, and `asyncio.wait` cancels none of
+        its tasks. So the branches that are left are cancelled here, and get time to clean up."""
+        if (task := self._cancelled_task) is asyncio.current_task() and task is not None:
+            task.uncancel()
+        while self._context.is_cleaning_up:
+            await turns(TURNS_MAX)
+            branches = {call.runner: call for call in self._open if call.runner is not None}
+            if not branches:
+                return
+            for branch, call in branches.items():
+                if not (call.is_clean_up or branch.cancelling()):
+                    call.cancel_once()
+            await asyncio.wait(branches)
+
+    async def _finish_steps(self, *, has_failed: bool, gives_up: Callable[[], bool]) -> None:
+        """The function has returned or raised. Returns when its steps have ended and their results
+        are saved, so that no later attempt runs beside them. No further call begins meanwhile.
+
+        When the attempt is stopped, the steps are stopped, too. A cancellation does not end this
+        method unless `gives_up` says so."""
+        loop, context = asyncio.get_running_loop(), self._context
+        if context.unawaited is not None and context.unawaited.may_begin():
+            with suppress(asyncio.CancelledError):
+                await turns(TURNS)
+        self._is_finishing = True
+        # No attempt follows a completed one, so the wait for abandoned steps can be limited.
+        give_up_at = math.inf if has_failed else loop.time() + CUT_OFF_SECONDS
+        interrupt_at, is_stopped = math.inf, False
+        while self.is_unfinished and not gives_up():
+            now = loop.time()
+            if context.cancelled and not is_stopped:
+                is_stopped, interrupt_at = True, now + STOP_SECONDS
+            for call in self._open:
+                if call.is_idle or (is_stopped and (call.task is not None or now >= interrupt_at)):
+                    call.cancel_once()
+            if now >= interrupt_at or (now >= give_up_at and not self._open):
+                interrupt_at = now + INSIST_SECONDS
+                for threads in self._threads:
+                    threads.interrupt()
+                if now >= give_up_at or (self._is_lost and not self._threads and not self._open):
+                    return
+            ends = [*(call.ended() for call in self._open), *self._lingering.values()]
+            seconds = min(max(min(interrupt_at, give_up_at) - now, STUCK_SECONDS), STOP_SECONDS)
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+                continue
+            if not (is_stopped or context.cancelled):  # The event loop is shutting down.
+                return
+
+    # -- cancellation of the job -----------------------------------------------------------------
+
+    async def _announce_clean_up(self) -> None:
+        """From now on the cluster lets the function clean up when its job is cancelled. A cluster
+        below feature level 12 refuses this, and then cancels the job at once."""
+        with suppress(StepRefused):
+            await self.say(Said("clean_up", CLEAN_UP_NAME, began=self.known), is_result=False)
+        self._past.has_clean_up = True
+
+    @property
+    def _is_cancel_due(self) -> bool:
+        """Whether the job is cancelled and the code still has to be told, with no replay to do
+        that."""
+        if not self._past.cancellation or self._context.cancelled or self._is_finishing:
+            return False
+        if self._is_cancel_replayed:
+            return False
+        decisions = (each for some in self._past.decisions.values() for each in some)
+        return self._is_new or all(each.kind != JOB_CANCELLED for each in decisions)
+
+    async def _cancel_when_possible(self) -> None:
+        """Cancels the function at a call, because a replay can find that point again."""
+        loop = asyncio.get_running_loop()
+        latest = loop.time() + STOP_SECONDS
+        while self._is_cancel_due:
+            await self._recall.over()
+            await self._live.over()
+            await self._await_clean_up()
+            if not self._is_cancel_due:
+                return
+            if self._open or loop.time() >= latest:
+                self._cancel(next(iter(self._open), None))
+            await asyncio.sleep(STUCK_SECONDS)
+
+    async def _cancel_at(self, call: _Call) -> None:
+        """Raises the job's cancellation before this call starts new work, unless the call is
+        clean-up."""
+        if not (self._context.cancelled or self._is_finishing or call.is_clean_up):
+            call.is_idle, was_idle = True, call.is_idle
+            await self._await_clean_up()
+            call.is_idle = was_idle
+            self._cancel(call)
+        if self._cancelling is not None:
+            await asyncio.wait((self._cancelling,))
+        if self._context.is_cleaning_up:
+            if (task := self._cancelled_task) is asyncio.current_task() and task is not None:
+                self._cancelled_task = None
+                task.uncancel()  # Otherwise the function could not leave during a long clean-up.
+            await self._stop_threads()
+            if self._abandoned:
+                await self._await_stopping_calls()
+
+    async def _await_clean_up(self) -> None:
+        """Waits for running `finally` blocks, which a cancellation must not cut short."""
+        while running := [call.ended() for call in self._open if call.is_clean_up]:
+            if self._context.cancelled:
+                return
+            await asyncio.wait(running)
+            await turns(TURNS_MAX)  # Its next call begins.
+
+    async def _stop_threads(self) -> None:
+        """Stops the threads of cancelled steps, because clean-up must not undo a running step."""
+        while self._threads:
+            await asyncio.wait(self._lingering.values(), timeout=STOP_SECONDS)
+            for threads in self._threads:
+                threads.interrupt()
+
+    async def _await_stopping_calls(self) -> None:
+        """The clean-up must not compensate for a called job that is still running. The function's
+        wait for that job is closed, so nothing reports its end, and this method polls."""
+        if closing := [self._lingering[key] for key in self._abandoned if key in self._lingering]:
+            await asyncio.wait(closing)
+        await self.look()
+        pause = STUCK_SECONDS
+        while self._past.has_stopping_calls and self._context.is_cleaning_up:
+            await self.waits.until(self.store.time() + pause)
+            pause = min(2 * pause, STUCK_SECONDS_MAX)
+            await self.look()
+
+    def _cancel(self, call: _Call | None) -> None:
+        """Raises the cancellation in the function's code."""
+        if self._context.cancelled or self._is_finishing:
+            return
+        if call is not None:
+            self._decide(JOB_CANCELLED, call)
+        self._context.begin_clean_up()
+        self._cancelled_task = self._context.main_task
+        if self._cancelled_task is not None:
+            self._cancelled_task.cancel()
+        self._cancelling = self._spawn(turns(TURNS_MAX))
+
+    # -- names and moves -------------------------------------------------------------------------
+
+    def rename(self, old: Name, new: Name) -> None:
+        """See `Context.renamed`."""
+        self._past.rename(old, new)
+
+    def step_key(self) -> str:
+        """See `Context.step_key`. It includes the creation time, as job ids can recur after a
+        restore."""
+        step = STEP.get()
+        if step is None:
+            raise LookupError(
+                "step_key is only available inside a step. Read it in the function that you "
+                "pass to ctx.run()."
+            )
+        job = f"{self._context.job_id} {self._past.created_at} {self._past.restarts} "
+        told = job.encode() + self._past.first_name(step.key)
+        return blake2b(told, digest_size=16).hexdigest()
+
+    async def begin_again(self, payload: Any) -> MoveAnswer:
+        """Ends the attempt, and asks the cluster to restart the job with this payload
+        (`BeginAgain`)."""
+        value = Raw(given(secret.resolved_payload(payloads.encode(payload))))
+        return await self.store.say(Said("again", value=value))
+
+    def fail_for_good(self, error: BaseException) -> NoReturn:
+        """Raises an error that every later attempt would raise too, and marks it as final."""
+        self._failed.append(error)
+        raise error
+
+    def has_raised(self, error: BaseException) -> bool:
+        """Whether this is the final error of a step, so that retrying the job cannot help."""
+        if isinstance(error, BaseExceptionGroup):
+            return any(map(self.has_raised, error.exceptions))
+        return any(error is each for each in self._failed)
+
+    async def say(self, said: Said, *, is_result: bool = True) -> MoveAnswer:
+        """Sends a move to the store, and retries while the cluster is full. Raises StepRefused if
+        the refusal is permanent. `is_result=False` means that no code waits for the saved value."""
+        while True:
+            if self.waits.has_left or self._context.stop_reason == "lost":
+                await self._refuse()
+            is_end = is_result and said.kind in ENDS
+            is_concurrent = is_end and len(self._open) > 1
+            try:
+                answer = await (self._save(said) if is_concurrent else self.store.say(said))
+                if not answer.code or answer.code == "news":
+                    if not (number := answer.number):
+                        return answer
+                    self._past.room_pause_seconds = answer.room_pause_seconds
+                    has_missed = self._past.was_saved(number)
+                    if is_end:
+                        if has_missed and (is_concurrent or self._has_clean_up):
+                            with self._live.keeping(number):  # Later results wait.
+                                await self.look()
+                        if len(self._open) > 1 or self._live.is_giving:  # `_has_company`
+                            await self._live.turn(number)
+                        self._received = max(self._received, number)
+                    return answer
+            except asyncio.CancelledError:
+                self._unanswered.add(said.name)  # It reaches the store all the same.
+                raise
+            if answer.code in FULL:
+                await self._pause_after_refusal(said)
+                continue
+            if answer.code == "again":  # Another move in the same request was refused.
+                continue
+            if answer.code in LOST:
+                # The worker will learn that it has lost the job.
+                await self._context.wait_cancelled()
+                raise asyncio.CancelledError(answer.detail)
+            raise StepRefused(f"{names.shown(said.name)!r}: {answer.detail}")
+
+    async def _pause_after_refusal(self, said: Said) -> None:
+        """Pauses before a retry. The function frees its slot, as the jobs that fill the cluster may
+        need it."""
+        if said.kind == "call":
+            await self.waits.until(self.store.time() + FULL_PAUSE_SECONDS)
+            return
+        self._context.waits(+1)
+        try:
+            await asyncio.sleep(FULL_PAUSE_SECONDS)  # A result would be lost if the function left.
+        finally:
+            self._context.waits(-1)
+
+    async def _save(self, said: Said) -> MoveAnswer:
+        saved = self._saving[said.name] = asyncio.get_running_loop().create_future()
+        try:
+            return await self.store.say(said)
+        finally:
+            self._saving.pop(said.name, None)
+            saved.set_result(None)
+
+    @property
+    def _has_company(self) -> bool:
+        """Whether other calls are in progress. Concurrent results are delivered in their saved
+        order, a few loop iterations apart, so that a race has the same winner in later attempts."""
+        return len(self._open) > 1 or self._live.is_giving
+
+    # -- steps -----------------------------------------------------------------------------------
+
+    async def run(self, name: Name, call: Call, returns: Any, options: Options = NO_OPTIONS) -> Any:
+        """Runs `call` as a step, or returns the result that an earlier attempt has saved."""
+        if (around := STEP.get()) is not None:
+            around.has_nested_steps = True
+            return await call()  # A nested step is part of the enclosing step.
+        step = self._begin(name, "step")
+        if self._is_straight(step):
+            try:  # This is `async with step`, without its two coroutines.
+                value = await self._try(step, call, decoder_of(returns), options, None)
+            except BaseException as error:
+                await step.__aexit__(type(error))
+                raise
+            step.close(None)
+            return value
+        async with step:
+            await self._enter(step)
+            decode = decoder_of(returns)
+            found = self._take(step)
+            if found is None or found.status == "retrying":
+                await self._go_on(step)
+                return await self._try(step, call, decode, options, found)
+            await self._replay(step, found.number)
+            if found.status == "failed":
+                self.fail_for_good(raised.made_again(found.result))
+            return read_as(decode, bytes(found.result), step.key)
+
+    async def _try(
+        self,
+        step: _Call,
+        call: Call,
+        decode: payloads.Decoder,
+        options: Options,
+        found: StepView | None,
+    ) -> Any:
+        key, past, task = step.key, self._past, step.runner
+        assert task is not None
+        began = past.seen + past.own
+        tries = Tries(self._context, key, options)
+        if found is not None or key in past.first_names:
+            await self._take_up(step, tries, found)
+        while True:
+            is_short = past.room_pause_seconds or past.seen + past.own >= STEPS_MAX
+            if is_short or not self.store.is_held():
+                await self._await_permission(step)
+            threads, text = StepThreads(key), None
+            token = STEP.set(threads)
+            try:
+                try:
+                    value = await tries.begin(call, task)
+                except Exception as error:
+                    said = tries.failed(error, began)
+                    if said is None:
+                        raise
+                    await threads.stop()  # Its time is up, but its thread may still run.
+                    answer = await self.say(said)
+                    if said.kind == "failed":
+                        assert isinstance(said.value, Raw)
+                        again = raised.made_again(said.value)  # the copy that later attempts raise
+                        self._failed.append(again)
+                        raise again.with_traceback(error.__traceback__) from again.__cause__
+                    sending.void(self._context, key)
+                    await self._pause(step, self.store.time() + answer.seconds)
+                    continue
+                finally:
+                    STEP.reset(token)
+                text = text_of(value, key)
+                if self._context.has_sent and (pieces := self._context.sending) is not None:
+                    await pieces.taken()  # A replay of the step sends no chunks.
+                if self._unanswered:
+                    self._unanswered.discard(key)
+                await self.say(Said("completed", key, Raw(text), began, tries.seconds))
+            except asyncio.CancelledError:
+                if text is not None and key in self._unanswered:
+                    step.result = _completed(text, began)
+                elif (text is not None and not self._is_lost) or threads.left:
+                    self._threads.add(threads)
+                    self._linger(key, self._save_late(key, threads, tries, began, text))
+                raise
+            return read_as(decode, text, key)
+
+    async def _take_up(self, step: _Call, tries: Tries, found: StepView | None) -> None:
+        """Resumes a step that earlier attempts may have tried, perhaps under another name."""
+        for earlier in self._past.earlier_names(step.key):  # Its stream chunks have these names.
+            sending.void(self._context, earlier)
+        if found is not None:  # All tries so far have failed.
+            tries.go_on_after(found.result)
+            await self._pause(step, self._past.due_of(found) if found.due_seconds else 0.0)
+
+    async def _await_permission(self, step: _Call) -> None:
+        """Returns when this attempt certainly owns the job, and the cluster can save a result."""
+        if self._past.room_pause_seconds:
+            step.is_idle = True
+            await self._wait_for_room()
+            step.is_idle = False
+        if self.known >= STEPS_MAX:
+            raise StepRefused(
+                f"Step {names.shown(step.key)!r} was not started, because a job has at "
+                f"most {STEPS_MAX} steps and waits. Raise BeginAgain to restart the job "
+                "with an empty history."
+            )
+        if not self.store.is_held():
+            await held(self.store, self.say)
+
+    async def _pause(self, step: _Call, until: float) -> None:
+        """Waits between two tries of a step."""
+        step.is_idle = True
+        if self._is_finishing:
+            await self._refuse()
+        await self.waits.until(until)
+        step.is_idle = False
+
+    async def value(
+        self, kind: str, name: Name | None, make: Callable[[], Any], returns: Any
+    ) -> Any:
+        """Computes and saves a value such as the time. Values without a name are numbered."""
+
+        async def call() -> Any:
+            return make()
+
+        return await self.run(self.numbered(kind) if name is None else name, call, returns)
+
+    def numbered(self, kind: Name) -> Name:
+        """The name of the next step of this kind. Calls inside a step are not counted."""
+        if STEP.get() is not None:
+            return kind
+        counted = names.key_of(kind)
+        self._counts[counted] = self._counts.get(counted, 0) + 1
+        return *(kind if isinstance(kind, tuple) else (kind,)), self._counts[counted]
+
+    def has_saved(self, name: Name) -> bool:
+        """Whether an earlier attempt has saved this step, and the replay has not reached it."""
+        return names.key_of(name) in self._past.saved
+
+    def has_gone_on_without(self, step: Name, wait: Name, found: StepView) -> bool:
+        """Whether an earlier attempt has certainly got this result of the wait, and has gone on
+        without beginning the step. Later steps do not prove that if the wait was cancelled, or if
+        they may belong to another branch."""
+        past, key = self._past, names.key_of(step)
+        if self._is_new or self._open or past.last_step <= found.number or key in past.saved:
+            return False
+        return key not in past.decisions and names.key_of(wait) not in past.decisions
+
+    def say_in_background(self, said: Said) -> None:
+        """Sends a move that may be repeated. The attempt does not end before the answer."""
+        if not self._is_lost:
+            self._linger(said.name, self._flush(said))
+
+    def _report_unclaimed(self) -> None:
+        """Tells the cluster which messages have reached only cancelled receives. They count as
+        undelivered if the job is cancelled, which the function may never learn."""
+        if self.store.is_alone:
+            return
+        saved = self._past.saved
+        held = (saved[key].message_id for key in self._abandoned if key in saved)
+        known, self._unclaimed = self._unclaimed, frozenset(int(each) for each in held if each)
+        if not known <= self._unclaimed:  # A receive has taken one over: 0 withdraws all reports.
+            self.say_in_background(Said("give_back", wait=0))
+            known = frozenset()
+        for message_id in sorted(self._unclaimed - known):
+            self.say_in_background(Said("give_back", wait=message_id))
+
+    async def _give_back(self, *, begins_again: bool) -> None:
+        """Messages that reached only cancelled receives become unread again, and such events are
+        kept for the next round. No replay follows that could take them over, because the function
+        has returned or begins again."""
+        receives, self._receives = self._receives, {}
+        if begins_again:
+            receives |= self._event_waits
+        if not (receives or self._abandoned) or self._is_lost:
+            return
+        for key, call in receives.items():  # An open receive could take a message at any time.
+            number = call.wait or self._past.opened.get(key, (0, 0.0))[0]
+            if number and (key not in self._abandoned or key in self._past.opened):
+                await self.store.say(Said("close", key, wait=number))
+        if receives:
+            await self.look()
+        for key in {**receives, **self._abandoned}:
+            if (found := self._past.saved.get(key)) is None:
+                continue
+            if found.message_id:
+                await self.store.say(Said("give_back", key, wait=int(found.message_id)))
+            elif begins_again and found.kind == "event" and found.status == "completed":
+                number = self._past.origins.get(found.number, found.number)
+                await self.store.say(Said("give_back", key, known=number))
+
+    async def patched(self, name: Name) -> bool:
+        """See `Context.patched`. False is not saved: the records that show that the job had come
+        further before the deploy show it to every later attempt, too."""
+        if STEP.get() is not None:
+            raise StepNameError(
+                f"ctx.patched({name!r}) was called inside a step. A step runs either the old or "
+                "the new code as a whole, so call ctx.patched() between steps."
+            )
+        whole = ("patched", *(name if isinstance(name, tuple) else (name,)))
+        key = names.key_of(whole)
+        if not self._knows_past:
+            await self.read_past()
+        if key not in self._patches:
+            self._patches[key] = key in self._past.saved or not self._has_come_further()
+        if self._patches[key] and key not in self.used:
+            self._patches[key] = await self.value("patched", whole, lambda: True, bool)
+        return self._patches[key]
+
+    def _has_come_further(self) -> bool:
+        """Whether earlier attempts have saved something that the replay has not reached yet."""
+        past, reached = self._past, self._received
+        if self._is_new:
+            return False
+        ahead = [key for key, item in past.saved.items() if item.number > reached]
+        ahead += [key for key, some in past.decisions.items() if some and some[0].place > reached]
+        ahead += past.opened
+        return any(key not in self.used and key not in self._abandoned for key in ahead)
+
+    # -- waits -----------------------------------------------------------------------------------
+
+    async def sleep(self, name: Name, duration: Duration | datetime) -> None:
+        """See `Context.sleep`."""
+        self._refuse_in_step(name)
+        if isinstance(duration, datetime):
+            duration = max((duration - self.store.now()).total_seconds(), 0.0)
+        # A duration that is computed from the clock is negative in a replay, which does not use it.
+        seconds = signed_seconds(duration)
+        async with self._begin(name, "sleep") as call:
+            key = call.key
+            await self._enter(call)
+            found = self._take(call)
+            if found is not None and found.status != "waiting":
+                await self._replay(call, self._past.place_of(found))
+                return
+            if found is None:
+                seconds = to_seconds(duration)
+            was_concurrent = found is not None or len(self._open) > 1
+            await self._go_on(call)
+            calls, began = self.calls, self.known
+            if found is None:
+                self._sleeps[call] = self.store.time() + seconds, self._received
+                await self.say(Said("sleep", key, began=began, seconds=seconds))
+                due = self.store.time() + seconds
+            else:
+                due = self._past.due_of(found)
+                self._sleeps[call] = due - self._past.read_seconds, self._received
+            await self.waits.until(due)
+            # With concurrent calls, the order of results matters.
+            if was_concurrent or self.calls != calls:
+                await self.say(Said("slept", key, Raw(SLEPT), began))
+
+    async def event(self, name: Name, events: tuple[str, ...], timeout: Duration) -> Event | None:
+        """See `Context.event`."""
+        found = await self.wait(name, Said("wait", seconds=end_of(timeout), events=events))
+        if found is None:
+            return None
+        return Event(found.event or "", msgspec.json.decode(found.result))
+
+    async def wait(
+        self, name: Name, wanted: Said, value: Callable[[], Awaitable[Raw]] | None = None
+    ) -> StepView | None:
+        """Opens or replays a wait, and returns the record that ends it, or None after its timeout.
+
+        `wanted` describes the wait, and `seconds=0` in it means no timeout. `value` computes an
+        expensive `wanted.value`, and is not called in a replay.
+        """
+        self._refuse_in_step(name)
+        async with self._begin(name, "wait") as call:
+            if wanted.kind == "receive":
+                self._receives[call.key] = call
+            elif wanted.events:
+                self._event_waits[call.key] = call
+            await self._enter(call)
+            if call.key in self._abandoned:  # Its earlier wait may have ended before it was closed.
+                await self.look()
+            found = self._take(call)
+            if found is None:
+                await self._go_on(call)
+                found = await self._wait_for(call, wanted, value)
+            else:
+                await self._replay(call, found.number)
+            self._abandoned.pop(call.key, None)
+            self._receives.pop(call.key, None)
+            self._event_waits.pop(call.key, None)
+            if self._unclaimed:
+                self._report_unclaimed()
+        return None if found is None or found.status == "missed" else found
+
+    async def _wait_for(
+        self, call: _Call, wanted: Said, value: Callable[[], Awaitable[Raw]] | None
+    ) -> StepView | None:
+        key = call.key
+        call.wait, due = self._past.opened.pop(key, (0, math.inf))
+        if not call.wait:
+            if self._abandoned and (found := await self._take_over(call, wanted)) is not None:
+                return found
+            to_seconds(wanted.seconds)
+            if value is not None:
+                wanted = replace(wanted, value=await value())
+            self._last_wait = call.wait = self._last_wait + 1
+            await self.say(replace(wanted, name=key, began=self.known, wait=call.wait))
+            due = self.store.time() + (wanted.seconds or math.inf)
+        return await self._ended(call, due)
+
+    async def _take_over(self, call: _Call, wanted: Said) -> StepView | None:
+        """A cancelled wait consumes nothing. If the cluster has given it an event all the same, the
+        next wait for that event gets it."""
+        if not wanted.events:
+            return None
+        saved, left = self._past.saved, await self._left_for(wanted)
+        if left and wanted.kind == "receive":
+            held = {saved[key].event for key in left}
+            if others := tuple(topic for topic in wanted.events if topic not in held):
+                self._fetch_oldest_message(others)
+                left = await self._left_for(wanted)
+        if not left:
+            return None
+        source = min(left, key=lambda key: int(saved[key].message_id or saved[key].number))
+        del self._abandoned[source]
+        found = call.result = saved.pop(source)
+        of, source_name = msgspec.json.decode(call.key), msgspec.json.decode(source)
+        await self.say(Decision(TOOK_OVER, of, source=source_name, after=self.known).said())
+        return found
+
+    async def _left_for(self, wanted: Said) -> list[bytes]:
+        """Returns the cancelled waits that hold an event or message which this wait accepts."""
+        saved = self._past.saved
+        if unknown := [key for key in self._abandoned if key not in saved and key not in self.used]:
+            if closing := [self._lingering[key] for key in unknown if key in self._lingering]:
+                await asyncio.wait(closing)
+            await self.look()
+            for key in unknown:
+                if key not in saved and key not in self.used and key not in self._lingering:
+                    self._abandoned.pop(key, None)
+        left = [key for key in self._abandoned if key in saved and key not in self.used]
+        return [key for key in left if _satisfies(saved[key], wanted)]
+
+    def _fetch_oldest_message(self, topics: tuple[str, ...]) -> None:
+        """Opens a receive and cancels it at once. Its message, if it gets one, may be older than
+        those of the other cancelled receives."""
+        self._last_wait = number = self._last_wait + 1
+        key = names.key_of((OLDER_MESSAGE, number))
+        self._abandoned[key] = None
+        self.say_in_background(
+            Said("receive", key, began=self.known, seconds=SECONDS_MIN, events=topics, wait=number)
+        )
+        self.say_in_background(Said("close", key, wait=number))
+
+    async def _ended(self, call: _Call, due: float) -> StepView | None:
+        key = call.key
+        while (found := self._past.saved.pop(key, None)) is None:
+            await self.waits.until(due, key)
+            if key in self._past.saved or self.store.time() + EARLY_SECONDS < due:
+                continue
+            answer = await self.say(Said("missed", key, began=self.known, wait=call.wait))
+            if answer.code != "news":
+                return None
+            await self.look()  # The result arrived at the last moment.
+            if key not in self._past.saved:
+                raise StepRefused(
+                    f"the cluster no longer has a record of the wait {names.shown(key)!r}"
+                )
+        call.result = found
+        if self._has_company:
+            await self._live.turn(found.number)
+        self._received = max(self._received, found.number)
+        return found
+
+    def _refuse_in_step(self, name: Name) -> None:
+        if STEP.get() is not None:
+            raise StepNameError(
+                f"{name!r} waits within a step, which would run again after the wait: "
+                "move the wait between steps"
+            )
+
+
+class _NotStuck(Exception):
+    """Something may still cancel a call that waits for its recorded cut-off."""
+
+
+class _Call(msgspec.Struct, eq=False):
+    """One open durable call: a step, sleep or wait. The name of a cancelled call can be reused."""
+
+    _function: Function
+    key: bytes
+    kind: str
+    is_idle: bool  # No step runs, so nothing is lost if it is cancelled.
+    runner: asyncio.Task[Any] | None = None
+    task: asyncio.Task[Any] | None = None  # `runner`, unless that only serves a thread.
+    awaiters: frozenset[asyncio.Task[Any]] = frozenset()  # The tasks that have waited for it.
+    timers: tuple[Timer, ...] = ()  # The timers under which they wait.
+    is_clean_up: bool = False  # It is made in a `finally` block or the like.
+    is_cut_off_again: bool = False  # Its cancellation is recorded already.
+    result: StepView | None = None  # Saved, but not received by the code yet.
+    returned: int = 0  # The number of the result that it has returned.
+    wait: int = 0  # The number of the wait that is open for it at the cluster.
+    _ended: asyncio.Future[None] | None = None
+    _is_cancelled: bool = False
+
+    def ended(self) -> asyncio.Future[None]:
+        if self._ended is None:
+            self._ended = asyncio.get_running_loop().create_future()
+        return self._ended
+
+    def cancel_once(self) -> None:
+        if not self._is_cancelled and self.runner is not None:
+            self._is_cancelled = True
+            self.runner.cancel()
+
+    def close(self, kind: type[BaseException] | None) -> None:
+        """`kind` is the type of the exception that has ended the call."""
+        function = self._function
+        del function._open[self]
+        if function._sleeps:
+            function._sleeps.pop(self, None)
+        if function._detached:
+            function._detached.pop(self, None)
+        if kind is GeneratorExit:
+            return
+        if self._ended is not None:
+            self._ended.set_result(None)
+        if self.timers:
+            function._close_timers(self, has_returned=kind is None or issubclass(kind, Exception))
+
+    async def __aenter__(self) -> _Call:
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.close(kind)
+        is_cancelled = kind is not None and issubclass(kind, asyncio.CancelledError)
+        if is_cancelled and self._function._cut_off(self):
+            await asyncio.sleep(0)  # The timers of a task are visible while it is suspended.
+
+
+def _completed(text: bytes, began: int) -> StepView:
+    return StepView(None, "step", "completed", began=began, result=Raw(text))
+
+
+def _satisfies(found: StepView, wanted: Said) -> bool:
+    """Whether the record that ended one wait also satisfies the wait `wanted`."""
+    kind = "message" if wanted.kind == "receive" else "event"
+    return found.kind == kind and found.status == "completed" and found.event in wanted.events
+
+
+def end_of(timeout: Duration) -> float:
+    """Converts the timeout of a wait to seconds. Raises StepRefused if it is not finite."""
+    if timeout is None or timeout == math.inf:
+        raise StepRefused(
+            f'a wait needs a finite timeout such as "30d", not {timeout!r}. It returns '
+            "None if nothing has arrived by then"
+        )
+    seconds = signed_seconds(timeout)
+    # A negative timeout is an error only for a new wait. A replay may compute one from the clock.
+    return seconds if seconds < 0 else max(to_seconds(seconds), SECONDS_MIN)

@@ -1,0 +1,74 @@
+"""Decisions: what happened to a call apart from its own result.
+
+A result alone does not tell which way a function went. The call may have been cancelled before the
+result reached the code, or a timer may have let the code go on without it. Each such decision is
+saved as an ordinary completed step with a reserved name, so every cluster stores decisions, and
+workers of earlier releases ignore them.
+
+A decision is saved only when the function builds on it, that is, before it starts anything new or
+leaves its worker. So if the `TimeoutError` of an `asyncio.timeout` fails the attempt at once, the
+retry of the job runs the step again, as one expects of a retry.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from msgspec import Raw
+from msgspec.structs import replace
+
+from ...wire.durable import NAME_BYTES_MAX, StepView
+from .step_store import Said
+
+CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
+TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
+JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
+TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had received.
+KINDS = (CUT_OFF, TIMED_OUT, JOB_CANCELLED, TOOK_OVER)
+
+
+class Decision(msgspec.Struct, omit_defaults=True):
+    """A saved cancellation, timeout or takeover of one durable call.
+
+    `of` is the name of the call. `timers` are the positions of the expired timers among those of
+    the call's task, from the innermost, and `outer_timers` among those of the tasks that await that
+    task. `is_late` means that the call had just ended. `source` is the name of the wait whose event
+    was taken over. `after` is the number of the last result that the code had received.
+    """
+
+    kind: str
+    of: Any
+    timers: list[int] = []
+    outer_timers: list[int] = []
+    is_late: bool = False
+    source: Any = None
+    after: int = 0
+    number: int = 0
+
+    @property
+    def place(self) -> float:
+        """The position in the replay: after result `after` and the sleeps that ended just after
+        it."""
+        return self.after + 0.6 + self.number / 1e6
+
+    def said(self) -> Said:
+        parts = self.of if isinstance(self.of, list) else [self.of]
+        name = msgspec.json.encode([*parts, self.kind])
+        if len(name) > NAME_BYTES_MAX:
+            name = msgspec.json.encode(["...", self.kind])
+        value = msgspec.json.encode(replace(self, after=0, number=0))
+        return Said("completed", name, Raw(value), self.after)
+
+
+def decision_of(item: StepView) -> Decision | None:
+    """Returns the decision that a journal record holds, or None for any other record."""
+    name = item.name
+    if item.kind != "step" or not isinstance(name, list) or not name or name[-1] not in KINDS:
+        return None
+    try:
+        decision = msgspec.json.decode(item.result, type=Decision)
+    except msgspec.DecodeError:  # A user's step happens to have such a name.
+        return None
+    decision.after, decision.number = item.began, item.number
+    return decision

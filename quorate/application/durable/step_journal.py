@@ -1,0 +1,205 @@
+"""The step journal of a durable function: the records that its attempts have saved."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from bisect import bisect_right
+from collections import deque
+from contextvars import Context as Variables
+from datetime import datetime
+from functools import cached_property
+
+from msgspec.structs import replace
+
+from ...wire.durable import UNCLAIMED_EVENT, StepView
+from . import step_names as names
+from .recorded_decisions import TOOK_OVER, Decision, decision_of
+from .step_names import Name
+from .step_store import Store
+
+SLEPT = b"true"  # The result of a sleep whose end was saved, because other calls were open.
+
+# The first part of the name of a receive that only looks for an older message than a cancelled
+# receive has got. No call has that name, so its message is for whichever receive takes it over.
+OLDER_MESSAGE = "(older message)"
+
+
+class Past:
+    """One attempt's view of the step journal. It reads all records once, and then only new ones. A
+    result is kept until the code asks for it."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.saved: dict[bytes, StepView] = {}  # records that were not replayed yet
+        self.opened: dict[bytes, tuple[int, float]] = {}  # open waits: number and deadline
+        self.decisions: dict[bytes, deque[Decision]] = {}  # by call, those not replayed yet
+        self.unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
+        self.inherited = 0  # So many records are events from before `BeginAgain`.
+        self.origins: dict[int, int] = {}  # For an event that was taken over: its first number.
+        self.has_clean_up = False  # The cluster knows that the function has clean-up steps.
+        self.cancellation = 0  # The number of the record that says that the job is cancelled.
+        self.last_step = 0  # The number of the last step that an earlier attempt has saved.
+        self._renamed: dict[bytes, bytes] = {}  # old names to new ones
+        self.first_names: dict[bytes, bytes] = {}  # the reverse
+        self._times: list[datetime] = []  # the end times of records other than sleeps
+        self._numbers: list[int] = []  # the numbers of those records
+        self._read_at = 0.0
+        self.read_seconds = 0.0  # By so much a sleep may be due earlier than `due_of` says.
+        self._reading: asyncio.Task[None] | None = None
+        self.seen = 0  # the number of the last finished record that was read
+        self.own = 0  # how many records this attempt has saved since then
+        self.told = 0  # how many waits are known to have been ended from outside
+        self.created_at = ""
+        self.restarts = 0
+        self.holds = False
+        self.has_stopping_calls = False  # At the last `look`, a cancelled call was still running.
+        self.room_pause_seconds = 0.0  # not 0: the cluster may be unable to save another step
+
+    @cached_property
+    def _poll_lock(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
+    async def ready(self) -> None:
+        """Returns once the journal has been read."""
+        if self._reading is None:
+            self._reading = asyncio.create_task(self._read(), context=Variables())
+        if not self._reading.done():
+            read = asyncio.get_running_loop().create_future()  # `asyncio.wait` costs far more.
+            self._reading.add_done_callback(
+                lambda _: None if read.done() else read.set_result(None)
+            )
+            await read
+        self._reading.result()
+
+    async def _read(self) -> None:
+        after: int | None = 0
+        while after is not None:
+            asked_at = self._store.time()
+            answer = await self._store.read(after)
+            self._read_at = self._store.time()
+            self.read_seconds += self._read_at - asked_at
+            after = int(answer.next_cursor) if answer.next_cursor is not None else None
+            for item in answer.items:
+                key = self._key_of(item.name)
+                if _is_open(item):
+                    self.opened[key] = item.number, self.due_of(item)
+                    continue
+                self._note(item)
+                self._keep(key, item)
+                if item.kind != "sleep" and item.ended_at is not None:
+                    self._times.append(item.ended_at)
+                    self._numbers.append(item.number)
+        self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
+        self.restarts, self.holds = answer.restarts, answer.holds
+        self.room_pause_seconds = answer.room_pause_seconds
+
+    def _keep(self, key: bytes, item: StepView) -> None:
+        if item.kind == "clean_up":
+            self.has_clean_up = True
+        elif (decision := decision_of(item)) is None:
+            if item.kind != "cancellation":
+                self.saved[key] = item
+            if item.kind == "step":
+                self.last_step = item.number
+            elif isinstance(item.name, list) and item.name[:1] == [OLDER_MESSAGE]:
+                self.unclaimed.append(key)
+            elif isinstance(item.name, list) and item.name[:1] == [UNCLAIMED_EVENT]:
+                self.unclaimed.append(key)
+                self.inherited += 1
+        elif decision.kind != TOOK_OVER:
+            self.decisions.setdefault(self._key_of(decision.of), deque()).append(decision)
+        elif (event := self.saved.pop(self._key_of(decision.source), None)) is not None:
+            taken = replace(event, number=item.number, began=item.began)
+            self.saved[self._key_of(decision.of)] = taken
+            self.origins[item.number] = self.origins.get(event.number, event.number)
+
+    def was_saved(self, number: int) -> bool:
+        """Notes that this attempt has saved record `number`. Returns whether there are earlier
+        records that it has not read."""
+        self.own += number > self.seen
+        return number > self.seen + self.own
+
+    async def look(self) -> list[tuple[bytes, bool]]:
+        """Reads the new records. Returns each key, and whether the record was ended from
+        outside."""
+        if self._reading is None:
+            return []
+        await self.ready()
+        ended: list[tuple[bytes, bool]] = []
+        async with self._poll_lock:
+            after: int | None = self.seen
+            while after is not None:
+                answer = await self._store.read(after, news=True)
+                self.has_stopping_calls = answer.has_stopping_calls
+                self.room_pause_seconds = answer.room_pause_seconds
+                after = int(answer.next_cursor) if answer.next_cursor is not None else None
+                for item in answer.items:
+                    if _is_open(item):
+                        continue
+                    self._note(item)
+                    key, is_external = self._key_of(item.name), _is_external(item)
+                    ended.append((key, is_external))
+                    if is_external and item.kind != "cancellation":
+                        self.saved[key] = item
+            self.own = 0
+        return ended
+
+    def _note(self, item: StepView) -> None:
+        self.seen = max(self.seen, item.number)
+        self.told += _is_external(item)
+        if item.kind == "cancellation":
+            self.cancellation = item.number
+
+    def due_of(self, item: StepView) -> float:
+        """Returns when the item is due, on the store's clock."""
+        return math.inf if item.due_seconds is None else self._read_at + item.due_seconds
+
+    def place_of(self, slept: StepView) -> float:
+        """Returns the position of a sleep's end among the records. Its own number marks only its
+        start."""
+        if bytes(slept.result) == SLEPT or slept.ended_at is None:
+            return slept.number
+        before = bisect_right(self._times, slept.ended_at)
+        return self._numbers[before - 1] + 0.5 if before else 0.5
+
+    # -- names -----------------------------------------------------------------------------------
+
+    def rename(self, old: Name, new: Name) -> None:
+        """Makes records that were saved under the old name available under the new name."""
+        before, now = names.key_of(old), names.key_of(new)
+        self._renamed[before], self.first_names[now] = now, before
+        if before in self.saved and now not in self.saved:
+            self.saved[now] = self.saved.pop(before)
+        if before in self.opened and now not in self.opened:
+            self.opened[now] = self.opened.pop(before)
+        if before in self.decisions and now not in self.decisions:
+            self.decisions[now] = self.decisions.pop(before)
+
+    def _key_of(self, name: object) -> bytes:
+        key = names.read(name)
+        return self._renamed.get(key, key)
+
+    def earlier_names(self, key: bytes) -> list[bytes]:
+        """The names that `ctx.renamed` has given for this step, the latest first."""
+        names = [key]
+        while (before := self.first_names.get(names[-1], key)) not in names:
+            names.append(before)
+        return names[1:]
+
+    def first_name(self, key: bytes) -> bytes:
+        """Returns the key that this step had before `ctx.renamed`, or the key itself."""
+        return self.first_names.get(key, key)
+
+
+def _is_open(item: StepView) -> bool:
+    """Whether the record is a wait that has yet to be ended from outside."""
+    return item.status == "waiting" and item.kind != "sleep"
+
+
+def _is_external(item: StepView) -> bool:
+    """Whether the record was ended from outside, rather than by the function."""
+    return item.kind not in ("step", "sleep", "clean_up") and item.status not in (
+        "waiting",
+        "missed",
+    )

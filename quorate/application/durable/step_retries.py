@@ -1,0 +1,102 @@
+"""Retries of one step. Each step counts its own failures, and saves each before the next try."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+from msgspec import Raw
+
+from ...errors import NonRetryable
+from ..attempts.failures import is_postponed, retry_after_ms, text_of, type_name
+from . import saved_errors as raised
+from . import step_names as names
+from .step_store import Said
+
+if TYPE_CHECKING:
+    from ..context import Context
+
+
+class Options(NamedTuple):
+    """The options of a single step; see `Context.with_options`."""
+
+    max_retries: int | None = None
+    timeout_seconds: float | None = None
+
+
+NO_OPTIONS = Options()
+
+
+class Tried(msgspec.Struct):
+    """The saved state of a step that will be retried."""
+
+    tries: int
+    type: str = ""
+    message: str = ""
+
+
+class Tries(msgspec.Struct):
+    """Counts the tries of one step, and applies the job's retry policy or the step's options."""
+
+    _context: Context
+    _key: bytes
+    _options: Options
+    _count: int = 0
+    _began_at: float = 0.0
+    _cancellations: int = 0  # that its task had received before the latest try began
+
+    def go_on_after(self, saved: Raw) -> None:
+        """Restores the number of tries that earlier attempts have saved."""
+        self._count = msgspec.json.decode(saved, type=Tried).tries
+
+    @property
+    def seconds(self) -> float:
+        """The seconds since the latest try began."""
+        return time.monotonic() - self._began_at
+
+    def begin(self, call: Callable[[], Awaitable[Any]], task: asyncio.Task[Any]) -> Awaitable[Any]:
+        """Starts a try, with the step's timeout. `task` is the current task."""
+        self._began_at = time.monotonic()
+        self._cancellations = task.cancelling()
+        seconds = self._options.timeout_seconds
+        return call() if seconds is None else _within(seconds, call)
+
+    def failed(self, error: Exception, began: int) -> Said | None:
+        """Returns the move that records a failed try. Returns None if the try was being cancelled,
+        whatever it raised, and then the step runs again later."""
+        if _cancellations() > self._cancellations:
+            if self._context.cancelled:
+                raise asyncio.CancelledError from error
+            return None
+        is_counted = not is_postponed(error)
+        self._count += is_counted
+        most = self._options.max_retries
+        if most is None:
+            most = self._context.max_retries
+        is_final = isinstance(error, (NonRetryable, *self._context.non_retryable))
+        if is_final or (is_counted and self._count > most):
+            saved = raised.told(error, names.shown(self._key))
+            return Said("failed", self._key, saved, began, self.seconds)
+        message, kind = text_of(error), type_name(error)
+        self._context.log(
+            f"step {names.shown(self._key)} "
+            + (f"failed, try {self._count}: {kind}: " if is_counted else "is put off: ")
+            + message
+        )
+        told = Raw(msgspec.json.encode(Tried(self._count, kind, message)))
+        after_ms = retry_after_ms(error)
+        pause = None if after_ms is None else after_ms / 1000
+        return Said("tried", self._key, told, began, self.seconds, known=self._count, pause=pause)
+
+
+def _cancellations() -> int:
+    task = asyncio.current_task()
+    return 0 if task is None else task.cancelling()
+
+
+async def _within(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:
+    async with asyncio.timeout(seconds):
+        return await call()

@@ -1,0 +1,283 @@
+"""Converts a JSON payload to the arguments of a task's function.
+
+A function with one parameter receives the payload itself. A function with several receives the
+fields of an object. So the payload changes its form when a function gains or loses its second
+parameter, and jobs of both forms exist during the deploy. A worker therefore reads both forms.
+
+The submitter marks which form an object has (see `parsing.payload`). For an unmarked object, the
+worker tries the form of its own function first.
+"""
+
+from __future__ import annotations
+
+import inspect
+import typing
+from collections import OrderedDict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from types import NoneType, UnionType
+from typing import Any
+
+import msgspec
+
+from ..clients import payloads
+from ..clients.views import EndedJob
+from ..errors import PayloadInvalid, RetryLater
+from ..wire.parsing.payload_flags import ABSENT, ALONE, MARK_BYTES, MARKS, NAMED, NULL
+from ..wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
+from .context import CURRENT, Context
+
+Bind = Callable[[bytes], dict[str, Any]]
+Parameters = Sequence[inspect.Parameter]
+Hints = Mapping[str, Any]
+
+# First bytes of payloads whose meaning depends on the function: an object, null, or nothing.
+OPEN = frozenset((b"{", b"n", b""))
+PUT_OFF_SECONDS_MAX = 60
+PUT_OFF_MAX = 15  # About ten minutes in total, which allows for a deploy.
+FIRST_SEEN_MAX = 100_000
+
+_first_seen = OrderedDict[int, int]()  # by job: see `_times_deferred`
+
+_fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def is_ended_job(annotation: Any) -> bool:
+    """Whether the annotation is `EndedJob`, an argument that the cluster fills in."""
+    return EndedJob in members_of(annotation)
+
+
+def members_of(annotation: Any) -> tuple[Any, ...]:
+    """Returns the members of a union except None, or else the annotation itself."""
+    if typing.get_origin(annotation) not in (typing.Union, UnionType):
+        return (annotation,)
+    return tuple(each for each in typing.get_args(annotation) if each is not NoneType)
+
+
+class Binding(msgspec.Struct, frozen=True):
+    """The payload decoders of one function.
+
+    Attributes:
+        read: Decodes a payload at a worker. It accepts the forms of other releases.
+        check: Decodes only the form in which this very function is submitted.
+        takes_object: Whether the first argument may be a JSON object.
+        read_all: For a function with one parameter, decodes a list of arguments.
+        read_one: For such a function, decodes a payload whose first byte is not in `OPEN`.
+    """
+
+    read: Bind
+    check: Bind
+    takes_object: bool = False
+    read_all: payloads.Decoder | None = None
+    read_one: payloads.Decoder | None = None
+
+
+def bind(takes: Parameters, hints: Hints, owner: str) -> Binding:
+    """Builds the decoders for these parameters. An `EndedJob` is always passed as a field."""
+    if not takes:
+        return Binding(_read_nothing, _bind_nothing)
+    names = tuple(parameter.name for parameter in takes)
+    by_name = _bind_fields(takes, hints, owner)
+    if is_ended_job(hints.get(names[0])):
+        return Binding(_names_only(by_name, names), by_name, takes_object=True)
+    alone, takes_object = _bind_one(takes[0], hints, owner)
+    if len(takes) == 1:
+        read = _one_first(alone, by_name, names[0], takes_object)
+        read_all = payloads.decoder_of_many(hints.get(names[0], Any), owner)
+        read_one = payloads.plain_decoder_for(hints.get(names[0], Any), owner)
+        return Binding(read, alone, takes_object, read_all, read_one)
+    rest = [each.name for each in takes[1:] if each.default is each.empty]
+    if rest:
+        read = _names_only(by_name, names)
+    else:
+        read = _names_first(alone, by_name, names, takes_object)
+    return Binding(read, by_name, takes_object)
+
+
+def _one_first(alone: Bind, by_name: Bind, name: str, takes_object: bool) -> Bind:
+    """Returns the decoder for a function with one parameter."""
+
+    def read(raw: bytes) -> dict[str, Any]:
+        if raw[:1] != b"{" or raw[:MARK_BYTES] == ALONE:
+            return alone(raw)
+        if raw[:MARK_BYTES] == NAMED:
+            return _named(by_name, raw, (name,))
+        if not takes_object:
+            fields = _fields_of(raw)
+            return by_name(raw) if name in fields or fields.keys() <= {"job"} else alone(raw)
+        try:
+            return alone(raw)
+        except PayloadInvalid as error:
+            with suppress(PayloadInvalid):
+                return by_name(raw)
+            raise error from None
+
+    return read
+
+
+def _names_first(alone: Bind, by_name: Bind, names: Sequence[str], takes_object: bool) -> Bind:
+    """Returns the decoder for a function whose parameters after the first all have defaults."""
+
+    def read(raw: bytes) -> dict[str, Any]:
+        if raw[:MARK_BYTES] == NAMED:
+            return _named(by_name, raw, names)
+        if raw in (b"", ABSENT):
+            return by_name(raw)
+        if raw[:1] != b"{" or raw[:MARK_BYTES] == ALONE:
+            return alone(raw)
+        try:
+            return by_name(raw)
+        except PayloadInvalid:
+            fields = _fields_of(raw).keys()
+            if not takes_object or names[0] in fields or (fields and fields <= set(names)):
+                raise  # The object holds named arguments.
+        return alone(raw)
+
+    return read
+
+
+def _names_only(by_name: Bind, names: Sequence[str]) -> Bind:
+    """Returns the decoder for a function whose arguments must come by name."""
+
+    def read(raw: bytes) -> dict[str, Any]:
+        if raw[:MARK_BYTES] == NAMED:
+            return _named(by_name, raw, names)
+        if raw[:MARK_BYTES] == ALONE:  # The object is one argument, whatever its fields are called.
+            raise PayloadInvalid(
+                "the job was submitted with one argument, but the function needs "
+                f"{', '.join(names)}"
+            )
+        return by_name(raw)
+
+    return read
+
+
+def _named(by_name: Bind, raw: bytes, names: Sequence[str]) -> dict[str, Any]:
+    """Decodes named arguments that the submitter has validated. An unknown name must come from
+    another release, so the job is deferred until that release's workers have started."""
+    try:
+        return by_name(raw)
+    except PayloadInvalid as error:
+        unknown = [name for name in _fields_of(raw) if name not in names]
+        if unknown:
+            _defer(f"no argument {unknown[0]!r}", error)
+        raise
+
+
+def _times_deferred(context: Context) -> int:
+    """How often the job has been deferred, this time included. After a restore the attempt number
+    does not tell, so this process counts from the first attempt that it saw."""
+    times = context.attempt - context.failures
+    if times < ATTEMPTS_SKIPPED_MIN:
+        return times
+    first = _first_seen.setdefault(context.job_number, times)
+    if len(_first_seen) > FIRST_SEEN_MAX:
+        _first_seen.popitem(last=False)
+    return max(times - first, 0) + 1
+
+
+def _defer(lack: str, error: PayloadInvalid) -> None:
+    """Raises RetryLater, unless the job has been deferred often enough or no job is running."""
+    get_context = CURRENT.get(None)
+    if get_context is None:
+        return
+    times = _times_deferred(get_context())
+    if times <= PUT_OFF_MAX:
+        raise RetryLater(
+            min(2**times, PUT_OFF_SECONDS_MAX),
+            f"the task's function on this worker has {lack}, so the worker may run an "
+            "older release. The job waits for another worker",
+        ) from error
+
+
+def _bind_fields(takes: Parameters, hints: Hints, owner: str) -> Bind:
+    fields: list[Any] = []
+    # parameters that msgspec cannot decode as fields of a struct
+    apart: dict[str, payloads.Decoder] = {}
+    for parameter in takes:
+        kind = hints.get(parameter.name, Any)
+        if not payloads.is_common(kind):
+            apart[parameter.name] = payloads.decoder_for(kind, owner)
+            kind = msgspec.Raw
+        if parameter.default is parameter.empty:
+            fields.append((parameter.name, kind))
+        else:  # If the payload lacks the field, the function's default applies.
+            kind = kind if kind is Any else kind | msgspec.UnsetType
+            fields.append((parameter.name, kind, msgspec.UNSET))
+    shape = msgspec.defstruct("Payload", fields, kw_only=True, forbid_unknown_fields=True)
+    decode = payloads.decoder_for(shape, owner)
+    has_defaults = any(parameter.default is not parameter.empty for parameter in takes)
+    takes_job = any(parameter.name == "job" for parameter in takes)
+
+    def bind_fields(raw: bytes) -> dict[str, Any]:
+        try:
+            values = decode(b"{}" if raw in (b"", ABSENT) else raw)
+        except PayloadInvalid:
+            if takes_job or not (rest := _without_ended_job(raw)):
+                raise
+            values = decode(rest)
+        found = msgspec.structs.asdict(values)
+        if has_defaults:
+            found = {name: value for name, value in found.items() if value is not msgspec.UNSET}
+        for name, decode_apart in apart.items():
+            if name in found:
+                found[name] = decode_apart(bytes(found[name]))
+        return found
+
+    return bind_fields
+
+
+def _without_ended_job(raw: bytes) -> bytes:
+    """Returns the payload of a follow-up job without the `job` field that the cluster added.
+    Returns b"" if there is no such field."""
+    with suppress(msgspec.MsgspecError):
+        fields = _fields_of(raw)
+        ended_job = _fields_of(fields.pop("job", b"{}"))
+        if ended_job.keys() >= set(EndedJob.__struct_fields__):
+            return msgspec.json.encode(fields)
+    return b""
+
+
+def _bind_nothing(raw: bytes) -> dict[str, Any]:
+    if raw in (b"", ABSENT, NULL, b"{}") or (raw[:MARK_BYTES] in MARKS and not _fields_of(raw)):
+        return {}
+    if _without_ended_job(raw) == b"{}":
+        return {}
+    raise PayloadInvalid("this task takes no payload, but one was given")
+
+
+def _read_nothing(raw: bytes) -> dict[str, Any]:
+    """Decodes the payload for a function without parameters. A single value may be meant for a
+    newer release that has a parameter, so it defers the job."""
+    if raw[:MARK_BYTES] == NAMED:
+        return _named(_bind_nothing, raw, ())
+    try:
+        return _bind_nothing(raw)
+    except PayloadInvalid as error:
+        if raw[:1] != b"{" or raw[:MARK_BYTES] == ALONE:
+            _defer("no argument", error)
+        raise
+
+
+def _takes_null(decode: payloads.Decoder) -> bool:
+    try:
+        decode(NULL)
+    except PayloadInvalid:
+        return False
+    return True
+
+
+def _bind_one(parameter: inspect.Parameter, hints: Hints, owner: str) -> tuple[Bind, bool]:
+    """Returns the decoder for a single argument, and whether that argument may be an object."""
+    decode = payloads.decoder_for(hints.get(parameter.name, Any), owner)
+    name = parameter.name
+    has_default = parameter.default is not parameter.empty
+    # If the parameter has no annotation, or one without None, null selects the default.
+    left_out = (b"", ABSENT) if name in hints and _takes_null(decode) else (b"", ABSENT, NULL)
+
+    def bind_one(raw: bytes) -> dict[str, Any]:
+        if has_default and raw in left_out:
+            return {}
+        return {name: decode(raw or b"null")}
+
+    return bind_one, payloads.takes_object(decode)

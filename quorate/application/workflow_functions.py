@@ -1,0 +1,489 @@
+"""Workflows that are declared as typed functions, from which the DAG is derived.
+
+    flow = app.workflow("order")
+
+    @flow.task()
+    async def charge(order: int) -> str: ...
+
+    @charge.undo
+    async def refund(job: EndedJob) -> None: ...
+
+    @flow.task(after=charge)
+    async def ship(receipt: str) -> None: ...
+
+    run = await flow.submit(7)
+
+A `Flow` is only a definition. The cluster holds the state of each run.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from ..clients.durations import Duration, to_seconds
+from ..clients.requests import job_request
+from ..clients.resources.workflows import Condition, Run
+from ..clients.sync import SyncRun
+from ..clients.views import EndedJob
+from ..errors import TaskDefinitionError
+from .compensation import Undoable
+from .computed_keys import require_fixed
+from .definition_checks import check_task
+from .lazy_annotations import header_of
+from .payload_binding import is_ended_job
+from .unsupported_options import require_no_outbox
+
+if TYPE_CHECKING:
+    from ..clients.client import Client
+    from .app import Scheduler
+    from .tasks import Task
+
+On = Literal["success", "failure", "ended"]
+Plain = str | int | float | bool | None
+
+
+# The edges of a workflow's DAG: the dependencies of a step and their conditions.
+class Edge(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A dependency on a step, with the outcome or condition that satisfies it."""
+
+    step: str
+    on: On = "success"
+    at_least: int | None = None
+    when: Condition | None = None
+
+
+class Output:
+    """A placeholder for the result of a step.
+
+    Compare it with a JSON scalar to get a condition for `after`, as in `check.output == "ok"` or
+    `check.output["total"] > 100`. A missing field counts as None.
+    """
+
+    __slots__ = ("_pointer", "_step")
+    __hash__ = None  # type: ignore[assignment]
+
+    def __init__(self, step: str, pointer: str = "") -> None:
+        self._step = step
+        self._pointer = pointer
+
+    def __getitem__(self, name: str | int) -> Output:
+        part = str(name).replace("~", "~0").replace("/", "~1")
+        return Output(self._step, f"{self._pointer}/{part}")
+
+    def __bool__(self) -> bool:
+        raise TypeError(
+            "a step's output has no value until the workflow runs: compare it, as in "
+            "after=check.output['total'] > 100"
+        )
+
+    def __eq__(self, value: Plain) -> Edge:  # type: ignore[override]
+        return self._edge("==", value)
+
+    def __ne__(self, value: Plain) -> Edge:  # type: ignore[override]
+        return self._edge("!=", value)
+
+    def __lt__(self, value: str | float) -> Edge:
+        return self._edge("<", value)
+
+    def __le__(self, value: str | float) -> Edge:
+        return self._edge("<=", value)
+
+    def __gt__(self, value: str | float) -> Edge:
+        return self._edge(">", value)
+
+    def __ge__(self, value: str | float) -> Edge:
+        return self._edge(">=", value)
+
+    def _edge(self, op: str, value: Plain) -> Edge:
+        return Edge(self._step, when=Condition(op, value, self._pointer))
+
+
+class FlowNode:
+    """A node of a workflow's DAG, on which other steps can depend."""
+
+    def __init__(self, flow: Flow, step_id: str, fields: dict[str, Any]) -> None:
+        self.id = step_id
+        self.fields = fields
+        self._flow = flow
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.id} of {self._flow.name}>"
+
+    @property
+    def failed(self) -> Edge:
+        """A condition for `after` that holds if this step failed or was cancelled."""
+        return Edge(self.id, "failure")
+
+    @property
+    def ended(self) -> Edge:
+        """A condition for `after` that holds when this step has ended, with any outcome."""
+        return Edge(self.id, "ended")
+
+    @property
+    def output(self) -> Output:
+        """This step's result, for a condition in `after` such as `check.output["total"] > 100`."""
+        return Output(self.id)
+
+    def at_least(self, count: int) -> Edge:
+        """Returns a condition for `after` that holds once `count` items of `each` have
+        completed."""
+        return Edge(self.id, "success", count)
+
+
+class Pause(FlowNode):
+    """A step that waits for an event or a time, and runs no job."""
+
+
+class Whole(FlowNode):
+    """A step that is a nested workflow."""
+
+    def __init__(self, flow: Flow, step_id: str, fields: dict[str, Any], inner: Flow) -> None:
+        super().__init__(flow, step_id, fields)
+        self.inner = inner
+
+
+class Step(FlowNode, Undoable):
+    """A step that runs a task. Calling the step calls the task's function directly."""
+
+    def __init__(
+        self, flow: Flow, step_id: str, task: Task[Any], fields: dict[str, Any], payload: Any
+    ) -> None:
+        super().__init__(flow, step_id, fields)
+        self.task = task
+        self.payload = payload
+        self.undo_task = task.undo_task
+        self.__doc__ = task.__doc__
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self.task(*args, **kwargs)
+
+    @property
+    def _title(self) -> str:
+        return f"step {self.id}"
+
+    def _declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
+        return self._flow.declare(function, options)
+
+
+Place = FlowNode  # an earlier name, which programs may use in annotations
+After = FlowNode | Edge | Iterable[FlowNode | Edge]
+Join = Literal["all", "any", "ended"] | int
+
+
+class First(msgspec.Struct):
+    """The value that a run starts with. Each root step receives it as its first argument."""
+
+    value: Any
+
+    def of(self, task: Task[Any]) -> Any:
+        return task.signature().split((self.value,), {}, task.name)[0]
+
+
+class Flow:
+    """A workflow: a DAG of tasks. The tasks belong to the application, so its workers run them."""
+
+    def __init__(self, app: Scheduler, name: str) -> None:
+        self.name = name
+        self.steps: dict[str, FlowNode] = {}
+        self._app = app
+
+    def declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
+        """Declares the function as a task of the application, named `<workflow>.<function>`."""
+        named = {"name": f"{self.name}.{function.__name__}", **options}
+        task: Task[Any] = self._app.task(**named)(function)
+        return task
+
+    def task(
+        self,
+        *,
+        after: After = (),
+        join: Join = "all",
+        each: Step | Iterable[Any] | None = None,
+        max_parallel: int | None = None,
+        **options: Any,
+    ) -> Callable[[Callable[..., Any]], Step]:
+        """Returns a decorator that declares a function as a step.
+
+        A parameter that is named after an earlier step receives that step's result, or its outcome
+        if the parameter is an `EndedJob`.
+
+        Args:
+            after: The steps or conditions to wait for. Defaults to the steps that parameters are
+                named after.
+            join: How many of `after` must hold: "all", "any" or a number. "ended" waits until all
+                of them have ended, with any outcome.
+            each: A list, or a step that returns one. The function runs once for each item.
+            max_parallel: The maximum number of items that run at once.
+            **options: The options of `app.task`.
+        """
+
+        own = {name: options.pop(name) for name in ("keys", "costs", "locks") if name in options}
+
+        def make(function: Callable[..., Any]) -> Step:
+            task = self.declare(function, options)
+            return self.add(
+                task, function.__name__, after=after, join=join, each=each,
+                max_parallel=max_parallel, **own,
+            )  # fmt: skip
+
+        return make
+
+    def add(
+        self,
+        task: Task[Any],
+        step_id: str | None = None,
+        *,
+        after: After = (),
+        join: Join = "all",
+        each: Step | Iterable[Any] | None = None,
+        max_parallel: int | None = None,
+        payload: Any = UNSET,
+        keys: Mapping[str, str] | None = None,
+        costs: Mapping[str, int] | None = None,
+        locks: Iterable[str] = (),
+    ) -> Step:
+        """Adds and returns a step that runs an existing task, optionally with a fixed `payload`.
+        The other arguments are as for `Flow.task`."""
+        step_id = step_id or task.name
+        locks = list(locks)
+        check_task(step_id, {"keys": keys or {}, "costs": costs or {}, "locks": locks})
+        joined = self._joined(step_id, after, join)
+        if not joined["after"] and each is None and payload is UNSET:
+            joined["after"] = self._asked_for(task)
+        fields: dict[str, Any] = {
+            **joined,
+            "each": each.id if isinstance(each, Step) else None if each is None else list(each),
+            "max_parallel": max_parallel,
+            "keys": keys,
+            "costs": costs,
+            "locks": locks,
+        }
+        step = self.steps[step_id] = Step(self, step_id, task, fields, payload)
+        return step
+
+    def include(
+        self, inner: Flow, step_id: str | None = None, *, after: After = (), join: Join = "all"
+    ) -> Whole:
+        """Adds and returns a step that runs the workflow `inner`. Its root steps receive the
+        results of the steps in `after`, and the step's result is that of its last steps."""
+        step_id = step_id or inner.name
+        if inner is self:
+            raise TaskDefinitionError(f"{self.name} cannot be a step of itself")
+        whole = Whole(self, step_id, self._joined(step_id, after, join), inner)
+        self.steps[step_id] = whole
+        return whole
+
+    def wait(
+        self,
+        step_id: str,
+        duration: Duration | None = None,
+        *,
+        until: datetime | None = None,
+        event: str | Callable[[Any], str] | None = None,
+        timeout: Duration | None = None,
+        consume: bool = False,
+        after: After = (),
+        join: Join = "all",
+    ) -> Pause:
+        """Adds and returns a step that waits without taking a slot.
+
+        Pass exactly one of `duration`, `until` and `event`. `after` and `join` are as for
+        `Flow.task`.
+
+        Args:
+            step_id: The id of the step.
+            duration: How long to wait.
+            until: The time at which the step completes.
+            event: The name of an event, or a function that derives it from the run's input. The
+                event's payload is the step's result.
+            timeout: The step fails if the event does not arrive within this time.
+            consume: Uses the event up, so that a later wait for its name needs a new event.
+        """
+        wait = {
+            "event": event,
+            "timeout_seconds": None if timeout is None else to_seconds(timeout),
+            "seconds": None if duration is None else to_seconds(duration),
+            "until": until,
+            "consume": consume or None,
+        }
+        wait_for = {name: value for name, value in wait.items() if value is not None}
+        if len(wait_for.keys() - {"timeout_seconds", "consume"}) != 1:
+            raise TaskDefinitionError(
+                f"{step_id} must wait for exactly one thing: pass a duration, until= or event="
+            )
+        pause = Pause(self, step_id, {**self._joined(step_id, after, join), "wait_for": wait_for})
+        self.steps[step_id] = pause
+        return pause
+
+    def _joined(self, step_id: str, after: After, join: Join) -> dict[str, Any]:
+        if step_id in self.steps:
+            raise TaskDefinitionError(f"two steps of {self.name} are named {step_id!r}")
+        several = [after] if isinstance(after, (FlowNode, Edge)) else list(after)
+        edges = [Edge(each.id) if isinstance(each, FlowNode) else each for each in several]
+        if join == "ended":
+            edges = [replace(edge, on="ended") for edge in edges]
+        unknown = [edge.step for edge in edges if edge.step not in self.steps]
+        if unknown:
+            raise TaskDefinitionError(f"{step_id} waits for {unknown[0]}, a step of another flow")
+        return {"after": edges, "join": "all" if join == "ended" else join}
+
+    def _asked_for(self, task: Task[Any]) -> list[Edge]:
+        """Returns the default dependencies: the earlier steps that parameters are named after."""
+        parameters = header_of(task.function).parameters
+        return [
+            Edge(name, "ended" if _is_outcome(parameter.annotation) else "success")
+            for name, parameter in parameters.items()
+            if name in self.steps
+        ]
+
+    def definition(self, payload: Any = UNSET) -> list[dict[str, Any]]:
+        """Returns the steps in the form of the HTTP API. The root steps receive `payload`."""
+        return self._definition(payload, payload)
+
+    def _definition(self, payload: Any, begun_with: Any) -> list[dict[str, Any]]:
+        """Returns the steps. `begun_with` is the input of the outermost run, even for a nested
+        workflow."""
+        return [self._wire(step, payload, begun_with) for step in self.steps.values()]
+
+    def _wire(self, step: FlowNode, payload: Any, begun_with: Any) -> dict[str, Any]:
+        if isinstance(step, Whole):
+            given = UNSET if step.fields["after"] else payload
+            inner = step.inner._definition(given, begun_with)
+            return {**step.fields, "id": step.id, "workflow": inner}
+        if not isinstance(step, Step):
+            wait_for = dict(step.fields["wait_for"])
+            if callable(wait_for.get("event")):
+                wait_for["event"] = wait_for["event"](begun_with)
+            return {**step.fields, "id": step.id, "wait_for": wait_for}
+        options = require_fixed(step.task.options, step.task.name)
+        request = job_request(step.task.name, UNSET, options).to_step()
+        fields = {name: value for name, value in step.fields.items() if value not in (None, [])}
+        wire = {**request, **fields, "id": step.id}
+        told = step.payload if step.payload is not UNSET else self._payload_for(step, payload)
+        if told is not UNSET:
+            waits = step.fields["after"] or step.fields["each"] is not None
+            wire["payload"] = told if waits else step.task.signature().given(told)
+        if (undo := step.undo_request()) is not None:
+            wire["undo"] = undo
+        return wire
+
+    def _payload_for(self, step: Step, payload: Any) -> Any:
+        """Returns the payload that the step's parameters ask for. UNSET lets the server choose."""
+        signature = step.task.signature()
+        if not (names := signature.names):
+            return None
+        if step.fields["each"] is not None:
+            return signature.handed({"$item": True})
+        if not step.fields["after"]:
+            return payload.of(step.task) if isinstance(payload, First) else payload
+        hints = typing.get_type_hints(step.task.function)
+        told = {
+            name: {"$outcome" if is_ended_job(hints.get(name)) else "$output": name}
+            for name in names
+            if name in self.steps
+        }
+        if told:
+            is_alone = len(names) == 1 and not is_ended_job(hints.get(names[0]))
+            return told[names[0]] if is_alone else told
+        first, *others = step.fields["after"]
+        if others or first.on != "success":
+            return {} if signature.asks_for_nothing else UNSET
+        return signature.handed({"$output": first.step})
+
+    async def submit(
+        self,
+        value: Any = UNSET,
+        /,
+        *,
+        payload: Any = UNSET,
+        key: str | None = None,
+        key_ttl: Duration | None = None,
+        priority: int | str | None = None,
+        keys: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
+        client: Client | None = None,
+        outbox: None = None,
+    ) -> Run:
+        """Starts a run of the workflow and returns it.
+
+        Args:
+            value: The first argument of each root step, as in `task.submit(value)`.
+            payload: The whole payload of each root step, instead of `value`.
+            key: An idempotency key. Submissions with the same key share one run.
+            key_ttl: How long the key is kept after the run has ended. Defaults to a day.
+            priority: The priority of steps and undos that set none.
+            keys: The keys of steps and undos that set none.
+            timeout: Steps that have not ended within this time fail.
+            client: The client to use instead of the application's.
+            outbox: Not supported for workflows.
+
+        Raises:
+            PayloadInvalid: A root step does not accept the input. Nothing was started.
+        """
+        require_no_outbox(outbox)
+        if value is not UNSET and payload is not UNSET:
+            raise TypeError(f"workflow {self.name} takes either one value or payload=, not both")
+        begins = payload if value is UNSET else First(value)
+        self._check_first(begins)
+        workflows = (client or self._app.client).workflows
+        steps = self._definition(begins, payload if value is UNSET else value)
+        view = await workflows.submit(
+            self.name,
+            steps,
+            key=key,
+            key_ttl=key_ttl,
+            priority=priority,
+            keys=keys,
+            timeout=timeout,
+        )
+        return Run(workflows, view.id, view)
+
+    def _check_first(self, payload: Any) -> None:
+        for step in self.steps.values():
+            if step.fields["after"]:
+                continue
+            if isinstance(step, Whole):
+                step.inner._check_first(payload)
+            elif isinstance(step, Step) and step.payload is UNSET and step.fields["each"] is None:
+                step.task.request(self._payload_for(step, payload), {})
+
+    def submit_sync(
+        self,
+        value: Any = UNSET,
+        /,
+        *,
+        payload: Any = UNSET,
+        key: str | None = None,
+        key_ttl: Duration | None = None,
+        priority: int | str | None = None,
+        keys: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
+        outbox: None = None,
+    ) -> SyncRun:
+        """`submit` for code without an event loop."""
+        require_no_outbox(outbox)
+        client, thread = self._app.sync_parts()
+        begun = self.submit(
+            value,
+            payload=payload,
+            key=key,
+            key_ttl=key_ttl,
+            priority=priority,
+            keys=keys,
+            timeout=timeout,
+            client=client,
+        )
+        return SyncRun(thread.call(begun), thread)
+
+
+def _is_outcome(annotation: object) -> bool:
+    """Whether the annotation is `EndedJob`. It may be a string that cannot be resolved yet."""
+    told = getattr(annotation, "__forward_arg__", annotation)
+    return annotation is EndedJob or str(told).rpartition(".")[2] == "EndedJob"

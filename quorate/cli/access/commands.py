@@ -1,0 +1,278 @@
+"""`quorate access`: enable access control, and manage API keys and tenants."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from argparse import Namespace
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from ...wire.keys import ROLES
+from ..options import Commands, UsageError, leaf, seconds, size, with_client
+from ..output import complain, print_done, print_item
+from ..request_commands import Shown, ask, done, item, plain, rows
+from . import login
+
+if TYPE_CHECKING:
+    from ...clients.client import Client
+    from ...clients.resources.access import NewKey
+
+COLUMNS = (
+    "id",
+    "name",
+    "role",
+    "tenant",
+    "queues",
+    "payloads",
+    "expires_at",
+    "expired",
+    "created_by",
+)
+TENANT_COLUMNS = (
+    "name",
+    "pending",
+    "jobs_max",
+    "running",
+    "running_max",
+    "scheduled",
+    "schedules_max",
+    "submissions_per_minute",
+    "bytes_per_minute",
+    "weight",
+    "encrypted",
+)
+RATES = ("submissions_per_minute", "bytes_per_minute", "weight")  # Quotas whose usage is not shown.
+QUOTA_FIELDS = {
+    "jobs": "jobs",
+    "running": "running",
+    "schedules": "schedules",
+    "submissions": "submissions_per_minute",
+    "bytes": "bytes_per_minute",
+    "weight": "weight",
+}
+WORKERS_SHOWN = 10
+QUEUES_SHOWN = 10
+
+
+def add(verbs: Commands) -> None:
+    """Adds the subcommands to the parser."""
+    init = leaf(verbs, "init", run_init, "require API keys from now on, and print the first key")
+    init.add_argument("--name", help="the name of the key's owner")
+    init.add_argument(
+        "--grace",
+        type=seconds,
+        help="how long requests without a key may still submit and run jobs (1h if workers are "
+        "registered, else 0)",
+    )
+    ask(verbs, "status", run_status, "show whether keys are required, and which key you are using")
+    ask(verbs, "close", run_close, "end the grace period, so that every request needs a key")
+    ask(verbs, "list", run_list, "list the keys")
+    create = leaf(verbs, "create", run_create, "create a key and print it")
+    create.add_argument("name", help="the name of the key's owner")
+    create.add_argument("--role", choices=ROLES, required=True)
+    create.add_argument(
+        "--tenant",
+        help=(
+            "restrict the key to this tenant, which has its own namespace and cannot see other "
+            "tenants"
+        ),
+    )
+    create.add_argument("--queues", help="restrict the key to these queues, separated by commas")
+    create.add_argument(
+        "--expires", type=seconds, help="how long the key is valid, e.g. 90d (no expiry)"
+    )
+    create.add_argument(
+        "--payloads",
+        choices=("yes", "no"),
+        help=("whether the key may see payloads, outputs and logs (no for viewers and operators)"),
+    )
+    ask(verbs, "tenants", run_tenants, "list the tenants with their quotas and usage")
+    quotas = ask(verbs, "quotas", run_quotas, "show a tenant's quotas, or change the given ones")
+    quotas.add_argument("tenant")
+    for name, kind, message in (
+        (
+            "jobs",
+            _number,
+            "the maximum number of pending jobs; for every quota, none means no limit",
+        ),
+        ("running", _number, "the maximum number of running jobs; further jobs wait"),
+        ("schedules", _number, "the maximum number of schedules"),
+        (
+            "submissions",
+            _number,
+            "submission requests per key and minute; a batch counts as one (1000)",
+        ),
+        ("bytes", size, "submitted bytes per minute, such as 50MB"),
+        ("weight", _number, "the tenant's relative share of shared workers (1)"),
+    ):
+        quotas.add_argument(
+            f"--{name}", type=_or_none(kind), default=argparse.SUPPRESS, help=message
+        )
+    encrypt = leaf(
+        verbs, "encrypt", run_encrypt, "encrypt the payloads, outputs and logs of a tenant's jobs"
+    )
+    encrypt.add_argument("--off", action="store_true", help="stop encrypting new data")
+    delete = ask(
+        verbs, "delete", run_delete, "delete a tenant: its keys, secrets, settings and jobs"
+    )
+    for parser in (encrypt, delete):
+        parser.add_argument("tenant")
+    rotate = leaf(verbs, "rotate", run_rotate, "replace a key's secret, and print the new one")
+    rotate.add_argument(
+        "--overlap", type=seconds, default=86_400.0, help="how long the old secret stays valid (1d)"
+    )
+    login.add(verbs)
+    revoke = ask(verbs, "revoke", run_revoke, "revoke a key immediately")
+    for parser in (rotate, revoke):
+        parser.add_argument("id", help="the key's id, as `quorate access list` shows it")
+
+
+def _or_none(kind: Callable[[str], int]) -> Callable[[str], int | None]:
+    return lambda text: None if text == "none" else kind(text)
+
+
+def _number(text: str) -> int:
+    if not text.isdecimal() or int(text) == 0:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a valid limit: give a number of at least 1, or none"
+        )
+    return int(text)
+
+
+def run_init(args: Namespace) -> int:
+    """Runs `quorate access init`."""
+    made = with_client(args, lambda client: client.access.init(name=args.name, grace=args.grace))
+    print_key(args, made)
+    if made.grace_until is not None:
+        _note(
+            f"until {made.grace_until:%Y-%m-%d %H:%M} UTC requests without a key may "
+            "still submit and run jobs: give workers and clients keys by then, or end "
+            "this grace period earlier with `quorate access close`"
+        )
+    if made.workers:
+        more = " ..." * (len(made.workers) > WORKERS_SHOWN)
+        _note(
+            f"connected without a key: {', '.join(made.workers[:WORKERS_SHOWN])}{more}; "
+            "`quorate workers list` shows which workers still have none"
+        )
+    _note(
+        "use the key as QUORATE_KEY or with --key-file; `quorate access create` creates more keys"
+    )
+    return 0
+
+
+async def run_status(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate access status`."""
+    return item(await client.access.status())
+
+
+async def run_close(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate access close`."""
+    view = await client.access.close()
+    return done("the grace period has ended: every request now needs a key", view)
+
+
+async def run_list(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate access list`."""
+    return rows(await client.access.keys(), COLUMNS)
+
+
+def run_create(args: Namespace) -> int:
+    """Runs `quorate access create`."""
+    queues = [] if args.queues is None else [part.strip() for part in args.queues.split(",")]
+    if not all(queues):
+        raise UsageError(f"--queues has an empty name: {args.queues!r}")
+    sees = None if args.payloads is None else args.payloads == "yes"
+    made = with_client(
+        args,
+        lambda client: client.access.create(
+            args.name,
+            args.role,
+            tenant=args.tenant,
+            queues=queues,
+            payloads=sees,
+            expires=args.expires,
+        ),
+    )
+    return print_key(args, made)
+
+
+async def run_tenants(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate access tenants`."""
+    found = plain(await client.access.tenants())
+    shown = [
+        {
+            **tenant,
+            **{f"{name}_max": tenant["quotas"][name] for name in ("jobs", "running", "schedules")},
+            **{name: tenant["quotas"][name] for name in RATES},
+        }
+        for tenant in found
+    ]
+    return rows(shown, TENANT_COLUMNS)
+
+
+async def run_quotas(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate access quotas`. Quotas that are not given stay unchanged."""
+    from msgspec.structs import replace
+
+    named = {
+        field: getattr(args, name) for name, field in QUOTA_FIELDS.items() if hasattr(args, name)
+    }
+    view = await client.access.tenant(args.tenant)
+    if named:
+        view = await client.access.set_quotas(args.tenant, replace(view.quotas, **named))
+    return item(view)
+
+
+def run_encrypt(args: Namespace) -> int:
+    """Runs `quorate access encrypt`."""
+    enabled = not args.off
+    left = with_client(args, lambda client: client.access.encrypt(args.tenant, enabled=enabled))
+    message = (
+        f"payloads of {args.tenant} are {'encrypted' if enabled else 'unencrypted'} from now on"
+    )
+    print_done(args, message, {"name": args.tenant, "enabled": enabled})
+    if left:
+        names = ", ".join(left[:QUEUES_SHOWN]) + ", ..." * (len(left) > QUEUES_SHOWN)
+        complain(
+            f"still unencrypted: {names}; to encrypt a queue with a dot in its name, run "
+            "`quorate access encrypt` with the part before the dot"
+        )
+    return 0
+
+
+async def run_delete(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate access delete`."""
+    await client.access.delete_tenant(args.tenant)
+    message = (
+        f"tenant {args.tenant} is deleted: if its payloads were encrypted, remove its "
+        "line from encryption_key_file, so that they cannot be recovered from a backup"
+    )
+    return done(message, {"name": args.tenant, "deleted": True})
+
+
+def run_rotate(args: Namespace) -> int:
+    """Runs `quorate access rotate`."""
+    made = with_client(args, lambda client: client.access.rotate(args.id, overlap=args.overlap))
+    return print_key(args, made)
+
+
+async def run_revoke(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate access revoke`."""
+    await client.access.revoke(args.id)
+    return done(f"key {args.id} is revoked", {"id": args.id, "revoked": True})
+
+
+def print_key(args: Namespace, made: NewKey) -> int:
+    """Prints a new key. Only the key goes to stdout, so that it can be redirected to a file."""
+    if getattr(args, "json", False):
+        print_item(args, plain(made))
+        return 0
+    print(made.key, flush=True)
+    _note(f"key {made.id} of role {made.role} for {made.name}; it is shown only now")
+    return 0
+
+
+def _note(text: str) -> None:
+    print(text, file=sys.stderr)

@@ -1,0 +1,260 @@
+"""`quorate cluster`: status, membership, leadership, overload and clock of the cluster."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Awaitable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from ...errors import Conflict, HistoryAtRisk
+from .. import backup
+from ..options import Commands, UsageError, option, seconds
+from ..output import (
+    complain,
+    print_item,
+    print_records,
+    print_rows,
+    wants_json,
+)
+from ..request_commands import Shown, ask, done, item, plain, rows
+from . import upgrade
+
+if TYPE_CHECKING:
+    from ...clients.client import Client
+    from ...clients.views import ClockCorrectionView
+
+MEMBER_COLUMNS = ("id", "standing", "role", "connected", "match_index", "http")
+PEER_COLUMNS = ("id", "skew_seconds", "round_trip_ms", "age_seconds", "refused", "releases")
+
+
+def add(verbs: Commands) -> None:
+    """Adds the subcommands to the parser."""
+    ask(verbs, "status", run_status, "show the members, the leader and the Raft term")
+    transfer = ask(verbs, "transfer", run_transfer, "hand leadership to another node")
+    option(
+        transfer,
+        "--to",
+        scope="transfer",
+        help="the new leader (the most up-to-date follower)",
+    )
+    ask(verbs, "members", run_members, "list the members, and whether each is a voter or a learner")
+    add = ask(verbs, "add", run_add, "add a node, and wait until it is a voter")
+    add.add_argument("id", help="host:port under which the other nodes reach it")
+    option(add, "--learner", scope="add", action="store_true", help="add a non-voting replica")
+    remove = ask(verbs, "remove", run_remove, "remove a node permanently")
+    remove.add_argument("id")
+    replace = ask(
+        verbs, "replace", run_replace, "add a node, wait until it is a voter, then remove another"
+    )
+    replace.add_argument("old", help="the member to remove, whether or not it is running")
+    replace.add_argument("new", help="the node to add; start it with --join")
+    for parser, what in (
+        (add, "how long the node may take to catch up"),
+        (remove, "give up if copying the node's finished jobs to the others stalls for this long"),
+        (
+            replace,
+            "give up if the new node's catch-up, or copying the finished jobs, stalls for "
+            "this long",
+        ),
+    ):
+        option(
+            parser,
+            "--timeout",
+            scope="members",
+            type=seconds,
+            default=60.0,
+            help=f"{what}, e.g. 90 or 5m (60)",
+        )
+    for parser in (remove, replace):
+        option(
+            parser,
+            "--force",
+            scope="members",
+            action="store_true",
+            help="remove the node even if finished jobs that only it has are lost",
+        )
+    upgrade.add(verbs)
+    backup.taking(ask(verbs, "backup", backup.run_take, "take a backup of the running cluster"))
+    busy = ask(verbs, "overload", run_overload, "show or set the leader's load shedding stage")
+    option(
+        busy,
+        "--stage",
+        scope="overload",
+        choices=("auto", "0", "1", "2", "3"),
+        help=(
+            "force a stage: 1 holds back priorities 8 to 10, 2 also slows queries of "
+            "finished jobs, 3 refuses new jobs; auto lets the leader decide"
+        ),
+    )
+    clock = ask(
+        verbs, "clock", run_clock, "show the leader's clock and the clock skew of the other nodes"
+    )
+    option(
+        clock,
+        "--accept",
+        scope="clock",
+        action="store_true",
+        help="accept the leader's wall clock, although the cluster has rejected it",
+    )
+    option(
+        clock,
+        "--correct",
+        scope="clock",
+        action="store_true",
+        help="if the cluster's time ran ahead, set it back to the leader's wall clock",
+    )
+    option(
+        clock,
+        "--dry-run",
+        scope="clock",
+        action="store_true",
+        help="with --correct: show the correction, and change nothing",
+    )
+
+
+async def run_status(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster status`."""
+    view = await client.transport.json("GET", "/v1/cluster")
+    return item(view) if wants_json(args) else partial(_print_status, view)
+
+
+def _print_status(view: Mapping[str, Any], args: Namespace) -> None:
+    tables = {name: value for name, value in view.items() if _is_table(value)}
+    inner = {name: value for name, value in view.items() if isinstance(value, Mapping)}
+    print_item(args, {k: v for k, v in view.items() if k not in tables and k not in inner})
+    for name, values in inner.items():
+        print(f"\n{name}:")
+        print_item(args, values)
+    for name, items in tables.items():
+        print(f"\n{name}:")
+        print_records(items)
+
+
+def _is_table(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(i, dict) for i in value)
+
+
+async def run_members(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster members`."""
+    found = await client.transport.json("GET", "/v1/cluster/members")
+    return rows(found["members"], MEMBER_COLUMNS)
+
+
+async def run_add(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster add`."""
+    try:
+        await client.members.add(args.id, learner=args.learner)
+    except Conflict as error:
+        if error.code != "already_member":
+            raise
+    standing = "learner"
+    if not args.learner:
+        found = await client.members.wait_voting(args.id, args.timeout, on_silence=complain)
+        standing = found.standing
+    return done(f"{args.id} is a {standing}", {"id": args.id, "standing": standing})
+
+
+async def run_remove(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster remove`."""
+    removal = client.members.remove(args.id, timeout=args.timeout, on_risk=UpgradeProgress())
+    await _or_by_force(args, client, args.id, removal)
+    return done(f"removed {args.id}", {"id": args.id, "removed": True})
+
+
+async def run_replace(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster replace`."""
+    removal = client.members.replace(
+        args.old, args.new, args.timeout, on_risk=UpgradeProgress(), on_silence=complain
+    )
+    await _or_by_force(args, client, args.old, removal)
+    return done(f"{args.new} replaces {args.old}", {"added": args.new, "removed": args.old})
+
+
+async def _or_by_force(
+    args: Namespace, client: Client, member_id: str, removal: Awaitable[object]
+) -> None:
+    """Awaits the removal. With --force, removes the member even if finished jobs are lost, and
+    reports the loss."""
+    try:
+        await removal
+    except HistoryAtRisk as risk:
+        if not args.force:
+            raise
+        complain(f"removed by force: {risk}")
+        await client.members.remove(member_id, force=True)
+
+
+class UpgradeProgress:
+    """Prints on stderr the progress of copying a leaving member's history to the other nodes."""
+
+    def __init__(self) -> None:
+        self._entries = self._percent = 0
+
+    def __call__(self, risk: HistoryAtRisk) -> None:
+        if not self._entries:
+            self._entries = risk.entries
+            complain(f"waiting: {risk}")
+        percent = 100 * (self._entries - risk.entries) // max(self._entries, 1)
+        if percent > self._percent:
+            self._percent = percent
+            complain(f"the other nodes have fetched {percent} % of the history")
+
+
+async def run_transfer(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster transfer`."""
+    answer = await client.transfer_leadership(args.to)
+    leader = answer.get("leader") or answer.get("leader_id")
+    if isinstance(leader, Mapping):
+        leader = leader.get("id") or leader.get("http")
+    return done(f"leader is {leader}" if leader else "leadership handed over", answer)
+
+
+async def run_overload(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster overload`."""
+    if args.stage is None:
+        return item(await client.overload.get())
+    return item(await client.overload.set(None if args.stage == "auto" else int(args.stage)))
+
+
+async def run_clock(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster clock`."""
+    if args.correct:
+        return await _correct_clock(client, args)
+    if args.dry_run:
+        raise UsageError("--dry-run requires --correct")
+    if args.accept:
+        view = plain(await client.clock.accept())
+    else:
+        level = client.transport.consistency or "leader"
+        view = plain(await client.clock.get(consistency=level))
+    return item(view) if wants_json(args) else partial(_print_clock, view)
+
+
+def _print_clock(view: dict[str, Any], args: Namespace) -> None:
+    peers = view.pop("peers")
+    print_item(args, view)
+    if peers:
+        print()
+        print_rows(args, peers, PEER_COLUMNS)
+
+
+async def _correct_clock(client: Client, args: Namespace) -> Shown:
+    if args.accept:
+        raise UsageError("--correct already accepts the clock: omit --accept")
+    view = await client.clock.correct(dry_run=args.dry_run)
+
+    def show(args: Namespace) -> None:
+        if not wants_json(args):
+            print(_correction(view))
+        print_item(args, plain(view))
+
+    return show
+
+
+def _correction(view: ClockCorrectionView) -> str:
+    if view.corrected:
+        return f"time was set back by {view.ahead_seconds:.0f} s"
+    if view.dry_run and view.ahead_seconds:
+        return f"time would be set back by {view.ahead_seconds:.0f} s"
+    return "nothing to set back: the cluster's time matches the leader's clock"

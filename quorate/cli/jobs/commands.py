@@ -1,0 +1,359 @@
+"""`quorate jobs`: inspect, change, cancel and retry jobs."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from argparse import Namespace
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from ...clients.connection.retry_conflicts import or_done
+from ...clients.connection.url_paths import path_of
+from ..bulk_actions import do_each
+from ..countdown import goes_on, is_watched, yes_option
+from ..options import Commands, UsageError, command, json_value, leaf, option, seconds, with_client
+from ..output import (
+    complain,
+    money,
+    print_done,
+    print_item,
+    print_json,
+    print_rows,
+    wants_json,
+    whole_output,
+)
+from ..pagination import first_of
+from ..progress import progress
+from ..request_commands import Shown, ask, item, rows
+from ..undo import bulk_undo_hint, undo_hint_after_interrupt, way_back
+from . import clones, steps
+from .job_options import (
+    NOTES,
+    metadata_option,
+    needs_of,
+    needs_options,
+    notes_of,
+    notes_options,
+    release_of,
+)
+
+if TYPE_CHECKING:
+    from ...clients.client import Client
+    from ...clients.views import JobView
+
+CHANGES = {
+    "--payload": "JSON, or - to read it from stdin",
+    "--queue": "move the job to this queue",
+    "--priority": "1..10, or critical, high, normal, low",
+    "--delay": "start after this delay from now, e.g. 30 or 5m",
+    "--run-at": "RFC 3339 time to run at",
+    "--max-retries": "the maximum number of retries after the first attempt",
+    "--timeout": "the time limit of each attempt, e.g. 30 or 5m",
+}
+FILTERS = {
+    "cancel": ("queue", "name", "tag", "status", "schedule", "older-than"),
+    "retry": ("queue", "name", "tag", "schedule", "older-than"),
+}
+UNDO = "X-Quorate-Undo"
+LISTED = ("status", "queue", "name", "tag")
+COLUMNS = ("job_id", "name", "queue", "status", "reason", "attempt", "created_at", "error_message")
+
+
+def add(verbs: Commands) -> None:
+    """Adds the subcommands to the parser."""
+    listing = ask(verbs, "list", run_list, "list jobs")
+    for name in LISTED:
+        option(listing, f"--{name}", scope="list", help=f"only jobs with this {name}")
+    metadata_option(listing, "only jobs with this metadata, e.g. order=42", "list")
+    option(
+        listing,
+        "--description",
+        scope="list",
+        help="only jobs whose description contains these words",
+    )
+    option(
+        listing,
+        "--limit",
+        scope="list",
+        type=int,
+        default=50,
+        help="the maximum number of rows (50)",
+    )
+    show = ask(verbs, "show", run_show, "show the details of a job")
+    cancel = leaf(verbs, "cancel", run_cancel, "cancel jobs, and stop them if they are running")
+    retry = leaf(verbs, "retry", run_retry, "run failed jobs again")
+    logs = leaf(verbs, "logs", run_logs, "print the stored log of each attempt")
+    live = "stream new lines until the job ends"
+    option(logs, "--follow", scope="logs", action="store_true", help=live, short="-f")
+    timeline = ask(verbs, "timeline", run_timeline, "list the events of a job")
+    why = leaf(
+        verbs, "why", run_why, "explain what a job is waiting for, or why it ran when it did"
+    )
+    for verb, parser in (("cancel", cancel), ("retry", retry)):
+        parser.add_argument("ids", nargs="*", metavar="id")
+        for name in FILTERS[verb]:  # No environment variables: a filter must be explicit.
+            what = "older than this, e.g. 2h" if name == "older-than" else f"with this {name}"
+            parser.add_argument(f"--{name}", help=f"instead of ids: all jobs {what}")
+        metadata_option(parser, "instead of ids: all jobs with this metadata")
+        parser.add_argument(
+            "--description", help="instead of ids: all jobs whose description contains these words"
+        )
+        parser.add_argument("--dry-run", action="store_true", help="only count the matching jobs")
+    yes_option(cancel)
+    from_step = (
+        "rerun from this step, and keep the steps that ended before it began; see `jobs steps`"
+    )
+    retry.add_argument("--from", dest="from_step", metavar="STEP", help=from_step)
+    retry.add_argument("--release", help="with ids: run on workers of this release (any release)")
+    steps.failed_steps_option(retry)
+    steps.add(verbs)
+    clones.add(verbs)
+    change = leaf(verbs, "change", run_change, "change a job before it runs")
+    for parser in (show, logs, timeline, why, change):
+        parser.add_argument("id")
+    for flag, text in CHANGES.items():
+        change.add_argument(flag, help=text, type=int if flag == "--max-retries" else str)
+    needs_options(change)
+    notes_options(change)
+
+
+def add_why(parser: argparse.ArgumentParser) -> None:
+    """Adds `quorate why`, the short form of `quorate jobs why`."""
+    command(parser, run_why).add_argument("id")
+
+
+def run_change(args: argparse.Namespace) -> int:
+    """Runs `quorate jobs change`."""
+    priority: Any = args.priority
+    options = {
+        "payload": None if args.payload is None else json_value(args.payload),
+        "queue": args.queue,
+        "priority": int(priority) if priority is not None and priority.isdigit() else priority,
+        "delay": args.delay,
+        "run_at": args.run_at,
+        "max_retries": args.max_retries,
+        "timeout": args.timeout,
+        **needs_of(args),
+        **notes_of(args),
+    }
+    flags: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
+    if not flags:
+        raise UsageError(f"say what to change: {', '.join(CHANGES)}, --keys, --resource ...")
+
+    async def change(client: Client) -> JobView:
+        try:
+            return await client.jobs.change(args.id, **flags)
+        except ValueError as error:
+            raise UsageError(str(error)) from error
+
+    view = with_client(args, change)
+    print_done(args, f"job {view.job_id} is changed", {"job_id": view.job_id})
+    return 0
+
+
+def run_why(args: argparse.Namespace) -> int:
+    """Runs `quorate jobs why`."""
+    found = _get(args, path_of("jobs", args.id, "why"))
+    if wants_json(args):
+        print_item(args, found)
+        return 0
+    print(f"job {found['job_id']} is {found['status']}: {' '.join(found['explanation'].split())}")
+    advice = {"yours": "you can change this", "operator": "an operator must change it"}
+    for each in found["obstacles"]:
+        if each["class"] in advice:
+            print(f"  {each['gate']}: {advice[each['class']]}")
+    estimate = found["estimated_start"]
+    if estimate:
+        print(f"  estimated start: about {estimate['p50']}, probably before {estimate['p90']}")
+    return 0
+
+
+async def run_list(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate jobs list`."""
+    filters: dict[str, Any] = {name: getattr(args, name) for name in (*LISTED, *NOTES)}
+    items = await first_of(client, "/v1/jobs", filters, args.limit)
+    return rows(items, COLUMNS)
+
+
+def _get(args: argparse.Namespace, path: str) -> Any:
+    return with_client(args, lambda client: client.transport.json("GET", path))
+
+
+async def run_show(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate jobs show`."""
+    job = await client.transport.json("GET", path_of("jobs", args.id))
+    if "output" in job:
+        job["output"] = await whole_output(client, job["output"])
+    if (cost := job.get("cost")) and not wants_json(args):
+        job["cost"] = f"{money(cost['micros'])}, of which {money(cost['waste_micros'])} wasted"
+        job["used"] = [_used(each) for each in cost["used"]]
+    return item(job)
+
+
+def _used(attempt: Mapping[str, Any]) -> str:
+    text = f"attempt {attempt['attempt']}: {attempt['cpu_seconds']:.3f} s of CPU time"
+    memory = attempt["memory_bytes"]
+    return text if memory is None else f"{text} and {memory / 1e6:.1f} MB"
+
+
+def run_logs(args: argparse.Namespace) -> int:
+    """Runs `quorate jobs logs`."""
+    if args.follow:
+        return with_client(args, lambda client: _follow(args, client))
+    items = _get(args, path_of("jobs", args.id, "logs"))["items"]
+    if wants_json(args):
+        print_rows(args, items, ())
+        return 0
+    for each in items:
+        if len(items) > 1:
+            print(f"--- attempt {each.get('attempt')}")
+        print(each["text"])
+    return 0
+
+
+async def _follow(args: argparse.Namespace, client: Client) -> int:
+    """Streams the job's log until it ends. Returns 0 if the job completed, and 1 otherwise."""
+    attempt, is_json = 1, wants_json(args)
+    async for event in client.jobs.events(args.id):
+        if event.kind == "log":
+            if is_json:
+                print_json({"attempt": event.attempt, "text": event.text})
+            else:
+                if event.attempt != attempt:
+                    attempt = event.attempt
+                    print(f"--- attempt {attempt}")
+                print(event.text)
+            sys.stdout.flush()
+        elif event.job is not None and event.status != "completed":
+            complain(f"job {args.id} {event.status}: {event.job.error_message or ''}".rstrip(": "))
+            return 1
+    return 0
+
+
+async def run_timeline(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate jobs timeline`."""
+    found = await client.transport.json("GET", path_of("jobs", args.id, "timeline"))
+    return rows(found["events"], ("at", "event", "attempt", "worker_id", "detail"))
+
+
+async def _act_on_all(
+    client: Client,
+    verb: str,
+    chosen: dict[str, Any],
+    result: dict[str, Any],
+    tell: Callable[[int], None],
+) -> None:
+    """Cancels or retries all matching jobs, up to ten thousand per request. Records the count and
+    the undo id in `result`."""
+    more = True
+    while more:
+        body = chosen | ({"undo": result["undo"]} if "undo" in result else {})
+        path = f"/v1/jobs/{verb}"  # Not retried: only the lost response has the count.
+        answer = await client.transport.json(
+            "POST", path, body, replayable=False, answer_seconds=60.0
+        )
+        refused = [item for item in answer["items"] if not item["ok"]]
+        done = len(answer["items"]) - len(refused)
+        result["count"] += done
+        if answer.get("undo"):
+            result.setdefault("undo", answer["undo"])
+        tell(result["count"])
+        # A refused cancellation no longer matches, but a refused dead letter would match again.
+        more = answer["more"] and (done > 0 or verb == "cancel")
+        if answer["more"] and not more:
+            complain(
+                f"stopped before the remaining jobs, because all {len(refused)} jobs of a "
+                f"batch were refused: {refused[0]['detail']}"
+            )
+        elif verb == "retry" and not more:
+            steps.explain_refusals(refused)
+
+
+def run_cancel(args: argparse.Namespace) -> int:
+    """Runs `quorate jobs cancel`."""
+    return _act(args, "cancel", "cancelled")
+
+
+def run_retry(args: argparse.Namespace) -> int:
+    """Runs `quorate jobs retry`."""
+    if args.from_step is not None:
+        names = [*FILTERS["retry"], *NOTES]
+        is_filter = any(getattr(args, name.replace("-", "_")) for name in names)
+        return steps.retry_from(args, "" if is_filter else args.from_step)
+    if args.release is not None and not args.ids:
+        raise UsageError("--release requires job ids")
+    return _act(args, "retry", "retried")
+
+
+def _act(args: argparse.Namespace, verb: str, past: str) -> int:
+    """Cancels or retries the jobs with the given ids, or all jobs that match the filter."""
+    flags = {name: getattr(args, name.replace("-", "_")) for name in FILTERS[verb]} | notes_of(args)
+    # Probably an unset shell variable. Ignoring it would match too many jobs.
+    if "" in flags.values():
+        empty = next(name for name, value in flags.items() if value == "")
+        raise UsageError(f"--{empty} is empty: give a value, or omit the flag")
+    wanted: dict[str, Any] = {name: value for name, value in flags.items() if value is not None}
+    if bool(wanted) == bool(args.ids):
+        filters = ", --".join([*FILTERS[verb], *NOTES])
+        raise UsageError(f"give either job ids or a filter: --{filters}")
+    if "schedule" in wanted:
+        wanted["schedule_id"] = wanted.pop("schedule")
+    if "older-than" in wanted:
+        wanted["older_than_seconds"] = seconds(wanted.pop("older-than"))
+    if args.dry_run or (verb == "cancel" and wanted and is_watched(args)):
+        body: dict[str, Any] = {"filter": wanted} if wanted else {"ids": args.ids}
+        body |= {"dry_run": True, **steps.failed_steps_of(args)}
+        answer = with_client(args, lambda c: c.transport.json("POST", f"/v1/jobs/{verb}", body))
+        count, more = len(answer["items"]), answer["more"]
+        jobs = f"{'more than ' * more}{count} jobs"
+        if args.dry_run or not goes_on(f"{verb} {jobs}"):
+            print_done(args, f"{jobs} match; nothing was changed", {"count": count, "more": more})
+            return 0 if args.dry_run else 1
+    if wanted:
+        result: dict[str, Any] = {"count": 0}
+        with progress(lambda: undo_hint_after_interrupt(result.get("undo"))) as tell:
+            chosen = {"filter": wanted, **steps.failed_steps_of(args)}
+            with_client(args, lambda client: _act_on_all(client, verb, chosen, result, tell))
+        print_done(
+            args,
+            f"{past} {result['count']} jobs{bulk_undo_hint(args, result.get('undo'))}",
+            result,
+        )
+        return 0
+
+    asked = release_of(args) if verb == "retry" else None
+    asked = {**(asked or {}), **steps.failed_steps_of(args)} or None
+
+    async def act_on_each(client: Client) -> int:
+        from ...clients import payloads
+
+        undo = "0"
+
+        async def act(job_id: str) -> None:
+            path, transport = path_of("jobs", job_id), client.transport
+
+            async def change() -> Any:
+                nonlocal undo
+                body = None if asked is None else payloads.encode(asked)
+                answer = await transport.request(
+                    "POST", f"{path}/{verb}", body, headers={UNDO: undo},
+                    replayable=verb == "cancel",
+                )  # fmt: skip
+                undo = answer.headers.get(UNDO, undo)
+                return answer.json()
+
+            view = await or_done(
+                change(),
+                lambda: transport.json("GET", path),
+                lambda job: job["status"] == "cancelled",
+            )
+            result = view if undo == "0" else view | {"undo": undo}
+            print_done(args, f"{past} job {view.get('job_id', job_id)}", result)
+
+        code = await do_each("job", args.ids, act)
+        if undo != "0" and not wants_json(args):
+            print(way_back(undo).strip())
+        return code
+
+    return with_client(args, act_on_each)

@@ -1,0 +1,34 @@
+"""Runs a server module like `python -m MODULE`, but exits without a traceback on Ctrl-C.
+
+The module may run for long next to a live node. It therefore runs at low CPU priority, and exits
+when its parent process does.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import signal
+import sys
+from types import FrameType
+
+from quorate.cli.processes.parent_death import end_with
+
+NICE = 10
+
+
+def _leave(number: int, frame: FrameType | None) -> None:
+    """Exits through SystemExit, so that cleanup such as removing temporary folders still runs."""
+    sys.exit(128 + number)
+
+
+if __name__ == "__main__":
+    wanted = sys.argv.pop(1)
+    if hasattr(os, "nice"):
+        os.nice(NICE)
+    signal.signal(signal.SIGTERM, _leave)
+    end_with(os.getppid(), signal.SIGTERM)
+    try:
+        runpy.run_module(wanted, run_name="__main__", alter_sys=True)
+    except KeyboardInterrupt:
+        sys.exit(130)

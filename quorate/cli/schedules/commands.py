@@ -1,0 +1,204 @@
+"""`quorate schedules`: inspect and operate existing schedules. `define` has the subcommands that
+create and change them, and `forecast` has the previews."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from ... import extend
+from ...clients.connection.url_paths import path_of
+from ..options import Commands, leaf, moment, option, with_client
+from ..output import print_done, print_item, wants_json
+from ..pagination import all_of
+from ..request_commands import Shown, ask, done, item, rows
+from ..undo import way_back
+from . import define, flags, forecast
+
+if TYPE_CHECKING:
+    from ...clients.client import Client
+
+COLUMNS = ("schedule_id", "name", "when", "status", "next_run", "running", "recent")
+SHOWN_FIRST = (
+    *("schedule_id", "name", "status", "ended_reason", "note", "explanation", "next_run"),
+    *("last_run", "running", "run_count", "skipped_count"),
+)
+RUN_COLUMNS = ("job_id", "nominal_at", "status", "attempt", "started_at", "finished_at")
+EVENT_COLUMNS = ("at", "kind", "count", "text")
+PAGE = 200
+MARKS = {"completed": ".", "failed": "F", "cancelled": "c", "skipped": "s"}
+LEGEND = "recent: . completed  F failed  c cancelled  s skipped  > running"
+
+
+def add(verbs: Commands) -> None:
+    """Adds the subcommands to the parser."""
+    ask(verbs, "list", run_list, "list schedules, with a mark for each of the last runs")
+    show = ask(verbs, "show", run_show, "show the details of a schedule")
+    pause = ask(verbs, "pause", run_pause, "pause a schedule until it is resumed")
+    resume = ask(
+        verbs, "resume", run_resume, "resume a schedule, starting with its next future run"
+    )
+    trigger = leaf(verbs, "trigger", run_trigger, "run a schedule once, now")
+    runs = ask(verbs, "runs", run_runs, "list a schedule's jobs, newest first")
+    timeline = ask(
+        verbs,
+        "timeline",
+        run_timeline,
+        "list a schedule's events, including skipped runs and their reasons",
+    )
+    delete = ask(verbs, "delete", run_delete, "delete a schedule; its existing jobs stay")
+    for parser in (show, pause, resume, trigger, runs, timeline, delete):
+        parser.add_argument("id")
+    option(pause, "--note", scope="schedule", help="the reason, which is shown with the schedule")
+    for flag, more in flags.OVERRIDES:
+        option(trigger, flag, scope="trigger", **more)
+    option(
+        runs,
+        "--nominal",
+        scope="runs",
+        type=moment,
+        help="only the run that was scheduled for this RFC 3339 time",
+    )
+    for parser in (runs, timeline):
+        option(
+            parser,
+            "--limit",
+            scope="list",
+            type=int,
+            default=50,
+            help="the maximum number of rows (50)",
+        )
+    pruning = leaf(
+        verbs,
+        "prune",
+        run_prune,
+        "delete the schedules that an application's code no longer declares",
+    )
+    pruning.add_argument("app", help="module:name of the Scheduler that declared them")
+    define.add(verbs)
+    forecast.add(verbs)
+    extend.hook("schedules.import")(verbs)
+
+
+async def run_list(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules list`."""
+    items = await all_of(client, "/v1/schedules", limit=PAGE)
+    if not wants_json(args):
+        items = [{**item, "when": when(item), "recent": strip(item)} for item in items]
+    return rows(items, COLUMNS)
+
+
+def when(item: Mapping[str, Any]) -> str:
+    """Formats a schedule's trigger for a table cell."""
+    zone = item.get("timezone") or "UTC"
+    if item.get("schedule") is not None:
+        return str(item["schedule"]) + ("" if zone == "UTC" else f" {zone}")
+    if item.get("every_seconds") is not None:
+        return f"every {item['every_seconds']:g} s"
+    times = item.get("at")
+    if times:
+        return str(times[0]) + (f" +{len(times) - 1}" if len(times) > 1 else "")
+    return str(item.get("explanation") or "-")
+
+
+def strip(item: Mapping[str, Any]) -> str | None:
+    """Returns one character for each recent run, with the newest on the right."""
+    marks = [MARKS.get(each["outcome"], "?") for each in item.get("recent") or ()]
+    return "".join(marks) + ">" * min(item.get("running") or 0, 3) or None
+
+
+def run_prune(args: Namespace) -> int:
+    """Runs `quorate schedules prune`."""
+    from ...application import declaration_sync as declared
+    from ..processes.worker import load_app
+
+    app = load_app(args.app)
+    ids = with_client(args, lambda client: declared.prune(app, client))
+    text = (
+        f"deleted {', '.join(ids)}"
+        if ids
+        else f"nothing was deleted: all schedules of {app.name} are in its code"
+    )
+    print_done(args, text, {"deleted": ids})
+    return 0
+
+
+async def run_show(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules show`."""
+    found = await client.transport.json("GET", _path(args))
+    if wants_json(args):
+        return item(found)
+    shown = {name: found.get(name) for name in SHOWN_FIRST} | {"recent": strip(found)}
+    hidden = ("id", "job_id", "paused", *shown)
+    shown |= {name: value for name, value in found.items() if name not in hidden}
+
+    def show(args: Namespace) -> None:
+        print_item(args, shown)
+        if shown["recent"]:
+            print(LEGEND)
+
+    return show
+
+
+def _path(args: Namespace, *verbs: str) -> str:
+    """Returns the API path of the schedule that the command line names."""
+    return path_of("schedules", args.id, *verbs)
+
+
+async def run_pause(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules pause`."""
+    body = {"note": args.note} if args.note else {}
+    view = await client.transport.json("POST", _path(args, "pause"), body)
+    return done(f"paused schedule {args.id}", view)
+
+
+async def run_resume(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules resume`."""
+    view = await client.transport.json("POST", _path(args, "resume"), {})
+    left_out = view.get("left_out") or 0
+    text = f"resumed schedule {args.id}, next run {view.get('next_run') or 'none'}"
+    if left_out:
+        text += (
+            f"; the pause left out {left_out}{' or more' if view.get('more') else ''} runs from "
+            f"{view['left_out_first']} to {view['left_out_last']} (`backfill` makes up for them)"
+        )
+    return done(text, view)
+
+
+def run_trigger(args: Namespace) -> int:
+    """Runs `quorate schedules trigger`."""
+    body = flags.fields(args)
+    path = _path(args, "trigger")
+    view = with_client(
+        args, lambda client: client.transport.json("POST", path, body, replayable=False)
+    )
+    result = {
+        "started": f"submitted job {view['job_id']}",
+        "buffered": f"schedule {args.id}: the run waits until another one has ended",
+        "skipped": f"schedule {args.id}: the run is skipped, because another run has not ended",
+    }
+    print_done(args, result.get(view.get("outcome"), result["started"]), view)
+    return 0
+
+
+async def run_runs(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules runs`."""
+    params = {"nominal": args.nominal, "limit": args.limit}
+    answer = await client.transport.json("GET", _path(args, "runs"), params=params)
+    return rows(answer["items"], RUN_COLUMNS)
+
+
+async def run_timeline(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules timeline`."""
+    params = {"limit": args.limit}
+    answer = await client.transport.json("GET", _path(args, "timeline"), params=params)
+    return rows(answer["events"], EVENT_COLUMNS)
+
+
+async def run_delete(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules delete`."""
+    response = await client.transport.request("DELETE", _path(args))
+    undo = response.headers.get("X-Quorate-Undo")
+    result = {"schedule_id": args.id, "deleted": True, "undo": undo}
+    return done(f"deleted schedule {args.id}{way_back(undo)}", result)

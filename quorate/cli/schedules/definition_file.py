@@ -1,0 +1,90 @@
+"""Reads the TOML or JSON file of `schedules apply`.
+
+The file is validated as a whole. A key that would be ignored, or a misspelt table name, is rejected
+before anything is applied.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ...clients.durations import to_rfc3339, to_seconds
+from ..config_files import read_document
+from ..options import UsageError
+
+SEVERAL = "schedules"
+MOMENTS = ("start_at", "end_at", "anchor", "at")
+# Read-only fields that `schedules list` and `show` print with the definition.
+ANSWERED = frozenset({
+    "schedule_id", "job_id", "status", "ended_reason", "explanation", "version", "next_run",
+    "next_nominal", "last_run", "last_job_id", "run_count", "skipped_count", "running",
+    "running_jobs", "buffered", "recent", "created_at", "created_by",
+})  # fmt: skip
+
+
+def read_schedules(path: str) -> list[dict[str, Any]]:
+    """Returns the schedules of a file: one, or several under `schedules`. Raises UsageError."""
+    content = read_document(path)
+    if isinstance(content, dict) and content:
+        content = _of_table(path, content)
+    if not isinstance(content, list) or not all(isinstance(each, dict) for each in content):
+        raise UsageError(f"{path} holds no schedules: write one, or several under `{SEVERAL}`")
+    try:
+        return [_converted(_definition(each)) for each in content]
+    except ValueError as error:
+        raise UsageError(f"{path}: {error}") from error
+
+
+def _definition(each: dict[str, Any]) -> dict[str, Any]:
+    """Converts a line of `schedules list --json` to a definition. Other input is returned as is."""
+    if "schedule_id" not in each:
+        return each
+    fields = {
+        name: part for name, part in each.items() if name not in ANSWERED and part is not None
+    }
+    return {"id": each["schedule_id"], **fields}
+
+
+def _converted(value: Any, name: str = "") -> Any:
+    """Converts durations, times and windows from any format that the flags accept to the API's
+    format. Payloads stay unchanged. Raises ValueError."""
+    several = value if isinstance(value, list) else [value]
+    if name in ("windows", "blackouts") and all(isinstance(each, str) for each in several):
+        from ...clients.schedule_options import ranges
+
+        return ranges(value)
+    if isinstance(value, dict):
+        return {
+            key: part if key == "payload" else _converted(part, key) for key, part in value.items()
+        }
+    if isinstance(value, list):
+        return [_converted(part, name) for part in value]
+    if isinstance(value, str) and name.endswith("_seconds"):
+        return to_seconds(value)
+    if isinstance(value, str) and name in MOMENTS:
+        return to_rfc3339(value)
+    return value
+
+
+def _of_table(path: str, content: dict[str, Any]) -> Any:
+    nested = [name for name, value in content.items() if _is_tables(value)]
+    if SEVERAL not in content:
+        if misspelt := [name for name in nested if name.lower() in ("schedule", SEVERAL)]:
+            raise UsageError(
+                f"{path}: `{misspelt[0]}` is not a recognised list of schedules: name it "
+                f"`{SEVERAL}`"
+            )
+        return [content]
+    if beside := [name for name in content if name != SEVERAL]:
+        raise UsageError(
+            f"{path}: `{beside[0]}` is outside `{SEVERAL}` and would be ignored: "
+            + (f"name it `{SEVERAL}`" if beside[0] in nested else "write it into each schedule")
+        )
+    return content[SEVERAL]
+
+
+def _is_tables(value: Any) -> bool:
+    """Returns whether the value is a TOML table or an array of tables."""
+    return isinstance(value, dict) or (
+        isinstance(value, list) and bool(value) and all(isinstance(each, dict) for each in value)
+    )

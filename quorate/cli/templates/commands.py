@@ -1,0 +1,196 @@
+"""`quorate templates`: inspect, roll back, tag, share and delete stored templates."""
+
+from __future__ import annotations
+
+import shlex
+from argparse import Namespace
+from typing import TYPE_CHECKING, Any
+
+from ..options import Commands, option
+from ..output import complain, print_item, print_rows, wants_json
+from ..request_commands import Shown, ask, done, item, plain, rows
+from . import file_sync as define
+from . import instantiate as running
+from .planning import changed_lines
+
+if TYPE_CHECKING:
+    from ...clients.client import Client
+    from ...wire.templates import ActivatedTemplate, TemplateView
+
+COLUMNS = ("name", "kind", "active_version", "parameters", "tags", "description")
+HISTORY = ("at", "version", "active", "tags", "by", "reason")
+SCOPE = "templates"
+NEVER_CODE = (
+    "A rollback restores parameters and options, never code. If the task's code is at fault, "
+    "deploy the earlier release of its workers."
+)
+
+
+def add(verbs: Commands) -> None:
+    """Adds the subcommands to the parser."""
+    ask(verbs, "list", run_list, "list the templates")
+    show = ask(verbs, "show", run_show, "show one version of a template, by default the active one")
+    show.add_argument("name")
+    option(show, "--version", scope=SCOPE, help="a version number or tag", dest="of_version")
+    history = ask(verbs, "history", run_history, "show when each version was activated, and why")
+    history.add_argument("name")
+    diff = ask(verbs, "diff", run_diff, "compare two versions")
+    diff.add_argument("name")
+    diff.add_argument("before", nargs="?", help="number or tag (the one before the active one)")
+    diff.add_argument("after", nargs="?", help="number or tag (the active one)")
+    define.add(verbs)
+    restores = "restore the parameters and options of another version (never code)"
+    rollback = ask(verbs, "rollback", run_rollback, restores)
+    rollback.add_argument("name")
+    before = "number or tag (the one used before)"
+    rollback.add_argument("to", nargs="?", metavar="VERSION", help=before)
+    option(
+        rollback,
+        "--reason",
+        scope=SCOPE,
+        default="",
+        help="the reason, which is recorded in the history",
+    )
+    rollback.add_argument("--if-version", type=int, help="only if this version is the active one")
+    rollback.add_argument(
+        "--pending", action="store_true", help="also roll back waiting jobs and schedules"
+    )
+    rollback.add_argument(
+        "--replay-failed", action="store_true", help="rerun the jobs that failed in the meantime"
+    )
+    tag = ask(verbs, "tag", run_tag, "tag a version, which also keeps it from being discarded")
+    untag = ask(verbs, "untag", run_untag, "remove a tag")
+    for parser in (tag, untag):
+        parser.add_argument("name")
+        parser.add_argument("tag")
+    tag.add_argument("of", nargs="?", metavar="VERSION", help="number or tag (the active one)")
+    running.add(verbs)
+    share = ask(verbs, "share", run_share, "set which tenants may use a template")
+    share.add_argument("name")
+    share.add_argument(
+        "tenants",
+        nargs="*",
+        metavar="TENANT",
+        help="'*' for all tenants; give no tenant to stop sharing",
+    )
+    delete = ask(
+        verbs, "delete", run_delete, "delete a template; jobs and schedules created from it stay"
+    )
+    delete.add_argument("name")
+    delete.add_argument("--if-version", type=int, help="only if this version is the active one")
+
+
+async def run_list(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate templates list`."""
+    found = await client.templates.list()
+    if wants_json(args):
+        return rows(found, COLUMNS)
+    return rows([{**plain(each), "parameters": [*each.parameters]} for each in found], COLUMNS)
+
+
+async def run_show(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate templates show`."""
+    name, version = args.name, args.of_version
+    found = await (
+        client.templates.version(name, version) if version else client.templates.get(name)
+    )
+    if client.transport.hides_payloads:
+        complain("this key may not see payloads, so they are shown as null")
+    return item(found)
+
+
+async def run_history(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate templates history`."""
+    found = await client.templates.history(args.name)
+    if wants_json(args):
+        return item(found)
+    versions = {each.version: each for each in found.versions}
+    used = [
+        {**plain(each), "active": "active" if turn == 0 else None, "tags": _tags(versions, each)}
+        for turn, each in enumerate(found.activations)
+    ]
+    never = [
+        {**plain(each), "at": plain(each)["created_at"], "by": each.created_by, "active": "draft"}
+        for each in found.versions
+        if each.version not in {one.version for one in found.activations}
+    ]
+    found_rows = sorted([*used, *never], key=lambda row: row["at"] or "", reverse=True)
+    return lambda args: print_rows(args, found_rows, HISTORY)
+
+
+def _tags(versions: dict[int, Any], used: Any) -> list[str]:
+    found = versions.get(used.version)
+    return ["(forgotten)"] if found is None else found.tags
+
+
+async def run_diff(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate templates diff`."""
+    found = await client.templates.diff(args.name, args.before, args.after)
+
+    def show(args: Namespace) -> None:
+        if wants_json(args):
+            print_item(args, plain(found))
+            return
+        text = "nothing differs" if not found.changes else "differs"
+        print(f"template {found.name}, version {found.before} to {found.after}: {text}")
+        for line in changed_lines(found.changes):
+            print(f"    {line}")
+
+    return show
+
+
+async def run_rollback(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate templates rollback`."""
+    view = await client.templates.rollback(
+        args.name, args.to, reason=args.reason, if_version=args.if_version,
+        pending=args.pending, replay_failed=args.replay_failed,
+    )  # fmt: skip
+    for each in view.left:
+        complain(f"{each.kind} {each.id} keeps its version: {each.reason}")
+    text = f"template {args.name} is at version {view.active_version}{_also(args, view)}"
+    return done(f"{text}\n{NEVER_CODE}", view)
+
+
+def _also(args: Namespace, view: ActivatedTemplate) -> str:
+    text = ""
+    if args.pending:
+        text += f"; changed {view.jobs_changed} waiting jobs, {view.schedules_changed} schedules"
+    if args.replay_failed:
+        text += f"; {view.jobs_replayed} failed jobs run again"
+    if view.left_count:
+        text += f"; {view.left_count} keep their version"
+    if view.jobs_running:
+        again = f"quorate templates rollback {shlex.quote(args.name)} {view.version}"
+        text += (
+            f"\n{view.jobs_running} jobs of other versions are running and keep those "
+            f"versions: once they have ended, `{again} --replay-failed` reruns the ones "
+            "that failed"
+        )
+    return text
+
+
+async def run_tag(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate templates tag`."""
+    version = args.of or (await client.templates.get(args.name)).version
+    view: TemplateView = await client.templates.tag(args.name, args.tag, version)
+    return done(f"tag {args.tag} of template {args.name} is version {view.version}", view)
+
+
+async def run_untag(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate templates untag`."""
+    await client.templates.untag(args.name, args.tag)
+    data = {"name": args.name, "tag": args.tag, "deleted": True}
+    return done(f"template {args.name} has no tag {args.tag}", data)
+
+
+async def run_share(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate templates share`."""
+    view = await client.templates.share(args.name, *args.tenants)
+    text = ", ".join(view.shared_with) or "nobody else"
+    return done(f"template {args.name} may be used by {text}", view)
+
+
+async def run_delete(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate templates delete`."""
+    await client.templates.delete(args.name, if_version=args.if_version)
+    return done(f"template {args.name} is deleted", {"name": args.name, "deleted": True})

@@ -1,0 +1,50 @@
+"""The options that describe the jobs started by event rules and webhooks."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+from typing import TYPE_CHECKING, Any
+
+from .options import UsageError, json_value, option
+
+if TYPE_CHECKING:
+    from ..wire.triggered_jobs import StartedRequest
+
+
+def add_started(parser: ArgumentParser, scope: str) -> None:
+    option(
+        parser,
+        "--queue",
+        scope=scope,
+        help="the queue of the started jobs (the task's queue, or default)",
+    )
+    option(
+        parser, "--key", scope=scope, metavar="FIELD",
+        help="a payload field, e.g. customer; jobs with the same value start in order",
+    )  # fmt: skip
+    option(
+        parser, "--job", scope=scope, type=json_value, default={}, metavar="JSON",
+        help='further options of the started jobs, e.g. {"max_retries": 9}',
+    )  # fmt: skip
+
+
+def started(args: Namespace) -> StartedRequest:
+    """Builds the job description from the flags. Raises UsageError if they are invalid."""
+    import msgspec
+
+    from ..wire.triggered_jobs import TOLD, StartedRequest
+
+    if not isinstance(args.job, dict):
+        raise UsageError('--job takes an object, such as {"max_retries": 9}')
+    if args.job.keys() & {"payload", "command"}:
+        raise UsageError(f"--job: {TOLD}")
+    fields: dict[str, Any] = {**args.job, "name": args.task}
+    if args.queue is not None:
+        fields.setdefault("queue", args.queue)
+    if args.key is not None:
+        fields["key"] = args.key if args.key.startswith("/") else f"/{args.key}"
+    try:
+        # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
+        return msgspec.json.decode(msgspec.json.encode(fields), type=StartedRequest)
+    except msgspec.ValidationError as error:
+        raise UsageError(f"--job: {error}") from None

@@ -1,0 +1,108 @@
+"""The client side of deadlock detection.
+
+A job that waits for a job, a workflow or a lock reports the wait to the cluster after one second.
+The cluster rejects a wait that can never end because its target depends on the waiting job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
+
+from msgspec.structs import replace
+
+from ..errors import Conflict, Deadlock, QuorateError, TooManyWaiting, Unavailable, ValidationError
+from ..wire.workers import WaitsRequest
+from . import payloads
+from .connection.blocking import on_loop
+from .connection.url_paths import path_of
+from .current_job import CURRENT, RunningJob
+from .durations import Duration
+from .transport import Transport
+
+FIRST_SECONDS = 1.0  # most waits are over by then
+PAUSE_SECONDS_MAX = 60.0
+REFUSALS = (Deadlock.code, TooManyWaiting.code)
+
+# The owner names of the enclosing lock blocks.
+LOCK_OWNERS: ContextVar[tuple[str, ...]] = ContextVar("quorate_lock_owners", default=())
+
+_end_reports: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
+
+
+async def _report_wait(transport: Transport, context: RunningJob, body: WaitsRequest) -> None:
+    try:
+        await transport.request(
+            "PUT", path_of("jobs", context.job_id, "waits"), payloads.encode(body)
+        )
+    except ValidationError:
+        if not body.keeps_slot:
+            raise
+        # Older nodes lack this field.
+        await _report_wait(transport, context, replace(body, keeps_slot=False))
+
+
+@asynccontextmanager
+async def unless_endless(
+    transport: Transport, timeout: Duration | None, **awaited: str
+) -> AsyncIterator[None]:
+    """Reports the wait inside the block to the cluster, and interrupts it with a Conflict if the
+    cluster finds a deadlock. Does nothing outside a job, or if the wait has a timeout."""
+    get_context = CURRENT.get(None)
+    if get_context is None or timeout is not None:
+        yield
+        return
+    await on_loop()
+    limit, refusals, context = asyncio.timeout(None), list[Conflict](), get_context()
+    is_reported = False
+
+    async def report(*, is_over: bool = False) -> None:
+        body = WaitsRequest(
+            **awaited, lock_owners=[*LOCK_OWNERS.get()], attempt=context.attempt,
+            keeps_slot=context.keeps_slot, is_over=is_over,
+        )  # fmt: skip
+        await _report_wait(transport, context, body)
+
+    async def watch() -> None:
+        nonlocal is_reported
+        pause = FIRST_SECONDS
+        while True:
+            is_reported = True
+            try:
+                await report()
+            except Unavailable:
+                pass
+            except QuorateError as error:  # The attempt has ended, or the node is too old.
+                if isinstance(error, Conflict) and error.code in REFUSALS:
+                    refusals.append(error)
+                    limit.reschedule(0.0)
+                return
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, PAUSE_SECONDS_MAX)
+
+    async def report_end() -> None:
+        with suppress(QuorateError):
+            await report(is_over=True)
+
+    watching: list[asyncio.Task[None]] = []
+    loop = asyncio.get_running_loop()
+    timer = loop.call_later(FIRST_SECONDS, lambda: watching.append(loop.create_task(watch())))
+    try:
+        async with limit:
+            try:
+                yield
+            finally:
+                timer.cancel()
+                for task in watching:
+                    task.cancel()
+    except TimeoutError:
+        if refusals:
+            raise refusals[0] from None
+        raise
+    finally:
+        if is_reported and not refusals:
+            task = loop.create_task(report_end())
+            _end_reports.add(task)
+            task.add_done_callback(_end_reports.discard)

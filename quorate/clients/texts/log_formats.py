@@ -1,0 +1,56 @@
+"""The worker's log formats: plain text, or one JSON object per line with a UTC timestamp."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from ... import extend
+from . import safe_parts
+from .log_masking import hide_in_json
+
+TEXT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+# The standard attributes of a record. All others come from `extra=`.
+USUAL = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+
+
+class JsonLines(logging.Formatter):
+    """Formats log records as JSON with time, level, logger, message and the fields of `extra=`."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Returns the record as a single line of JSON, with secrets masked."""
+        time = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
+        line: dict[str, Any] = {
+            "time": time.replace("+00:00", "Z"),
+            "level": record.levelname,
+            "logger": record.name,
+            "message": record.getMessage(),
+        }
+        line |= {name: value for name, value in vars(record).items() if name not in USUAL}
+        if record.exc_info and record.exc_info[0] is not None:
+            line["exception"] = record.exc_text or self.formatException(record.exc_info)
+        if record.stack_info:
+            line["stack"] = record.stack_info
+        try:
+            return hide_in_json(msgspec.json.encode(line, enc_hook=str)).decode()
+        except UnicodeEncodeError:
+            parts = safe_parts(msgspec.to_builtins(line, enc_hook=str))
+            return hide_in_json(msgspec.json.encode(parts)).decode()
+
+
+def configure(level: int | str, *, is_json: bool) -> None:
+    """Sets up logging for a Quorate program, unless the application has already configured it."""
+    lines = logging.StreamHandler(sys.stderr)
+    lines.setFormatter(JsonLines() if is_json else logging.Formatter(TEXT))
+    if is_json:
+        lines.addFilter(extend.hook("logging.job_fields")(outside=None))
+    logging.basicConfig(level=level, handlers=[lines])
+
+
+def is_json() -> bool:
+    """Returns whether the root logger writes JSON lines."""
+    return any(isinstance(each.formatter, JsonLines) for each in logging.getLogger().handlers)

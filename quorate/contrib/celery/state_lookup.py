@@ -1,0 +1,299 @@
+"""Finds the job or record that decides the state of a task, and translates it into Celery's terms.
+
+`ids.py` explains how a task id leads to a job, and `records.py` where states are stored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...clients.connection import blocking
+from ...clients.views import JobView
+from ...errors import AccessDenied, Conflict, NotFound, ResultTimeout
+from . import progress, states
+from . import state_records as records
+from . import task_ids as ids
+from .exceptions import TaskRevokedError
+from .request import STATE, ending
+from .serialization import decode
+from .state_records import MOVED, State, Store
+
+if TYPE_CHECKING:
+    from .app import Celery
+
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.02, 1.0
+SEARCHES_MAX = 16  # The most results of a group that are polled by tag at a time.
+
+
+class Patience:
+    """The remaining time of a timeout."""
+
+    def __init__(self, seconds: float | None) -> None:
+        self._until = None if seconds is None else time.monotonic() + seconds
+
+    def left(self) -> float | None:
+        return None if self._until is None else max(self._until - time.monotonic(), 0.0)
+
+    def is_over(self) -> bool:
+        return self.left() == 0.0
+
+
+class Seen(msgspec.Struct):
+    """The state of a task at one time."""
+
+    state: str = states.PENDING
+    output: Any = None  # The return value, the exception, or the `meta` of a custom state.
+    traceback: str | None = None
+    name: str = ""
+    queue: str | None = None
+    worker: str | None = None
+    finished_at: Any = None
+    denied: AccessDenied | None = None  # The key may see only the state.
+
+    def value(self) -> Any:
+        if self.denied is not None:
+            raise self.denied
+        return self.output
+
+    def take(self, state: State) -> None:
+        self.state, self.output = state["state"], records.value_in(state)
+        self.traceback = state.get("traceback")
+
+
+class Lookup:
+    """Follows one task, for code without an event loop. `job_id` is the job it was sent as."""
+
+    def __init__(self, app: Celery, task_id: str, job_id: str | None = None) -> None:
+        self._app = app
+        self._id = task_id
+        self._job_id = job_id
+        self._ended: Seen | None = None
+
+    @property
+    def _store(self) -> Store:
+        return Store(self._app)
+
+    def _own_state(self) -> Seen | None:
+        """Celery stores a task's state before it calls the hooks. Here the state is stored when the
+        job ends, so the hooks get it from memory."""
+        if (request := ending(self._id)) is None:
+            return None
+        outcome = request.outcome
+        seen = Seen(outcome.state, name=request.task, worker=request.hostname)
+        seen.queue = (request.delivery_info or {}).get("routing_key")
+        if outcome.state == states.SUCCESS:
+            seen.output = decode(request.stored_result)
+        else:
+            cause = getattr(outcome.value, "exc", None) if outcome.state == states.RETRY else None
+            seen.output, seen.traceback = cause or outcome.value, outcome.info.traceback
+        if outcome.state != states.RETRY:
+            seen.finished_at = datetime.now(UTC)
+        return seen
+
+    def now(self) -> Seen:
+        if (own := self._own_state()) is not None:
+            return own
+        if self._ended is None:
+            seen = self._store.run(self._look())
+            if seen.state not in states.READY_STATES:
+                return seen
+            self._ended = seen
+        return self._ended
+
+    def end(self, timeout: float | None) -> Seen | None:
+        """Waits for a final state. Returns None after the timeout."""
+        if (own := self._own_state()) is not None and own.state != states.RETRY:
+            return own
+        if self._ended is None:
+            self._ended = self._store.run(self._wait(Patience(timeout)))
+        return self._ended
+
+    def traceback(self) -> str | None:
+        return self.now().traceback
+
+    async def _look(self) -> Seen:
+        return await self._seen(await self._find())
+
+    async def _wait(self, patience: Patience) -> Seen | None:
+        pause, client = FIRST_PAUSE_SECONDS, self._store.client
+        job = None
+        if self._job_id is not None:
+            with suppress(ResultTimeout, NotFound):
+                job = await client.handle(self._job_id).wait(patience.left())
+        while True:
+            job = job or await self._find()
+            if job is not None and not job.finished and job.name != STATE:
+                try:
+                    job = await client.handle(job.job_id).wait(patience.left())
+                except ResultTimeout:
+                    return None
+                except NotFound:
+                    job = None
+            if job is not None and await self._is_void(job):
+                job = await self._find()
+            if (seen := await self._seen(job)).state in states.READY_STATES:
+                return seen
+            if patience.is_over():
+                return None
+            job, left = None, patience.left()
+            await blocking.sleep(pause if left is None else min(pause, left))
+            pause = min(pause * 1.3, LONGEST_PAUSE_SECONDS)
+
+    async def _find(self) -> JobView | None:
+        store = self._store
+        named = await self._named_job()
+        if named is not None and not await self._is_void(named):
+            is_open = self._job_id is not None or not named.finished
+            if is_open or not await store.has_record(self._id):
+                return named
+        self._job_id = None
+        jobs = await store.jobs_of(self._id)
+        for job in [*jobs, *([named] if named else [])]:
+            if not await self._is_void(job):
+                return job
+        return None
+
+    async def _named_job(self) -> JobView | None:
+        """The job that can be found without a search."""
+        job_id, store = self._job_id or ids.job_id_in(self._id), self._store
+        if job_id is None:
+            return None
+        try:
+            job = await store.client.jobs.get(job_id)
+        except NotFound:
+            return None
+        if self._job_id is not None or job.payload is None:  # The key may not see payloads.
+            return job
+        is_same = ids.task_id_of(await store.message_in(job), job_id) == self._id
+        return job if is_same and job.name != STATE else None
+
+    async def _is_void(self, job: JobView) -> bool:
+        """Whether the job says nothing about the state of its task."""
+        if job.name == STATE:
+            return job.payload is not None and "void" in await self._store.record_in(job)
+        if job.status == "skipped":  # The job that sent it has failed, and that failure counts.
+            return (await self._store.message_in(job)).is_continuation
+        return (records.state_in_output(job.output) or {}).get("state") == MOVED
+
+    async def _seen(self, job: JobView | None) -> Seen:
+        store, seen = self._store, Seen()
+        if job is None:
+            return seen
+        if job.name == STATE:
+            seen.take(await store.record_in(job))
+            return seen
+        seen.name, seen.queue, seen.worker = job.name, job.queue, job.worker_id
+        seen.finished_at = job.finished_at
+        if job.status == "completed":
+            await self._read_output(job, seen)
+        elif job.finished:
+            seen.take(await store.failure_of(job))
+        elif (state := await self._live_state(job)) is not None:
+            seen.take(state)
+        return seen
+
+    async def _read_output(self, job: JobView, seen: Seen) -> None:
+        client = self._store.client
+        if job.output is None:
+            try:
+                await client.transport.require_shown(job.job_id)
+            except AccessDenied as denied:
+                seen.denied = denied
+        output = await client.large_outputs.load(job.output)
+        if (state := records.state_in_output(output)) is not None:
+            seen.take(state)
+        else:
+            seen.state, seen.output = states.SUCCESS, decode(output)
+
+    async def _live_state(self, job: JobView) -> State | None:
+        store, is_running = self._store, job.status == "running"
+        if is_running and job.progress and (state := progress.read(job.progress.message)):
+            if "record" in state:
+                return await store.record_in(await store.client.jobs.get(state["record"]))
+            return state
+        if is_running and self._app.tracks_started(job.name):
+            return {"state": states.STARTED, "meta": {"hostname": job.worker_id}}
+        if job.attempt > is_running:
+            state, _ = await store.log_of(job)
+            if state is not None and state["state"] == states.RETRY:
+                return state
+        error = (await store.message_in(job)).retry_error
+        return None if error is None else {"state": states.RETRY, "error": error}
+
+    def revoke(self, *, terminate: bool) -> None:
+        """As in Celery, this does nothing to a task that has ended."""
+        self._store.run(self._revoke(terminate))
+
+    async def _revoke(self, terminate: bool) -> None:
+        job = await self._find()
+        if await self._cancel(job, terminate):
+            return
+        # The task has no job yet, or runs and may retry. A worker reads the record before it starts
+        # the task. A job that appeared before the record was written is cancelled afterwards.
+        state = records.state_of(states.REVOKED, TaskRevokedError("revoked"))
+        if job is not None and job.name != STATE:
+            state["void"] = True  # A running task keeps its state.
+        store = Store(self._app, None if job is None else job.queue)
+        await store.write_revocation(self._id, state)
+        if job is None:
+            job = next((each for each in await store.jobs_of(self._id) if each.name != STATE), None)
+            if job is not None and job.status == "running" and not terminate:
+                await store.write_revocation(self._id, {**state, "void": True})
+        else:
+            job = await self._find()
+        await self._cancel(job, terminate)
+
+    async def _cancel(self, job: JobView | None, terminate: bool) -> bool:
+        """Returns whether the task cannot start any more."""
+        if job is None or (job.status == "running" and not terminate):
+            return False
+        if job.name == STATE:
+            return (await self._seen(job)).state in states.READY_STATES
+        if not job.finished:
+            try:
+                await self._store.client.jobs.cancel(job.job_id)
+            except (Conflict, NotFound):  # It has just ended, perhaps in favour of a new job.
+                return await self._cancel(await self._find(), terminate)
+        return True
+
+    def forget(self) -> None:
+        seen = self.now()
+        if seen.finished_at is not None or seen.state in states.READY_STATES:
+            store = Store(self._app, seen.queue)
+            store.run(store.write([self._id], {"state": states.PENDING}, key_days=1))
+            self._ended = self._job_id = None
+
+
+def wait_for_all(lookups: Sequence[Lookup], patience: Patience) -> None:
+    """Waits until all tasks have ended, one of them has failed, or the time is up."""
+
+    async def follow() -> None:
+        await blocking.on_loop()
+        searches = asyncio.Semaphore(SEARCHES_MAX)
+
+        async def wait_for(lookup: Lookup) -> Seen | None:
+            if lookup._job_id is not None:
+                return await lookup._wait(patience)
+            async with searches:
+                return await lookup._wait(patience)
+
+        waits = [asyncio.ensure_future(wait_for(lookup)) for lookup in lookups]
+        try:
+            for lookup, wait in zip(lookups, waits, strict=True):
+                lookup._ended = await wait
+                if lookup._ended is None or lookup._ended.state != states.SUCCESS:
+                    return
+        finally:
+            for wait in waits:
+                wait.cancel()
+
+    lookups = [lookup for lookup in lookups if lookup._ended is None and not ending(lookup._id)]
+    if lookups:
+        lookups[0]._store.run(follow())

@@ -1,0 +1,165 @@
+"""The application that workers run: all tasks of a Django project, those of `django.tasks` and
+those of every Scheduler and Celery that it has.
+
+    DJANGO_SETTINGS_MODULE=shop.settings quorate worker quorate.django:app
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from django.apps import apps
+from django.conf import settings
+
+from ...application.app import Scheduler
+from ...application.lifecycle_hooks import Hooks
+from ...application.scheduler_lookup import CARRIER, scheduler_of
+from ...application.worker_defaults import WorkerDefaults, WorkerFlags
+from ...errors import TaskDefinitionError
+from ..outbox import Relay
+from . import clients
+from .backend import TaskBackend
+from .options import BACKEND_VARIABLE, FOR_WORKERS, options_of
+from .task_execution import function_for
+from .task_payloads import tasks
+from .tasks_api import task_backends
+
+
+class _Hooks(Hooks):
+    """Runs the hooks of all member applications, and the outbox relays. Child processes call each
+    application's process hooks themselves, so here those run when the worker starts."""
+
+    def __init__(self, app: Scheduler, members: Sequence[Scheduler]) -> None:
+        super().__init__()
+        self._app = app
+        self._members = members
+        self._relays: list[Relay] = []
+
+    async def start_worker(self) -> None:
+        _avoid_duplicate_logs()
+        # Without a relay, enqueued jobs would stay in these databases.
+        for alias in sorted({each.settings.outbox or "" for each in _backends().values()} - {""}):
+            self._relays.append(await Relay(alias, self._app).__aenter__())
+        for member in self._members:
+            await member.hooks.start_worker()
+            member.hooks.start_process()
+
+    async def stop_worker(self) -> None:
+        for member in reversed(self._members):
+            member.hooks.stop_process()
+            await member.hooks.stop_worker()
+        while self._relays:
+            await self._relays.pop().__aexit__(None, None, None)
+
+
+class Project(Scheduler):
+    """A Scheduler that combines the tasks, schedules and hooks of the project's applications."""
+
+    def __init__(self) -> None:
+        if not apps.models_ready:
+            raise TaskDefinitionError(
+                "Django is not set up: name the project, as in DJANGO_SETTINGS_MODULE=shop.settings"
+            )
+        found = tasks()
+        self.members = list(_schedulers())
+        backend = self._backend()
+        first = backend.scheduler if backend is not None else (*self.members, Scheduler())[0]
+        super().__init__(
+            first.nodes,
+            key=first.key,
+            retry_seconds=first._retry_seconds,
+            large_outputs=first._large_outputs,
+        )
+        self.hooks = _Hooks(self, self.members)
+        # Jobs may go to every queue that the settings name, whatever the task says.
+        self.queues = {queue for each in _backends().values() for queue in each.queues}
+        for member in self.members:
+            self._gather(member)
+        for name, task in found.items():
+            self._add(name, task)
+
+    def _backend(self) -> TaskBackend | None:
+        """Returns the backend that was named, or else `default`, or else the first one."""
+        known = _backends()
+        wanted = os.environ.get(BACKEND_VARIABLE, "")
+        if wanted and wanted not in known:
+            there = ", ".join(known) or "none"
+            raise TaskDefinitionError(f"TASKS has no Quorate backend {wanted!r}: there are {there}")
+        return known.get(wanted or "default") or next(iter(known.values()), None)
+
+    def _gather(self, member: Scheduler) -> None:
+        for name, task in member.tasks.items():
+            if name in self.tasks:
+                raise TaskDefinitionError(
+                    f"two tasks are named {name!r}, in {self.tasks[name].function.__module__} and "
+                    f"{task.function.__module__}: give one of them a name of its own"
+                )
+            self.tasks[name] = task
+        self.schedules += member.schedules
+        self.reactions += member.reactions
+        self.templates.update(member.templates)
+        self._gather_worker_settings(member)
+
+    def _gather_worker_settings(self, member: Scheduler) -> None:
+        """The first application that has worker settings decides for the whole project."""
+        self.queues |= member.queues
+        if self.worker_defaults == WorkerDefaults():
+            self.worker_defaults = member.worker_defaults
+
+    def _prepare_worker(self, flags: WorkerFlags) -> bool:
+        forks = [member._prepare_worker(flags) for member in self.members]
+        self.worker_defaults = WorkerDefaults()
+        for member in self.members:  # their start-up code may have changed the settings
+            self._gather_worker_settings(member)
+        return any(forks)
+
+    def _add(self, name: str, task: Any) -> None:
+        options = {k: v for k, v in options_of(task.func).items() if k in FOR_WORKERS}
+        given = options.get("non_retryable", ())
+        final = (given,) if isinstance(given, type) else tuple(given)
+        self.task(name, queue=task.queue_name, **options)(function_for(task, final))
+
+    def use_nodes(self, nodes: str | Sequence[str]) -> None:
+        """Points all members at these nodes, so that jobs submit to the cluster that runs them."""
+        super().use_nodes(nodes)
+        clients.use_nodes(nodes)
+        for member in self.members:
+            member.use_nodes(nodes)
+
+
+def _avoid_duplicate_logs() -> None:
+    """Removes Django's default console handler, which would duplicate our log lines. A project's
+    own LOGGING is left alone."""
+    own = logging.getLogger("django")
+    if logging.getLogger().handlers and not settings.LOGGING:
+        own.handlers = [each for each in own.handlers if type(each) is not logging.StreamHandler]
+        own.setLevel(logging.NOTSET)
+
+
+def _backends() -> dict[str, TaskBackend]:
+    return {each.alias: each for each in task_backends.all() if isinstance(each, TaskBackend)}
+
+
+def _schedulers() -> Iterator[Scheduler]:
+    """Yields each Scheduler, or Celery-compatible app, in the loaded modules of the project and its
+    installed apps."""
+    names = [each.name for each in apps.get_app_configs() if each.name != "quorate.django"]
+    names.append(str(settings.SETTINGS_MODULE).partition(".")[0])
+    seen: set[int] = set()
+    for name, module in list(sys.modules.items()):
+        if not any(name == each or name.startswith(f"{each}.") for each in names):
+            continue
+        for value in list(getattr(module, "__dict__", {}).values()):
+            # Inspect only the type, so that Django's lazy objects are not evaluated.
+            is_one = issubclass(type(value), Scheduler) or hasattr(type(value), CARRIER)
+            found = scheduler_of(value, name) if is_one else None
+            if found is not None and id(found) not in seen:
+                seen.add(id(found))
+                yield found
+
+
+app = Project()

@@ -1,0 +1,122 @@
+"""The base class of drills, with the steps that several drills share."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from ...clients.client import Client
+from ...clients.views import FINISHED
+from . import criteria, jobs
+from . import job_comparison as compare
+from .drill_context import SHARE_OF_SUCCESS, Scene
+from .jobs import Counts, Jobs, TestJobs
+from .step import Step
+
+TEST_JOBS_SECONDS = 300.0
+RUNNING = 8
+
+
+class Script:
+    """A drill. Subclasses list their steps, which pass data to each other through attributes."""
+
+    name = ""
+    summary = ""
+    rto_goal_seconds = 120.0
+
+    def __init__(self, scene: Scene) -> None:
+        self.scene = scene
+        self.client = scene.client
+        self.before: Jobs = {}  # the drill's own jobs
+        self.others: Jobs = {}  # A random sample of the cluster's other jobs.
+        self.counts: Counts | None = None
+
+    def steps(self) -> Sequence[Step]:
+        """Returns the drill's steps, in order."""
+        raise NotImplementedError
+
+    async def leave(self) -> None:
+        """Stops whatever the drill has started, other than its workers."""
+
+    @property
+    def rto_goal(self) -> float:
+        asked = self.scene.options.rto_seconds
+        return self.rto_goal_seconds if asked is None else asked
+
+    # -- steps that drills share -----------------------------------------------------------------
+
+    async def hire(self) -> str | None:
+        """Starts two workers on the drill's queue."""
+        await self.scene.crew.hire(2)
+        return None
+
+    async def fill(self) -> str | None:
+        """Submits test jobs in every state."""
+        await self.scene.test_jobs.fill(RUNNING, str(self.scene.release))
+        return ", ".join(f"{len(ids)} {kind}" for kind, ids in self.scene.test_jobs.ids.items())
+
+    async def look(self) -> str | None:
+        """Records the baseline: counts, the drill's own jobs and a random sample of other jobs."""
+        options = self.scene.options
+        self.counts = await jobs.counts(self.client)
+        self.before = await jobs.fetch(self.client, self.scene.test_jobs.all_ids)
+        top = int(self.scene.announcement)
+        drawn = await jobs.draw(self.client, top, options.sample, self.live_only)
+        self.others = await jobs.fetch(self.client, drawn)
+        if len(self.others) < options.sample:
+            self.scene.report.notes.append(
+                f"{options.sample} random jobs were to be compared; the cluster had "
+                f"{len(self.others)} that were not the drill's own."
+            )
+        text = criteria.counts_text(self.counts.live)
+        return f"{text} in the cluster; {len(self.before)} own and {len(self.others)} other jobs"
+
+    @property
+    def live_only(self) -> bool:
+        """Whether jobs that only the history has are left out of the sample."""
+        return False
+
+    async def compare(self) -> str | None:
+        """Reads the baseline's jobs again, and compares their fields and their counts by status."""
+        own = await jobs.fetch(self.client, self.before)
+        others = await jobs.fetch(self.client, self.others)
+        before, after = map(compare.by_status, (self.before.values(), own.values()))
+        judge = self.scene.judge
+        judge(criteria.same_counts("counts of the drill's jobs", before, after))
+        untouched = {i: job for i, job in self.before.items() if i not in self.touched}
+        judge(
+            criteria.no_differences(
+                "the drill's jobs", len(untouched), compare.unchanged(untouched, own)
+            )
+        )
+        judge(
+            criteria.no_differences(
+                "random jobs", len(self.others), compare.moved_on(self.others, others)
+            )
+        )
+        return None
+
+    @property
+    def touched(self) -> set[str]:
+        """The ids of the drill's jobs that the fault is expected to change."""
+        return set()
+
+    async def run_test_jobs(self, client: Client | None = None) -> str | None:
+        """Runs many short jobs to completion, in `client`'s cluster if one is given."""
+        began = time.monotonic()
+        options, where = self.scene.options, client or self.client
+        batch, count = TestJobs(where, self.scene.queue, options.minutes), options.jobs
+        await batch.submit("test", "drill.quick", list(range(count)))
+        found = await jobs.until_status(where, batch.ids["test"], FINISHED, TEST_JOBS_SECONDS)
+        self.scene.judge(criteria.succeeded("test jobs", count, found, SHARE_OF_SUCCESS))
+        return f"{count} jobs in {criteria.seconds_text(time.monotonic() - began)}"
+
+    async def let_end(self, client: Client | None = None) -> str | None:
+        """Releases the running jobs, and checks that they complete."""
+        self.scene.release.touch()
+        ids = self.scene.test_jobs.ids["running"]
+        found = await jobs.until_status(client or self.client, ids, FINISHED, 60.0)
+        self.scene.judge(
+            criteria.same_counts("running jobs, once released", {"completed": len(ids)}, found)
+        )
+        return None

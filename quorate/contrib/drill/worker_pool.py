@@ -1,0 +1,77 @@
+"""The drill's worker pool: local processes that serve only the drill's queue."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from ...cli.child_processes import Child, stop_all
+from . import attempt_journal as journal
+from .attempt_journal import JOURNAL_VARIABLE, Run
+from .step import DrillError
+
+SLOTS = 16
+REGISTER_SECONDS = 60.0
+POLL_SECONDS = 0.05
+STOP_SECONDS = 10.0
+
+
+def environment(**more: str) -> Mapping[str, str]:
+    """Returns our environment without the QUORATE_ variables, plus `more`."""
+    kept = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
+    return {**kept, "PYTHONUNBUFFERED": "1", **more}
+
+
+class Crew:
+    """The worker processes of one queue. Their logs and journal are in `folder`."""
+
+    def __init__(self, folder: Path, nodes: Sequence[str], queue: str) -> None:
+        self._journal = folder / "journal"
+        self._folder = folder
+        self._nodes = nodes
+        self._queue = queue
+        self.workers: list[Child] = []
+
+    async def hire(self, count: int) -> None:
+        """Starts workers and waits until they are serving. Raises DrillError if one fails to
+        start."""
+        began = [await self._start(len(self.workers) + 1) for _ in range(count)]
+        await asyncio.gather(*map(self._until_serving, began))
+
+    async def _start(self, number: int) -> Child:
+        name = f"{self._queue}-{number}"
+        argv = [sys.executable, "-m", "quorate", "worker", "quorate.contrib.drill.tasks:app"]
+        argv += ["--queues", self._queue, "--name", name]
+        argv += ["--slots", str(SLOTS), "--grace-seconds", "1"]
+        # Addresses may contain a password, and arguments are visible in the process list.
+        env = environment(
+            **{JOURNAL_VARIABLE: str(self._journal), "QUORATE_NODES": ",".join(self._nodes)}
+        )
+        worker = Child(name, argv, self._folder, env)
+        await worker.start()
+        self.workers.append(worker)  # Record it now: an abort may come at the next await.
+        return worker
+
+    async def _until_serving(self, worker: Child) -> None:
+        loop = asyncio.get_running_loop()
+        give_up_at = loop.time() + REGISTER_SECONDS
+        while " serves http" not in worker.log_text():
+            if not worker.is_running or loop.time() > give_up_at:
+                raise DrillError(f"a worker of the drill did not start: {worker.last_words()}")
+            await asyncio.sleep(POLL_SECONDS)
+
+    def runs(self) -> list[Run]:
+        """Returns the executions recorded in the journal, in start order."""
+        return journal.read(self._journal)
+
+    def running_on(self, worker: Child) -> set[str]:
+        """Returns the ids of the jobs that the worker has started and not finished."""
+        name = journal.worker_of(worker.pid)
+        return {run.job_id for run in self.runs() if run.worker == name and run.ended_s is None}
+
+    async def stop(self) -> None:
+        """Stops all workers, and kills those that do not exit in time."""
+        await stop_all(self.workers, STOP_SECONDS)

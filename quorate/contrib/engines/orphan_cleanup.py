@@ -1,0 +1,118 @@
+"""Ends work at other engines that no job waits for any more.
+
+Its worker has died, and before another one came the job was cancelled, or began anew elsewhere.
+Only what is known to be over is removed: an engine may also work for other clusters.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from itertools import count
+
+import msgspec
+
+from ...clients.connection.credentials import Credentials
+from ...clients.transport import Transport
+from ...clients.views import read
+from ...errors import NotFound, QuorateError
+from ...executors import Executor
+from ...wire.bulk_operations import IDS_MAX, BulkAnswer
+from ...wire.durable import StepsAnswer
+from ...wire.jobs import FINISHED
+from .base import EngineAway
+from .executors.delegated import Delegated
+from .external_runs import Begun, Name, job_mark
+
+logger = logging.getLogger("quorate.worker")
+
+EVERY_SECONDS = 10.0
+ALL_EVERY = 3  # looks; in between only jobs that have ended count, which one request tells
+TRY_SECONDS = 10.0
+
+
+async def end_leftovers(
+    executors: Iterable[Executor], nodes: list[str], credentials: Credentials
+) -> None:
+    """As long as the worker runs."""
+    delegated = [each for each in executors if isinstance(each, Delegated) and each.looks_after]
+    if not delegated:
+        return
+    transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
+    rests = [Leftovers(executor, transport) for executor in delegated]
+    try:
+        for look in count(1):
+            await asyncio.sleep(EVERY_SECONDS)
+            for rest in rests:
+                try:
+                    await rest.look(at_all=look % ALL_EVERY == 0)
+                except (EngineAway, QuorateError) as error:
+                    logger.info("work that is left over has to wait: %s", error)
+    finally:
+        await transport.close()
+
+
+class Leftovers:
+    """Of one engine."""
+
+    def __init__(self, executor: Delegated, transport: Transport) -> None:
+        self._executor = executor
+        self._transport = transport
+        self._before = set[str]()  # what no job waited for any more when all was looked at
+
+    async def look(self, *, at_all: bool) -> None:
+        """What belongs to an earlier run of a job that goes on is removed when that is found for
+        the second time: its worker may still be ending it."""
+        staying = self._executor.staying
+        found = [name for name in map(Name.read, await self._executor.left()) if name is not None]
+        found = [name for name in found if name.job_number not in staying]
+        ended, over = await self._ended(found), set[str]()
+        for name in found:
+            if name.job_number in ended:
+                if await self._is_over(name):
+                    await self._remove(name.text)
+            elif at_all and await self._is_past(name):
+                over.add(name.text)
+        if at_all:
+            for text in over & self._before:
+                await self._remove(text)
+            self._before = over - self._before
+
+    async def _remove(self, text: str) -> None:
+        logger.info("removing %s: its job does not wait for it any more", text)
+        await self._executor.discard(text)
+
+    async def _ended(self, names: list[Name]) -> set[int]:
+        """The jobs among these that are over."""
+        ids, over = [*dict.fromkeys(str(name.job_number) for name in names)], set[int]()
+        for at in range(0, len(ids), IDS_MAX):
+            body = msgspec.json.encode({"ids": ids[at : at + IDS_MAX]})
+            answer = await self._transport.request("POST", "/v1/jobs/status", body)
+            items = read(answer.body, BulkAnswer).items
+            over |= {int(item.id) for item in items if item.status in FINISHED}
+        return over
+
+    async def _steps(self, name: Name) -> StepsAnswer | None:
+        """None: the job is gone, or that of another cluster."""
+        try:
+            answer = await self._transport.request("GET", f"/v1/jobs/{name.job_number}/steps")
+        except NotFound:
+            return None
+        steps = read(answer.body, StepsAnswer)
+        is_ours = steps.created_at and name.mark == job_mark(name.job_number, steps.created_at)
+        return steps if is_ours else None
+
+    async def _is_over(self, name: Name) -> bool:
+        steps = await self._steps(name)
+        return steps is not None and not steps.is_stopping
+
+    async def _is_past(self, name: Name) -> bool:
+        steps = await self._steps(name)
+        if steps is None:
+            return False
+        saved = {msgspec.json.encode(each.name): each for each in steps.items}
+        begun = saved.get(name.key())
+        if name.key("end") in saved or begun is None:
+            return True
+        return msgspec.json.decode(begun.result, type=Begun).name != name.text

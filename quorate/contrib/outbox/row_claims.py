@@ -1,0 +1,501 @@
+"""The relay's database operations: claiming rows as a batch and recording their outcome.
+
+All methods block and belong to one thread. Three invariants hold with any number of relays:
+
+* Exactly once. The rows of a batch never change while it is claimed, and the outcome is recorded by
+  the name of the batch. A relay that comes late finds no rows of that name and changes nothing.
+* Order. A row with a key is claimed only if no other batch contains that key, and every earlier row
+  of the key is either gone or in the same batch.
+* Progress. A row that cannot be claimed is moved aside (see `lanes`). Relays share no lock and skip
+  locked rows, so a relay that freezes holds up only the rows it has taken, and their keys.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from math import inf
+from typing import Any, NamedTuple
+
+from .connection import Connection
+from .databases import Database
+from .deferred_rows import (
+    HOLDING,
+    KEY_FIELD,
+    LANE_CHARACTERS,
+    SERIAL,
+    WAITING,
+    Lane,
+    end_of,
+    is_lane,
+    route_of,
+    starts_with,
+)
+from .table import MYSQL, REFUSED, TABLE
+
+BYTES_MAX = 4 * 1024 * 1024
+SMALL_BYTES = 4_000  # jobs up to this size are read together with the ids of their rows
+CLAIM_SECONDS = 30
+LATE_ROWS = 1_000  # How far back scans look for rows that commit out of id order.
+WHOLE_EVERY_SECONDS = 0.2
+REVIEW_EVERY_SECONDS = 0.25
+REST_FACTOR = 10  # a periodic scan takes at most a tenth of the time
+KEYS_AT_ONCE = 500
+LANES_BY_INDEX = 8  # in further lanes, keys are found by a scan
+COUNTED_MAX = 10_000
+REASON_CHARACTERS = 2_000
+LONG_AGO = "2001-01-01 00:00:00"
+
+IS_CLAIMED = f"batch > '' AND batch < '{REFUSED}'"
+IS_REFUSED = f"batch >= '{REFUSED}' AND batch < '{end_of(HOLDING)}'"
+IS_WAITING = f"(batch = '' OR batch >= '{SERIAL}')"
+BEHIND_KEY = "waits for an earlier job with the same key"
+BEHIND_QUEUE = "waits until its queue accepts more jobs"
+
+logger = logging.getLogger("quorate.outbox")
+
+
+class Row(NamedTuple):
+    id: int
+    job: str
+    age_seconds: float
+
+
+class Claim(NamedTuple):
+    """The rows of one batch, in order. `lane` is the lane that they came from, if any."""
+
+    batch: str
+    rows: Sequence[Row]
+    lane: str = ""
+
+
+class Outcome(NamedTuple):
+    """The result of submitting a batch. Each row was submitted, unless it is `refused` with a
+    reason or must be tried `again` in another batch.
+
+    * `is_parted`: the next batch must be smaller.
+    * `is_whole`: the cluster accepts batches atomically, as it does from feature level 10 on.
+    * `no_room`: why the cluster accepts none of the jobs for now. The refusal took `seconds`.
+    """
+
+    claim: Claim
+    refused: Mapping[int, str] = {}
+    again: Sequence[int] = ()
+    is_parted: bool = False
+    is_whole: bool = True
+    no_room: str = ""
+    seconds: float = 0.0
+
+
+class Claims:
+    """One relay's view of the table."""
+
+    def __init__(self, database: Database) -> None:
+        self._sql = database.dialect
+        self._connection = Connection(database)
+        self._floor, self._whole_at = 0, 0.0
+        self._lanes: dict[str, Lane] = {}
+        self._was_lane = False  # lanes and new rows take turns
+        self._reviewed_key = SERIAL
+        self._review_at = self._review_earliest_at = 0.0
+        self.has_moved = False  # whether the last turn moved rows aside, so that more may follow
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def is_waiting(self, lane: str) -> bool:
+        """Whether rows wait in this lane, as far as this relay knows."""
+        return lane in self._lanes
+
+    def turn(self, outcome: Outcome | None, batch: str, rows_max: int) -> Claim | None:
+        """Records the outcome of the last batch and claims the next one, in one transaction."""
+        if outcome is not None and outcome.again:
+            self._whole_at = 0.0  # these rows come first
+        if outcome is None and not self._has_work():
+            self.has_moved = False
+            return None
+        with self._connection.transaction():
+            if outcome is not None:
+                self._record(outcome)
+            if time.monotonic() >= self._review_at:
+                self._review()
+            return self._claim(batch, rows_max)
+
+    def _has_work(self) -> bool:
+        """Returns whether there may be rows to claim. It only reads, so that an idle relay never
+        takes SQLite's write lock."""
+        if self._due_lane():
+            return True
+        with self._connection.reading():
+            if time.monotonic() >= self._review_at:
+                if self._ask(f"SELECT 1 FROM {TABLE} WHERE batch >= '{SERIAL}' LIMIT 1"):
+                    return True
+                self._review_at = time.monotonic() + REVIEW_EVERY_SECONDS
+            with self._scan_floor() as floor:
+                is_new = f"SELECT 1 FROM {TABLE} WHERE batch = '' AND id > {floor} LIMIT 1"
+                found = bool(self._ask(is_new))
+        if found and not floor:
+            self._whole_at = 0.0  # the claim must look as far back
+        return found
+
+    @contextmanager
+    def _scan_floor(self) -> Iterator[int]:
+        """Yields the id after which to look for new rows.
+
+        While any transaction reads an old snapshot, as a backup does for hours, the database cannot
+        remove deleted rows, and a scan from the start visits all of them. So the relay scans from
+        the start only now and then, to find the rows of long transactions."""
+        began_at = time.monotonic()
+        is_whole = began_at >= self._whole_at or not self._sql.keeps_deleted
+        try:
+            yield 0 if is_whole else self._floor
+        finally:
+            if is_whole:
+                ended_at = time.monotonic()
+                pause_seconds = max(WHOLE_EVERY_SECONDS, REST_FACTOR * (ended_at - began_at))
+                self._whole_at = ended_at + pause_seconds
+
+    def book(self, outcome: Outcome) -> None:
+        """Records an outcome without claiming another batch."""
+        with self._connection.transaction():
+            self._record(outcome)
+
+    def abandon(self, batch: str) -> None:
+        """Lets any relay take this batch over without waiting for the claim to expire."""
+        with self._connection.transaction():
+            self._do(
+                f"UPDATE {TABLE} SET claimed_at = '{LONG_AGO}' WHERE batch = {self._sql.mark}",
+                batch,
+            )
+
+    def take_over(self) -> Claim | None:
+        """Returns a batch whose claim has expired, and renews the claim."""
+        sql, mark = self._sql, self._sql.mark
+        late = f"abs({sql.age_of('claimed_at')}) > {CLAIM_SECONDS}"  # the clock may be set back
+        first = f"SELECT batch FROM {TABLE} WHERE {IS_CLAIMED} AND {late} ORDER BY batch LIMIT 1"
+        if not self._ask(first):
+            return None
+        with self._connection.transaction():
+            if not (found := self._ask(first + sql.lock)):
+                return None
+            (batch,) = found[0]
+            self._do(f"UPDATE {TABLE} SET claimed_at = {sql.now} WHERE batch = {mark}", batch)
+            rows = self._ask(
+                f"SELECT id, job, {sql.age_of('written_at')} FROM {TABLE} WHERE batch = {mark} "
+                "ORDER BY id",
+                batch,
+            )
+        return Claim(batch, [_row(*row) for row in rows]) if rows else None
+
+    # -- for operators ---------------------------------------------------------------------------
+
+    def backlog(self) -> tuple[str, float]:
+        """Returns the number of waiting jobs as text, and the age of the oldest in seconds."""
+        age = self._sql.age_of("written_at")
+        first = self._ask(f"SELECT {age} FROM {TABLE} WHERE {IS_WAITING} ORDER BY id LIMIT 1")
+        if not first:
+            return "0", 0.0
+        some = f"SELECT 1 FROM {TABLE} WHERE {IS_WAITING} LIMIT {COUNTED_MAX + 1}"
+        ((count,),) = self._ask(f"SELECT count(*) FROM ({some}) AS waiting")
+        shown = f"over {COUNTED_MAX}" if count > COUNTED_MAX else str(count)
+        return shown, float(first[0][0] or 0)
+
+    def listing(self, limit: int) -> list[Any]:
+        """Returns the id, job text, age, status and reason of each row, refused rows first."""
+        age = self._sql.age_of("written_at")
+        found: list[Any] = []
+        for status, condition in (
+            ("refused", IS_REFUSED),
+            ("claimed", IS_CLAIMED),
+            ("waiting", IS_WAITING),
+        ):
+            for row_id, job, age_seconds, batch, error in self._ask(
+                f"SELECT id, job, {age}, batch, error FROM {TABLE} WHERE {condition} "
+                f"ORDER BY id LIMIT {max(0, limit - len(found))}"
+            ):
+                reason = error
+                if batch.startswith(SERIAL):
+                    reason = BEHIND_KEY
+                elif batch.startswith(WAITING):
+                    reason = f"{BEHIND_QUEUE}: {error}" if error else BEHIND_QUEUE
+                row = _row(row_id, job, age_seconds)
+                text = row.job.encode(errors="replace").decode()
+                found.append((row.id, text, row.age_seconds, status, reason))
+        return found
+
+    def retry(self, ids: Sequence[int]) -> int:
+        """Gives refused rows another try, all of them without `ids`. Returns their number."""
+        chosen = f" AND id IN ({_listed(ids)})" if ids else ""
+        with self._connection.transaction():
+            return self._do(
+                f"UPDATE {TABLE} SET batch = '', claimed_at = NULL, error = NULL "
+                f"WHERE {IS_REFUSED}{chosen}"
+            )
+
+    # -- outcomes --------------------------------------------------------------------------------
+
+    def _record(self, outcome: Outcome) -> None:
+        claim, mark = outcome.claim, self._sql.mark
+        if any(KEY_FIELD in row.job for row in claim.rows):
+            self._review_soon()
+        if outcome.no_room:
+            self._defer(outcome)
+            return
+        for row in claim.rows if outcome.refused else ():
+            if row.id in outcome.refused:
+                self._do(
+                    f"UPDATE {TABLE} SET batch = {mark}, error = {mark} "
+                    f"WHERE batch = {mark} AND id = {mark}",
+                    route_of(row.job).refused, _storable(outcome.refused[row.id]),
+                    claim.batch, row.id,
+                )  # fmt: skip
+        if outcome.again:
+            self._do(
+                f"UPDATE {TABLE} SET batch = '', claimed_at = NULL "
+                f"WHERE batch = {mark} AND id IN ({_listed(outcome.again)})",
+                claim.batch,
+            )
+        # MySQL may prefer a table scan, which waits for every row that is not committed yet.
+        source = f"{TABLE} FROM {TABLE} FORCE INDEX ({TABLE}_batch)"
+        source = source if self._sql is MYSQL else f"FROM {TABLE}"
+        self._do(f"DELETE {source} WHERE batch = {mark}", claim.batch)
+        if claim.lane in self._lanes:
+            self._lanes[claim.lane].accepted(self._sql.rows_max)
+
+    def _defer(self, outcome: Outcome) -> None:
+        """Moves the rows into the lanes of their queues. If the batch had several queues, the relay
+        does not know which one is full, and learns that by trying each lane alone."""
+        routes = {row.id: route_of(row.job) for row in outcome.claim.rows}
+        counts = Counter(route.lane for route in routes.values())
+        for name, count in counts.items():
+            lane = self._lanes.setdefault(name, Lane(count))
+            if len(counts) == 1:
+                lane.refused(count, outcome.seconds)
+        states = {row_id: route.lane + route.key for row_id, route in routes.items()}
+        reason = _storable(outcome.no_room) if len(counts) == 1 else None
+        self._move(states, reason, outcome.claim.batch)
+
+    def _move(self, states: Mapping[int, str], reason: str | None = None, batch: str = "") -> None:
+        """Sets the state of each row. The rows must be locked, or must still belong to `batch`."""
+        mark = self._sql.mark
+        if len(distinct := set(states.values())) == 1:
+            state = f"'{distinct.pop()}'"
+        else:
+            cases = " ".join(f"WHEN {row_id} THEN '{name}'" for row_id, name in states.items())
+            state = f"CASE id {cases} END"
+        self._do(
+            f"UPDATE {TABLE} SET batch = {state}, claimed_at = NULL, error = {mark} "
+            f"WHERE id IN ({_listed(states)})" + (f" AND batch = {mark}" if batch else ""),
+            *((reason, batch) if batch else (reason,)),
+        )
+
+    # -- claiming --------------------------------------------------------------------------------
+
+    def _claim(self, batch: str, rows_max: int) -> Claim | None:
+        # A backlog is moved aside in large steps, however small the batches are.
+        scan_max = self._sql.rows_max if self.has_moved else rows_max
+        self.has_moved = False
+        lane = self._due_lane()
+        sources = [""] if not lane else ["", lane] if self._was_lane else [lane, ""]
+        for source in sources:
+            if source:
+                rows = self._choose(self._lane_rows(source, rows_max), rows_max, source)
+            else:
+                rows = self._choose(self._new_rows(scan_max), rows_max, source)
+            if rows:
+                self._was_lane = bool(source)
+                self._do(
+                    f"UPDATE {TABLE} SET batch = {self._sql.mark}, claimed_at = {self._sql.now}, "
+                    f"error = NULL WHERE id IN ({_listed(row.id for row in rows)})",
+                    batch,
+                )
+                return Claim(batch, rows, source)
+        return None
+
+    def _due_lane(self) -> str:
+        """Returns the lane that is due for a retry, or an empty string."""
+        name = min(self._lanes, key=lambda each: self._lanes[each].due_at, default="")
+        return name if name and self._lanes[name].due_at <= time.monotonic() else ""
+
+    def _new_rows(self, rows_max: int) -> list[Row]:
+        with self._scan_floor() as floor:
+            rows = self._lock(f"batch = '' AND id > {floor}", rows_max)
+        if floor and any(KEY_FIELD in row.job for row in rows):
+            # A long transaction may have committed an earlier job of the key below the floor.
+            rows = self._lock("batch = ''", rows_max)
+        if rows:
+            self._floor = max(0, rows[-1].id - LATE_ROWS)
+        return rows
+
+    def _lane_rows(self, name: str, rows_max: int) -> list[Row]:
+        lane = self._lanes[name]
+        limit = min(rows_max, lane.rows_max)
+        ids = self._first_ids(starts_with(name), limit + 1)
+        rows = []
+        if ids:
+            rows = self._lock(f"id IN ({_listed(ids[:limit])}) AND {starts_with(name)}", limit)
+        if len(rows) == len(ids) and (not ids or lane.rows_max > len(ids)):
+            del self._lanes[name]  # it is empty, and the queue seems to have room
+        elif not rows:
+            lane.pause()  # another relay has locked them
+        return rows
+
+    def _first_ids(self, condition: str, limit: int) -> list[int]:
+        """Returns the lowest matching ids without locking. To sort in a locking query, MySQL would
+        lock every matching row."""
+        found = self._ask(f"SELECT id FROM {TABLE} WHERE {condition} ORDER BY id LIMIT {limit}")
+        return [row_id for (row_id,) in found]
+
+    def _lock(self, condition: str, rows_max: int) -> list[Row]:
+        """Locks and reads the first rows that nobody else has locked, up to BYTES_MAX."""
+        sql = self._sql
+        found = self._ask(
+            f"SELECT id, size, CASE WHEN size <= {SMALL_BYTES} THEN job END, "
+            f"{sql.age_of('written_at')} FROM {TABLE} WHERE {condition} "
+            f"ORDER BY id LIMIT {rows_max}{sql.lock}"
+        )
+        rows: list[Row] = []
+        size_left = BYTES_MAX
+        for row_id, size, small, age in found:
+            size_left -= (size if isinstance(size, int) else BYTES_MAX) + 1
+            if size_left < 0 and rows:
+                break
+            job = small
+            if job is None:
+                ((job,),) = self._ask(f"SELECT job FROM {TABLE} WHERE id = {sql.mark}", row_id)
+            rows.append(_row(row_id, job, age))
+        return rows
+
+    def _choose(self, rows: list[Row], rows_max: int, source: str) -> list[Row]:
+        """Returns the locked rows that may be submitted now, and moves aside those that must wait.
+        `source` is the lane of the rows, or empty for new rows."""
+        joins_lanes = bool(self._lanes) and not source
+        if not joins_lanes and not any(KEY_FIELD in row.job for row in rows):
+            return rows[:rows_max]
+        routes = {row.id: route_of(row.job) for row in rows}
+        barriers = self._barriers({at: route.key for at, route in routes.items() if route.key})
+        chosen: list[Row] = []
+        moved: dict[int, str] = {}
+        for row in rows:
+            route = routes[row.id]
+            if joins_lanes and route.lane in self._lanes:
+                moved[row.id] = route.lane + route.key
+                if route.key:
+                    barriers[route.key] = -inf
+            elif barriers.get(route.key, inf) < row.id:
+                moved[row.id] = SERIAL + route.key
+                self._review_soon()
+            elif len(chosen) < rows_max:
+                chosen.append(row)
+        if moved:
+            self._move(moved)
+            self.has_moved = True
+        return chosen
+
+    def _barriers(self, keys: Mapping[int, str]) -> dict[str, float]:
+        """For the keys of these rows, returns the id after which a row of the key has to wait.
+
+        This must be a single statement. Other relays move rows from state to state, and a row could
+        be missed by each of several statements, which have different snapshots."""
+        if not keys:
+            return {}
+        wanted = set(keys.values())
+        earlier = f"id < {max(keys)} AND id NOT IN ({_listed(keys)})"
+        read = f"SELECT id, batch, job FROM {TABLE} WHERE job LIKE '%{KEY_FIELD}%' AND "
+        parts = [read + IS_CLAIMED, f"{read}batch = '' AND {earlier}"]
+        lanes = sorted(self._lanes)[:LANES_BY_INDEX]
+        names = (prefix + key for prefix in (HOLDING, SERIAL, *lanes) for key in wanted)
+        conditions = [f"batch IN ({_quoted(names)})"]
+        # Between the known lanes there may be others, which are usually empty.
+        has_key = f"substr(batch, {LANE_CHARACTERS + 1}) IN ({_quoted(wanted)})"
+        for start, end in zip(
+            (WAITING, *map(end_of, lanes)), (*lanes, end_of(WAITING)), strict=True
+        ):
+            conditions.append(f"batch >= '{start}' AND batch < '{end}' AND {has_key}")
+        parts += [
+            f"SELECT min(id), batch, NULL FROM {TABLE} WHERE {each} AND {earlier} GROUP BY batch"
+            for each in conditions
+        ]
+        barriers: dict[str, float] = {}
+        for row_id, batch, job in self._ask(" UNION ALL ".join(parts)):
+            key = batch.rpartition(".")[2] if job is None else route_of(job).key
+            if key in wanted:
+                is_claimed = "" < batch < REFUSED
+                barriers[key] = min(barriers.get(key, inf), -inf if is_claimed else row_id)
+        return barriers
+
+    # -- rows that were moved aside --------------------------------------------------------------
+
+    def _review_soon(self) -> None:
+        self._review_at = self._review_earliest_at
+
+    def _review(self) -> None:
+        """Finds the lanes that other relays have opened, and the keys that are free again. This is
+        polled, because the row that a key waits for may also be deleted by an operator."""
+        began_at = time.monotonic()
+        after = WAITING
+        while found := self._ask(
+            f"SELECT batch FROM {TABLE} WHERE batch >= {self._sql.mark} "
+            f"AND batch < '{end_of(WAITING)}' ORDER BY batch LIMIT 1",
+            after,
+        ):
+            name = found[0][0][:LANE_CHARACTERS]
+            if is_lane(name):
+                self._lanes.setdefault(name, Lane())
+            after = name + "~"  # after the digests of all keys
+        heads = self._ask(
+            f"SELECT min(id), batch FROM {TABLE} WHERE batch > {self._sql.mark} "
+            f"AND batch < '{end_of(SERIAL)}' GROUP BY batch ORDER BY batch LIMIT {KEYS_AT_ONCE}",
+            self._reviewed_key,
+        )
+        self._reviewed_key = heads[-1][1] if len(heads) == KEYS_AT_ONCE else SERIAL
+        keys = {at: key for at, batch in heads if (key := batch.removeprefix(SERIAL)).isalnum()}
+        barriers = self._barriers(keys)
+        free = [SERIAL + key for at, key in keys.items() if barriers.get(key, inf) > at]
+        ended_at = time.monotonic()
+        self._review_earliest_at = ended_at + REST_FACTOR * (ended_at - began_at)
+        self._review_at = max(self._review_earliest_at, ended_at + REVIEW_EVERY_SECONDS)
+        if free:
+            self._release(f"batch IN ({_quoted(free)})")
+
+    def _release(self, condition: str) -> None:
+        """Turns the first of these rows into new rows again."""
+        if ids := self._first_ids(condition, self._sql.rows_max):
+            locked = self._ask(
+                f"SELECT id FROM {TABLE} WHERE id IN ({_listed(ids)}) AND {condition}"
+                + self._sql.lock
+            )
+            if locked:
+                self._move({row_id: "" for (row_id,) in locked})
+                self._whole_at = 0.0
+
+    def _ask(self, statement: str, *values: Any) -> Sequence[Any]:
+        return self._connection.ask(statement, *values)
+
+    def _do(self, statement: str, *values: Any) -> int:
+        return self._connection.do(statement, *values)
+
+
+def _row(row_id: int, job: Any, age_seconds: Any) -> Row:
+    """Builds a `Row`, decoding bytes, since SQLite lets a column hold a value of any type."""
+    text = job.decode(errors="surrogateescape") if isinstance(job, bytes) else job
+    return Row(row_id, text, float(age_seconds or 0))
+
+
+def _storable(reason: str) -> str:
+    """Truncates a reason and escapes it to ASCII, so that a database of any encoding can store
+    it."""
+    text = reason[:REASON_CHARACTERS].encode("ascii", "backslashreplace").decode()
+    return text.replace("\0", "\\x00")
+
+
+def _listed(ids: Iterable[int]) -> str:
+    return ",".join(map(str, ids))
+
+
+def _quoted(names: Iterable[str]) -> str:
+    """Quotes names as an SQL list. It does not escape, so pass only prefixes and digests."""
+    return ",".join(f"'{name}'" for name in names)

@@ -1,0 +1,701 @@
+"""One database connection with the operations that a load needs: describe, read and bulk insert.
+
+Statements are written once for all databases, with `MARK` for a parameter and names in double
+quotes. Each subclass of `Store` holds what differs: its types and its way to insert many rows.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from decimal import Decimal
+from typing import Any, ClassVar
+
+from .column_types import (
+    DATES,
+    FLOAT_DIGITS,
+    INTEGER_MAX,
+    NANOSECONDS,
+    Column,
+    Kind,
+    as_text,
+    decimal_size,
+    kind_of,
+)
+from .errors import LoadRefused
+
+MARK = "\0"
+Row = Sequence[Any]
+
+
+def quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def literal(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
+
+
+_PART = re.compile(r'"(?:[^"]|"")+"|[^."]+')
+
+
+def quoted_table(name: str) -> str:
+    """Quote `orders` or `sales.orders`. A name that contains a dot must already be in quotes."""
+    parts = _PART.findall(name)
+    return ".".join(part if part.startswith('"') else quoted(part) for part in parts)
+
+
+def own_name(table: str) -> str:
+    """Return the table's name without schema and quotes."""
+    found: str = _PART.findall(table)[-1]
+    return found[1:-1].replace('""', '"')
+
+
+def beside(table: str, name: str) -> str:
+    """Return the quoted name of another table in the same schema."""
+    return ".".join([*_PART.findall(table)[:-1], quoted(name)])
+
+
+def listed(names: Sequence[str]) -> str:
+    return ", ".join(map(quoted, names))
+
+
+class Store(ABC):
+    """A connection that belongs to one thread. Outside a transaction, each statement commits."""
+
+    mark: ClassVar[str] = "?"
+    begins: ClassVar[str] = "BEGIN"
+    types: ClassVar[dict[str, str]]  # the type of a new column, by the name of its kind
+    overriding: ClassVar[str] = ""  # lets INSERT ... SELECT write into identity columns
+    row_errors: tuple[type[Exception], ...]  # raised when the table refuses a row
+    conflicts: tuple[type[Exception], ...]  # caused by another connection, and worth a retry
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+
+    def close(self) -> None:
+        with suppress(Exception):  # The connection may be broken.
+            self.connection.close()
+
+    def ask(self, statement: str, *values: Any) -> list[Row]:
+        return list(self._run(statement, values).fetchall())
+
+    def do(self, statement: str, *values: Any) -> int:
+        """Run a statement and return the number of changed rows."""
+        return int(self._run(statement, values).rowcount)
+
+    def _run(self, statement: str, values: Sequence[Any]) -> Any:
+        if values:
+            return self.connection.execute(self.marked(statement), values)
+        return self.connection.execute(statement)
+
+    def marked(self, statement: str) -> str:
+        return statement.replace(MARK, self.mark)
+
+    def begin(self) -> None:
+        self.do(self.begins)
+
+    def commit(self) -> None:
+        self.do("COMMIT")
+
+    def roll_back(self) -> None:
+        with suppress(Exception):  # Some errors have already ended the transaction.
+            self.do("ROLLBACK")
+
+    def accepts(self, statement: str) -> bool:
+        """Return whether the statement could run. ON CONFLICT, for example, needs an index."""
+        try:
+            self.do(f"EXPLAIN {statement}")
+        except Exception:  # Each driver has its own exception classes.
+            return False
+        return True
+
+    def type_of(self, kind: Kind) -> str:
+        """Return the type for a new column."""
+        if kind.name == "decimal" and kind.digits:
+            scale = max(kind.scale, 0)  # Only PostgreSQL allows a scale outside 0..digits.
+            return f"DECIMAL({max(kind.digits - kind.scale, 0) + scale}, {scale})"
+        return self.types["double" if kind.name == "single" else kind.name]
+
+    def sized(self, values: Sequence[Any]) -> Kind:
+        """Return the kind of a new column for decimals that have no declared precision."""
+        return Kind("decimal")
+
+    def has_type(self, type_name: str) -> bool:
+        """Return whether a new column can have this type from a database of the same product."""
+        return False
+
+    def stored_name(self, name: str) -> str:
+        """Return the name as the database stores it, which may be shorter."""
+        return name
+
+    @abstractmethod
+    def columns(self, relation: str) -> list[Column]:
+        """Return the columns of a table, or of a query in parentheses."""
+
+    def target_columns(self, table: str) -> list[Column]:
+        """Return the columns of a table, with kinds that say what each column can store."""
+        return self.columns(table)
+
+    def generated_columns(self, table: str) -> dict[str, str]:
+        """Map the columns that the database fills itself to "identity" or "computed"."""
+        return {}
+
+    def dependents(self, table: str) -> list[str]:
+        """Describe each way in which deleting the table's rows could change another table."""
+        return []
+
+    def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
+        """Find converted values that this database would still change. Maps index to reason."""
+        return {}
+
+    @abstractmethod
+    def has_table(self, table: str) -> bool:
+        """Return whether the table exists."""
+
+    @abstractmethod
+    def insert(self, table: str, columns: Sequence[Column], rows: Sequence[Row]) -> None:
+        """Insert rows in bulk. `table` is already quoted."""
+
+    def readable(self, column: Column) -> str:
+        """Return the expression that reads the column into Python without loss."""
+        return quoted(column.name)
+
+    def mark_for(self, column: Column) -> str:
+        """Return the placeholder for a parameter that is compared with this column."""
+        return MARK
+
+    def has_null(self, relation: str, name: str) -> bool:
+        column = quoted(name)
+        return bool(self.ask(f"SELECT 1 FROM {relation} AS r WHERE {column} IS NULL LIMIT 1"))
+
+    def count(self, relation: str) -> int:
+        return int(self.ask(f"SELECT count(*) FROM {relation} AS r")[0][0])
+
+    def is_ordered(self, statement: str, *values: Any) -> bool:
+        """Return whether to run one query for each batch. That needs an index in the statement's
+        order, and is useful where a long-running reader would block writers."""
+        return False
+
+    def stream(self, statement: str, values: Sequence[Any], size: int) -> Iterator[list[Row]]:
+        """Yield all rows of one consistent snapshot, in batches."""
+        cursor = self._run(statement, values)
+        while rows := cursor.fetchmany(size):
+            yield rows
+
+
+class SQLiteStore(Store):
+    begins = "BEGIN IMMEDIATE"
+    # Columns declared as JSON or UUID would have numeric affinity and turn 00123 into 123.
+    types: ClassVar = {
+        "integer": "INTEGER", "decimal": "TEXT", "double": "REAL", "text": "TEXT", "json": "TEXT",
+        "boolean": "BOOLEAN", "bytes": "BLOB", "date": "DATE", "time": "TIME", "uuid": "TEXT",
+        "timestamp": "TIMESTAMP", "timestamptz": "TIMESTAMPTZ",
+    }  # fmt: skip
+    NUMBER = re.compile(r"\s*[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?\s*")
+    AS_TEXT = frozenset({"decimal", "date", "time", "timestamp", "timestamptz", "uuid"})
+
+    def __init__(self, connection: Any) -> None:
+        import sqlite3
+
+        super().__init__(connection)
+        connection.execute("PRAGMA busy_timeout = 30000")
+        self.row_errors = (
+            sqlite3.IntegrityError, sqlite3.DataError, sqlite3.InterfaceError,
+            sqlite3.ProgrammingError, OverflowError, UnicodeError,
+        )  # fmt: skip
+        self.conflicts = ()  # BEGIN IMMEDIATE waits for other writers.
+
+    def type_of(self, kind: Kind) -> str:
+        if kind.name == "decimal" and not 0 < kind.digits <= FLOAT_DIGITS:
+            return "TEXT"
+        return super().type_of(kind)
+
+    def columns(self, relation: str) -> list[Column]:
+        self.do(f"CREATE TEMP VIEW quorate_columns AS SELECT * FROM {relation} AS r")
+        try:
+            found = self.ask("SELECT name, type FROM pragma_table_info('quorate_columns')")
+        finally:
+            self.do("DROP VIEW temp.quorate_columns")
+        declared: dict[str, str] = {}
+        if not relation.startswith("(") and self.has_table(relation):
+            asked = f"SELECT name, type FROM pragma_table_xinfo({MARK})"
+            declared = {row[0]: row[1] for row in self.ask(asked, own_name(relation))}
+        # Since SQLite 3.41, a view also reports BLOB for a column without a declared type.
+        types = [declared.get(name, told if told != "BLOB" else "") for name, told in found]
+        return [
+            Column(name, self._kind(type_name), type_name)
+            for (name, _), type_name in zip(found, types, strict=True)
+        ]
+
+    @staticmethod
+    def _kind(type_name: str) -> Kind:
+        """SQLite accepts any type name. For an unknown name, the values decide."""
+        kind = kind_of(type_name)
+        if kind.name != "other":
+            return kind
+        return Kind("text" if SQLiteStore._affinity(type_name) == "text" else "")
+
+    @staticmethod
+    def _affinity(type_name: str) -> str:
+        """Apply SQLite's rules for the conversion that a column performs on what it stores."""
+        rules = (
+            ("int", "numeric"), ("char|clob|text", "text"), ("blob|^$", "none"),
+            ("real|floa|doub", "real"), ("", "numeric"),
+        )  # fmt: skip
+        return next(name for pattern, name in rules if re.search(pattern, type_name.lower()))
+
+    def target_columns(self, table: str) -> list[Column]:
+        """Times are stored as text, which also holds nanoseconds."""
+        return [
+            column._replace(kind=column.kind._replace(fraction=NANOSECONDS))
+            for column in self.columns(table)
+        ]
+
+    def dependents(self, table: str) -> list[str]:
+        """Foreign keys have no effect, because this connection does not enable them."""
+        asked = (
+            "SELECT name, sql FROM sqlite_master "
+            f"WHERE type = 'trigger' AND lower(tbl_name) = lower({MARK})"
+        )
+        return [
+            f"the trigger {name} runs for each deleted row"
+            for name, sql in self.ask(asked, own_name(table))
+            if re.search(r"\bDELETE\s+ON\b", sql, re.IGNORECASE)
+        ]
+
+    def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
+        if column.kind.name in ("double", "single"):
+            reason = "SQLite would store NaN as NULL"
+            return {at: reason for at, value in enumerate(values) if value and math.isnan(value)}
+        if column.kind.name == "decimal" and 0 < column.kind.digits <= FLOAT_DIGITS:
+            return {}
+        is_numeric = self._affinity(column.type) in ("numeric", "real")
+        if not is_numeric or column.kind.name not in ("decimal", "text", "json"):
+            return {}
+        return {
+            at: f"SQLite would change {value!r:.200} in a column of type {column.type}"
+            for at, value in enumerate(values)
+            if isinstance(value, str | Decimal) and not self._survives_as_number(value)
+        }
+
+    def _survives_as_number(self, value: str | Decimal) -> bool:
+        text = as_text(value)
+        if not self.NUMBER.fullmatch(text):
+            return True
+        if re.fullmatch(r"0|-?[1-9][0-9]{0,18}", text) and abs(int(text)) <= INTEGER_MAX:
+            return True
+        if isinstance(value, str):
+            return repr(float(text)) == text and not float(text).is_integer()
+        is_short = len(text.replace(".", "").strip("-0")) <= FLOAT_DIGITS
+        # SQLite stores a large whole float as the integer that the float is exactly equal to.
+        return is_short and abs(value) < 2**53 and Decimal(repr(float(value))) == value
+
+    def has_table(self, table: str) -> bool:
+        asked = f"SELECT 1 FROM sqlite_master WHERE type = 'table' AND lower(name) = lower({MARK})"
+        return bool(self.ask(asked, own_name(table)))
+
+    def has_null(self, relation: str, name: str) -> bool:
+        """NULL sorts first, so an index answers this without a scan."""
+        column = quoted(name)
+        first = self.ask(f"SELECT {column} FROM {relation} AS r ORDER BY {column} LIMIT 1")
+        return bool(first) and first[0][0] is None
+
+    def is_ordered(self, statement: str, *values: Any) -> bool:
+        plan = self.ask(f"EXPLAIN QUERY PLAN {statement}", *values)
+        return not any("TEMP B-TREE" in step[3] for step in plan)
+
+    def insert(self, table: str, columns: Sequence[Column], rows: Sequence[Row]) -> None:
+        marks = ", ".join("?" * len(columns))
+        names = listed([column.name for column in columns])
+        texts = [at for at, column in enumerate(columns) if column.kind.name in self.AS_TEXT]
+        self.connection.executemany(
+            f"INSERT INTO {table} ({names}) VALUES ({marks})",
+            map(_with_texts(texts), rows) if texts else rows,
+        )
+
+    def stream(self, statement: str, values: Sequence[Any], size: int) -> Iterator[list[Row]]:
+        """Without a write-ahead log, a reader blocks writers. In that case the rows are first
+        copied into a temporary table, which is quick."""
+        if self.ask("PRAGMA journal_mode")[0][0] != "wal":
+            self.do("DROP TABLE IF EXISTS temp.quorate_stream")
+            self.do(f"CREATE TEMP TABLE quorate_stream AS {statement}", *values)
+            statement, values = "SELECT * FROM temp.quorate_stream ORDER BY rowid", ()
+        yield from super().stream(statement, values, size)
+
+
+def _with_texts(places: Sequence[int]) -> Any:
+    def change(row: Row) -> list[Any]:
+        values = list(row)
+        for at in places:
+            if values[at] is not None:
+                values[at] = as_text(values[at])  # ISO 8601 for dates and times
+        return values
+
+    return change
+
+
+class DuckDBStore(Store):
+    types: ClassVar = {
+        "integer": "BIGINT", "decimal": "DECIMAL(38, 9)", "double": "DOUBLE", "text": "VARCHAR",
+        "json": "JSON", "boolean": "BOOLEAN", "bytes": "BLOB", "date": "DATE", "time": "TIME",
+        "uuid": "UUID", "timestamp": "TIMESTAMP", "timestamptz": "TIMESTAMPTZ",
+    }  # fmt: skip
+    DIGITS_MAX, DEFAULT_SCALE = 38, 9
+    # Arrow would make loads a third faster, but needs a package twice as large as DuckDB.
+    # These kinds are sent as another type, because DuckDB casts whole columns faster than values.
+    SENT_AS: ClassVar = {
+        "json": "VARCHAR", "boolean": "BIGINT", "other": "VARCHAR", "verbatim": "VARCHAR",
+        "nested": "VARCHAR",
+    }  # fmt: skip
+    # The types for which `kind_of` is too generous.
+    KINDS: ClassVar = {
+        "FLOAT": Kind("single"), "BIGNUM": Kind("decimal", 1000),
+        "TIMESTAMP_S": Kind("timestamp", fraction=0), "TIMESTAMP_MS": Kind("timestamp", fraction=3),
+    }  # fmt: skip
+    NESTED = re.compile(r".*\]|(STRUCT|MAP|UNION|TUPLE)\(.*|VARIANT", re.DOTALL)
+
+    def __init__(self, connection: Any) -> None:
+        import duckdb
+
+        super().__init__(connection)
+        connection.execute("SET TimeZone = 'UTC'")
+        # Otherwise a Python variable could be mistaken for a missing table of the same name.
+        connection.execute("SET python_enable_replacements = false")
+        self.row_errors = (
+            duckdb.DataError, duckdb.IntegrityError, duckdb.InvalidInputException, UnicodeError,
+        )  # fmt: skip
+        self.conflicts = (duckdb.TransactionException,)
+        self._appenders: dict[Any, Any] = {}
+
+    def do(self, statement: str, *values: Any) -> int:
+        found = self._run(statement, values).fetchall()
+        return found[0][0] if found and isinstance(found[0][0], int) else 0
+
+    def type_of(self, kind: Kind) -> str:
+        if kind.name == "decimal":
+            digits = max(kind.digits, kind.scale, kind.digits - kind.scale)
+            return "VARCHAR" if digits > self.DIGITS_MAX else super().type_of(kind)
+        if kind.fraction == NANOSECONDS and kind.name in ("time", "timestamp"):
+            return f"{kind.name.upper()}_NS"
+        return super().type_of(kind)
+
+    def sized(self, values: Sequence[Any]) -> Kind:
+        """Choose a scale that fits the values, or text if no DECIMAL can hold them all."""
+        before, after = decimal_size(values)
+        if before + after > self.DIGITS_MAX:
+            return Kind("text")
+        scale = max(after, min(self.DEFAULT_SCALE, self.DIGITS_MAX - before))
+        return Kind("decimal", self.DIGITS_MAX, scale)
+
+    def has_type(self, type_name: str) -> bool:
+        """A copy of an enum would refuse labels that the source adds later."""
+        return not type_name.startswith("ENUM(")
+
+    def columns(self, relation: str) -> list[Column]:
+        """DESCRIBE gives canonical names, also for types that the user has defined."""
+        found = self.ask(f"DESCRIBE SELECT * FROM {relation} AS r")
+        return [Column(row[0], self._kind(row[1]), row[1]) for row in found]
+
+    def _kind(self, type_name: str) -> Kind:
+        if self.NESTED.fullmatch(type_name):
+            return Kind("nested")
+        return self.KINDS.get(type_name) or kind_of(type_name)
+
+    def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
+        if column.kind.name == "decimal":
+            return {
+                at: f"{column.type} cannot hold {value}"
+                for at, value in enumerate(values)
+                if isinstance(value, Decimal) and not value.is_finite()
+            }
+        if column.kind.name != "nested":
+            return {}
+        # A cast rounds the numbers inside a list or struct, so compare its result with the input.
+        stored = self.ask(
+            f"SELECT to_json(TRY_CAST(unnest({MARK}::VARCHAR[])::JSON AS {column.type}))::VARCHAR",
+            list(values),
+        )
+        return {
+            at: f"{column.type} cannot hold {value:.200} exactly"
+            for at, (value, (result,)) in enumerate(zip(values, stored, strict=True))
+            if _comparable(value) != _comparable(result)
+        }
+
+    def has_table(self, table: str) -> bool:
+        import duckdb
+
+        try:
+            self.ask(f"SELECT 1 FROM {table} LIMIT 0")
+        except duckdb.CatalogException:
+            return False
+        return True
+
+    def readable(self, column: Column) -> str:
+        name = quoted(column.name)
+        if column.kind.name == "nested":
+            return f"to_json({name})::VARCHAR"
+        is_text = column.kind.name in ("other", "verbatim", *DATES) or column.type == "TIME_NS"
+        return f"{name}::VARCHAR" if is_text else name
+
+    def mark_for(self, column: Column) -> str:
+        return f"CAST({MARK} AS {column.type})"
+
+    def insert(self, table: str, columns: Sequence[Column], rows: Sequence[Row]) -> None:
+        types = {
+            column.name: self._sent_as(column, (row[at] for row in rows))
+            for at, column in enumerate(columns)
+        }
+        names = listed([*types])
+        values = ", ".join(
+            quoted(column.name) + ("::JSON" if column.kind.name == "nested" else "")
+            for column in columns
+        )
+        statement = f"INSERT INTO {table} ({names}) SELECT {values} FROM appender_data"
+        appender = self._appenders.get(place := (statement, *types.values()))
+        if appender is None:
+            appender = self._appenders[place] = self.connection.query_appender(statement, types)
+        try:
+            appender.append_rows(rows)
+            appender.flush()
+        except BaseException:
+            appender.clear()
+            raise
+
+    def _sent_as(self, column: Column, values: Iterator[Any]) -> str:
+        kind = column.kind
+        if kind.name == "decimal" and kind.digits <= FLOAT_DIGITS:
+            # `converted_column` has checked that such numbers survive as floats.
+            return column.type if Decimal in set(map(type, values)) else "DOUBLE"
+        return self.SENT_AS.get(kind.name, column.type)
+
+    def close(self) -> None:
+        self._appenders.clear()
+        super().close()
+
+
+def _comparable(text: str | None) -> Any:
+    """Parse JSON so that a missing field equals a null field, and ISO timestamps have one form."""
+    return json.loads(
+        re.sub(r'("\d{4}-\d\d-\d\d)T(?=\d\d:)', r"\1 ", text or "null"),
+        parse_float=Decimal,
+        parse_constant=str,
+        object_hook=lambda row: {name: value for name, value in row.items() if value is not None},
+    )
+
+
+class PostgreSQLStore(Store):
+    """Keeps no state in the server's session, which a pooler may hand to other clients.
+
+    Every statement runs in a transaction with local settings, and no statement is prepared."""
+
+    mark = "%s"
+    overriding = "OVERRIDING SYSTEM VALUE"
+    SETTINGS = (
+        "SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO'; "
+        "SET LOCAL IntervalStyle = 'postgres'; SET LOCAL extra_float_digits = 3; "
+        "SELECT set_config('synchronous_commit', 'on', true) "
+        "WHERE current_setting('synchronous_commit') = 'off'"
+    )
+    begins = f"BEGIN ISOLATION LEVEL READ COMMITTED; {SETTINGS}"
+    NAME_BYTES = 63
+    WIDER = (
+        ("money", "numeric"), ('name|"char"', "text"), (r"interval[ (].*", "interval"),
+        (r"time\(\d\) with time zone", "timetz"),
+    )  # fmt: skip
+    # The built-in types that Python handles, by their name in pg_type.
+    KINDS: ClassVar = {
+        "int2": "integer", "int4": "integer", "int8": "integer", "numeric": "decimal",
+        "float4": "single", "float8": "double", "bool": "boolean", "bytea": "bytes",
+        "text": "text", "varchar": "text", "bpchar": "text", "json": "json", "jsonb": "json",
+        "uuid": "uuid", "date": "date", "time": "time", "timestamp": "timestamp",
+        "timestamptz": "timestamptz",
+    }  # fmt: skip
+    types: ClassVar = {
+        "integer": "bigint", "decimal": "numeric", "double": "double precision", "text": "text",
+        "json": "jsonb", "boolean": "boolean", "bytes": "bytea", "date": "date", "time": "time",
+        "uuid": "uuid", "timestamp": "timestamp", "timestamptz": "timestamptz",
+    }  # fmt: skip
+
+    def __init__(self, connection: Any) -> None:
+        import psycopg
+
+        super().__init__(connection)
+        connection.prepare_threshold = None
+        self._idle = psycopg.pq.TransactionStatus.IDLE
+        self.row_errors = (psycopg.DataError, psycopg.IntegrityError, UnicodeError)
+        self.conflicts = (
+            psycopg.errors.DuplicateTable, psycopg.errors.DuplicateColumn,
+            psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected,
+        )  # fmt: skip
+
+    def _run(self, statement: str, values: Sequence[Any]) -> Any:
+        if self.connection.info.transaction_status != self._idle:
+            return super()._run(statement, values)
+        self.begin()
+        try:
+            result = super()._run(statement, values)
+        except BaseException:
+            self.roll_back()
+            raise
+        self.commit()
+        return result
+
+    def ask(self, statement: str, *values: Any) -> list[Row]:
+        found = self._run(statement, values)
+        with self._decoding():
+            return list(found.fetchall())
+
+    @contextmanager
+    def _decoding(self) -> Iterator[None]:
+        """Explain the driver's error for a value that Python cannot represent."""
+        import psycopg
+
+        try:
+            yield
+        except psycopg.DataError as error:
+            if error.sqlstate is not None:  # The server has raised it.
+                raise
+            raise LoadRefused(
+                f"The source has a value that Python cannot represent ({error}). Read its column "
+                "as text with a query, such as SELECT ends::text FROM shifts, or correct the value."
+            ) from error
+
+    def begin(self) -> None:
+        self.connection.execute(self.begins)
+
+    def roll_back(self) -> None:
+        with suppress(Exception):  # The connection may be broken.
+            self.connection.rollback()
+
+    def marked(self, statement: str) -> str:
+        return super().marked(statement.replace("%", "%%"))
+
+    def columns(self, relation: str) -> list[Column]:
+        found = self._run(f"SELECT * FROM {relation} AS r LIMIT 0", ()).pgresult
+        names = [found.fname(at).decode() for at in range(found.nfields)]
+        # The server reports the base type for a domain. For an array, `e` is the element's type.
+        types = self.ask(
+            "SELECT format_type(c.type, c.modifier), t.oid <> e.oid, "
+            "CASE WHEN e.typnamespace = 'pg_catalog'::regnamespace THEN e.typname::text END, "
+            f"format_type(e.oid, c.modifier) FROM unnest({MARK}::oid[], {MARK}::int[]) "
+            "WITH ORDINALITY AS c (type, modifier, place) JOIN pg_type t ON t.oid = c.type "
+            "JOIN pg_type e ON e.oid = "
+            "coalesce((SELECT oid FROM pg_type WHERE oid = t.typelem AND typarray = t.oid), t.oid) "
+            "ORDER BY place",
+            [found.ftype(at) for at in range(found.nfields)],
+            [found.fmod(at) for at in range(found.nfields)],
+        )
+        columns = []
+        for name, (type_name, is_array, built_in, declared) in zip(names, types, strict=True):
+            kind = self._kind(built_in, declared)
+            columns.append(
+                Column(name, Kind("nested", element=kind) if is_array else kind, type_name)
+            )
+        return columns
+
+    def _kind(self, built_in: str | None, declared: str) -> Kind:
+        name = self.KINDS.get(built_in or "", "other")
+        if name == "decimal":
+            return kind_of(declared)
+        modifier = re.search(r"\((\d+)\)", declared)
+        if modifier is None or name == "other":
+            return Kind(name)
+        size = int(modifier[1])
+        return Kind(name, size) if name == "text" else Kind(name, fraction=size)
+
+    def has_type(self, type_name: str) -> bool:
+        return self.ask(f"SELECT to_regtype({MARK})", type_name)[0][0] is not None
+
+    def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
+        """Ask the server about the types that round or cut their input, such as money."""
+        wider = next((to for like, to in self.WIDER if re.fullmatch(like, column.type)), "")
+        if column.kind.name != "other" or not wider:
+            return {}
+        asked = f"SELECT v::{column.type}::{wider} <> v::{wider} FROM unnest({MARK}::text[]) AS v"
+        try:
+            changed = self.ask(asked, list(values))
+        except self.row_errors:  # The insert will judge a value that cannot be compared.
+            if len(values) == 1:
+                return {}
+            changed = [[self.refusals(column, [value])] for value in values]
+        reason = f"would be changed by a column of type {column.type}"
+        return {at: f"{values[at]!r:.200} {reason}" for at, row in enumerate(changed) if row[0]}
+
+    def stored_name(self, name: str) -> str:
+        return name.encode()[: self.NAME_BYTES].decode(errors="ignore")
+
+    def generated_columns(self, table: str) -> dict[str, str]:
+        found = self.ask(
+            "SELECT attname, CASE attidentity WHEN 'a' THEN 'identity' ELSE 'computed' END "
+            f"FROM pg_attribute WHERE attrelid = to_regclass({MARK}) AND NOT attisdropped "
+            "AND (attidentity = 'a' OR attgenerated <> '')",
+            table,
+        )
+        return {row[0]: row[1] for row in found}
+
+    def dependents(self, table: str) -> list[str]:
+        """The partitions of a table count as part of it."""
+        found = self.ask(
+            f"""
+            WITH target AS (SELECT to_regclass({MARK})::oid AS id),
+            own AS (SELECT id FROM target UNION SELECT relid FROM target, pg_partition_tree(id))
+            SELECT 'a foreign key of ' || conrelid::regclass || ' has ON DELETE '
+                || CASE confdeltype WHEN 'c' THEN 'CASCADE' WHEN 'n' THEN 'SET NULL'
+                    ELSE 'SET DEFAULT' END
+            FROM pg_constraint WHERE contype = 'f' AND confdeltype IN ('c', 'n', 'd')
+                AND confrelid IN (TABLE own) AND conrelid NOT IN (TABLE own)
+            UNION SELECT inhrelid::regclass || ' inherits from it' FROM pg_inherits
+            WHERE inhparent IN (TABLE own) AND inhrelid NOT IN (TABLE own)
+            UNION SELECT 'the trigger ' || tgname || ' runs when rows are deleted' FROM pg_trigger
+            WHERE tgrelid IN (TABLE own) AND NOT tgisinternal AND tgtype & 8 > 0
+                AND tgenabled <> 'D'
+            UNION SELECT 'the rule ' || rulename || ' runs when rows are deleted' FROM pg_rewrite
+            WHERE ev_class IN (TABLE own) AND ev_type = '4'
+            UNION SELECT 'it is a view of other tables' FROM pg_class
+            WHERE oid IN (TABLE own) AND relkind = 'v'
+            ORDER BY 1
+            """,
+            table,
+        )
+        return [row[0] for row in found]
+
+    def count(self, relation: str) -> int:
+        """Return the planner's estimate, because counting a large table takes minutes."""
+        ((plan,),) = self.ask(f"EXPLAIN (FORMAT JSON) SELECT 1 FROM {relation} AS r")
+        return int(plan[0]["Plan"]["Plan Rows"])
+
+    def has_table(self, table: str) -> bool:
+        return self.ask(f"SELECT to_regclass({MARK})", table)[0][0] is not None
+
+    def readable(self, column: Column) -> str:
+        name = quoted(column.name)
+        if column.kind.name == "nested":
+            return f"to_jsonb({name})::text"
+        # Dates are read as text because they can be infinite, which Python cannot represent.
+        is_text = column.kind.name in ("text", "json", "other", "verbatim", *DATES)
+        return f"{name}::text" if is_text else name
+
+    def mark_for(self, column: Column) -> str:
+        return f"{MARK}::real" if column.kind.name == "single" else MARK
+
+    def insert(self, table: str, columns: Sequence[Column], rows: Sequence[Row]) -> None:
+        names = listed([column.name for column in columns])
+        with (
+            self.connection.cursor() as cursor,
+            cursor.copy(f"COPY {table} ({names}) FROM STDIN") as copying,
+        ):
+            for row in rows:
+                copying.write_row(row)
+
+    def stream(self, statement: str, values: Sequence[Any], size: int) -> Iterator[list[Row]]:
+        self.connection.execute(f"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {self.SETTINGS}")
+        with self.connection.cursor(name="quorate_rows") as cursor, self._decoding():
+            cursor.execute(self.marked(statement) if values else statement, values or None)
+            while rows := cursor.fetchmany(size):
+                yield rows
+        self.do("COMMIT")

@@ -1,0 +1,210 @@
+"""Prepares rows for the target: applies the user's transform, then converts each value.
+
+A row that fails is rejected with a reason, and the other rows continue.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from .column_types import Column, Kind, converted, converted_column, kind_of_values, unchecked_types
+from .database_connection import Row, Store
+from .errors import LoadRefused
+
+RowDict = dict[str, Any]
+Made = Mapping[str, Any] | Iterable[Mapping[str, Any]] | None
+# A transform that raises one of these rejects its row. Any other exception ends the load.
+FAULTS = (ValueError, TypeError, LookupError, ArithmeticError, AttributeError)
+
+
+class Reject(NamedTuple):
+    """A rejected row as JSON. `origin` is the index of its source row in the batch, if known."""
+
+    row: str
+    reason: str
+    origin: int | None
+
+
+class Batch(NamedTuple):
+    """The rows to write. `origins` has the index of each row's source row, if known."""
+
+    rows: list[Row]
+    origins: list[int | None]
+    rejects: list[Reject]
+
+
+def as_json(names: Iterable[str], row: Iterable[Any]) -> str:
+    """Return a row as it is recorded in the table of rejected rows."""
+    return json.dumps(
+        dict(zip(names, row, strict=False)),
+        ensure_ascii=False,
+        default=lambda value: "\\x" + value.hex() if isinstance(value, bytes) else str(value),
+    )
+
+
+class Rows:
+    """Turns batches of source rows into batches for the target."""
+
+    def __init__(
+        self,
+        source: Sequence[Column],
+        store: Store,
+        fit: Callable[[Sequence[Column]], list[Column]],
+        transform: Callable[[RowDict], Made] | None,
+        transform_batch: Callable[[list[RowDict]], Iterable[Mapping[str, Any]]] | None,
+        kinds: Mapping[str, Kind],
+        key: Sequence[str] = (),
+    ) -> None:
+        self._source, self._store, self._fit = list(source), store, fit
+        self._transform, self._transform_batch = transform, transform_batch
+        self._kinds, self._key = kinds, key
+        self._columns: list[Column] = []  # as the source or the transform provides them
+        self._fitting: list[Column] = []  # the same columns as the target has them
+        self._unchecked: list[frozenset[type]] = []
+
+    def prepare(self, rows: list[Row]) -> Batch:
+        """Transform and convert one batch. Missing columns are created in the target."""
+        rejects: list[Reject] = []
+        origins: list[int | None] = [*range(len(rows))]
+        if self._transform or self._transform_batch:
+            names = [column.name for column in self._source]
+            given = [dict(zip(names, row, strict=True)) for row in rows]
+            made, origins = self._transformed(given, rejects)
+            # New columns are added in the order in which they first appear.
+            found = [*dict.fromkeys(name for row in made for name in row)]
+            self._learn(found, lambda name: (row.get(name) for row in made))
+            columns = [column.name for column in self._columns]
+            rows = [tuple(map(row.get, columns)) for row in made]
+        elif rows:
+            self._require_known()
+            places = {column.name: at for at, column in enumerate(self._source)}
+            self._learn([*places], lambda name: (row[places[name]] for row in rows))
+        batch = Batch(rows, origins, rejects)
+        return self._fitted(batch) if rows else batch
+
+    def finish(self) -> None:
+        """Create the target of an empty source. With a transform, its columns are unknown."""
+        if not self._columns and not (self._transform or self._transform_batch):
+            self._learn([column.name for column in self._source], lambda name: ())
+
+    def _transformed(
+        self, rows: list[RowDict], rejects: list[Reject]
+    ) -> tuple[list[Mapping[str, Any]], list[int | None]]:
+        """Return the rows that the user's functions make, and the origin of each."""
+        if self._transform_batch:
+            rows = [dict(row) for row in self._transform_batch(rows)]
+        if not self._transform:
+            return [*rows], [None] * len(rows)
+        made: list[Mapping[str, Any]] = []
+        origins: list[int | None] = []
+        for at, row in enumerate(rows):
+            before, origin = dict(row), None if self._transform_batch else at
+            try:
+                result = self._transform(row)
+                if isinstance(result, Mapping):
+                    made.append(result)
+                    origins.append(origin)
+                elif result is not None:
+                    parts = self._distinct([dict(each) for each in result])
+                    made += parts
+                    # Without a key, retrying one part would write the other parts twice.
+                    origins += [origin if self._key or len(parts) == 1 else None] * len(parts)
+            except FAULTS as error:
+                text = as_json(before, before.values())
+                rejects.append(Reject(text, f"{type(error).__name__}: {error}", origin))
+        return made, origins
+
+    def _require_known(self) -> None:
+        names = [column.name for column in self._source]
+        if unknown := [name for name in self._kinds if name not in names]:
+            raise LoadRefused(
+                f"`types` names {unknown[0]!r}, but the source has no such column. Its columns "
+                f"are {', '.join(names)}."
+            )
+
+    def _distinct(self, parts: list[RowDict]) -> list[RowDict]:
+        """Refuse parts with the same key, because only the last of them would remain."""
+        keys = {tuple(part.get(name) for name in self._key) for part in parts}
+        if self._key and len(keys) < len(parts):
+            raise LoadRefused(
+                f"The transform returns several rows with the same {' and '.join(self._key)}, "
+                "which would overwrite each other. Add the column that distinguishes them to `key`."
+            )
+        return parts
+
+    def _learn(self, names: Sequence[str], values_of: Callable[[str], Iterable[Any]]) -> None:
+        """A new column takes its kind from `types`, from the source, or else from its values."""
+        known = {column.name for column in self._columns}
+        new = [name for name in names if name not in known]
+        if not new:
+            return
+        sources = {column.name: column for column in self._source}
+        for name in new:
+            if not isinstance(name, str) or not name:
+                raise LoadRefused(
+                    f"{name!r} cannot be the name of a column. Use a non-empty string."
+                )
+            source = sources.get(name, Column(name, Kind("")))
+            kind = self._kinds.get(name) or source.kind
+            if not kind.name:
+                kind = kind_of_values(values_of(name))
+            if kind.name == "decimal" and not kind.digits:
+                kind = self._store.sized(list(values_of(name)))
+            self._columns.append(source._replace(kind=kind))
+        self._fitting = self._fit(self._columns)
+        is_same = not (self._transform or self._transform_batch)
+        self._unchecked = [
+            unchecked_types(fitting.kind, sources[column.name].kind if is_same else Kind(""))
+            for fitting, column in zip(self._fitting, self._columns, strict=True)
+        ]
+
+    def _fitted(self, batch: Batch) -> Batch:
+        """This runs for every value of a load, so it checks whole columns where it can."""
+        columns: list[Sequence[Any]] = list(zip(*batch.rows, strict=True))
+        refused: dict[int, str] = {}
+        is_changed = False
+        for at, values in enumerate(columns):
+            columns[at] = self._fitted_column(at, values, refused)
+            is_changed = is_changed or columns[at] is not values
+        rows: list[Row] = list(zip(*columns, strict=True)) if is_changed else batch.rows
+        if not refused:
+            return batch._replace(rows=rows)
+        names = [column.name for column in self._columns]
+        for place, reason in sorted(refused.items()):
+            text = as_json(names, batch.rows[place])
+            batch.rejects.append(Reject(text, reason, batch.origins[place]))
+        kept = [place for place in range(len(rows)) if place not in refused]
+        return Batch([rows[at] for at in kept], [batch.origins[at] for at in kept], batch.rejects)
+
+    def _fitted_column(
+        self, at: int, values: Sequence[Any], refused: dict[int, str]
+    ) -> Sequence[Any]:
+        name, column = self._columns[at].name, self._fitting[at]
+        requested = self._kinds.get(name)
+        if requested and requested.name != "text" and column.kind.name == "text":
+            # SQLite stores several types as text. The values must still be of the requested type.
+            values = _converted(column._replace(kind=requested), values, refused)
+        types = set(map(type, values))
+        if not types <= self._unchecked[at]:
+            found = converted_column(values, types, column.kind)
+            values = found or _converted(column, values, refused)
+        for place, reason in self._store.refusals(column, values).items():
+            refused.setdefault(place, f"{name}: {reason}")
+        if name in self._key and None in values:
+            for place, value in enumerate(values):
+                if value is None:
+                    refused.setdefault(place, f"{name}: a key cannot be NULL")
+        return values
+
+
+def _converted(column: Column, values: Sequence[Any], refused: dict[int, str]) -> list[Any]:
+    found = []
+    for place, value in enumerate(values):
+        try:
+            found.append(converted(value, column.kind))
+        except ValueError as error:
+            refused.setdefault(place, f"{column.name}: {error}")
+            found.append(None)
+    return found

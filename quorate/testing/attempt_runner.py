@@ -1,0 +1,360 @@
+"""Runs the attempts of a job in the thread of the test. The node decides what follows from each."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import sys
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
+
+import msgspec
+
+from ..application.attempts.failures import retry_after_ms, text_of, trace_of, type_name
+from ..application.context import CURRENT
+from ..application.durable.child_calls import INHERITED, INHERITED_BY_DEFAULT
+from ..application.durable.step_names import _PARTS
+from ..application.durable.step_threads import STEP
+from ..clients import payloads
+from ..clients.deadlock_detection import LOCK_OWNERS
+from ..errors import BeginAgain, NonRetryable, RetryLater
+from ..wire.parsing.payload_flags import given
+from .attempt import run_alone
+from .memory_store import MemoryStore
+from .stub_context import ContextStub, HasLeft
+
+if TYPE_CHECKING:
+    from ..application.durable.child_calls import Called
+    from ..application.durable.step_store import Said
+    from ..application.tasks import Task
+    from ..clients.requests import JobRequest
+    from ..wire.durable import MoveAnswer
+    from ..wire.frames.from_node import Assignment
+    from ..wire.questions import Asked
+    from .node_mailbox import NodeMailbox
+
+POSTPONED_MAX = 100  # then what the job waits for never comes
+PARKED_MS = 86_400_000  # the pause after that
+CLOCK_SECONDS = 0.1  # by which two looks at a clock may differ
+
+
+def has_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+@contextmanager
+def without_loop() -> Iterator[None]:
+    """A worker runs plain functions where no event loop runs, and so do libraries expect it."""
+    loop = asyncio._get_running_loop()
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(loop)
+
+
+class Exited(Exception):
+    """Carries the SystemExit of an async function, which would stop the test's event loop."""
+
+
+def ends_test(error: BaseException) -> bool:
+    """Whether an exception is meant for the test and not for the job: Ctrl-C, the cancellation of
+    the caller, or `pytest.fail` and its relatives."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(ends_test, error.exceptions))
+    if isinstance(error, asyncio.CancelledError):
+        caller = asyncio.current_task() if has_loop() else None
+        return caller is not None and caller.cancelling() > 0
+    if isinstance(error, Exception):
+        return False
+    is_of_pytest = any(kind.__module__.startswith("_pytest") for kind in type(error).__mro__)
+    return is_of_pytest or isinstance(error, KeyboardInterrupt | GeneratorExit)
+
+
+class Completed(NamedTuple):
+    output: bytes
+    log: str | None
+
+
+class Failed(NamedTuple):
+    """With `postpones`, nothing has failed: the job only wants to run again later."""
+
+    error_type: str
+    error_message: str
+    retryable: bool
+    log: str | None
+    retry_after_ms: int | None = None
+    postpones: bool = False
+
+
+Outcome = Completed | Failed | None  # None: the attempt was stopped
+
+
+class Run:
+    """The attempts of one job, and what its function keeps between them. `events` were sent between
+    the job's submission and its first attempt. `run_call` runs the job of a `ctx.call`."""
+
+    def __init__(
+        self,
+        task: Task[Any],
+        assignment: Assignment,
+        events: Iterable[tuple[str, Any]],
+        run_call: Callable[[Run, Called], Awaitable[Any]],
+        mailbox: NodeMailbox,
+    ) -> None:
+        self.assignment = assignment  # of the latest attempt
+        self._task = task
+        self._raw = b""
+        self._run_call = partial(run_call, self)
+        self.undos: list[tuple[JobRequest, str]] = []  # with the id of the called job
+        self._postponed = 0
+        self._context: ContextStub | None = None
+        self._store, self._mailbox = EagerStore(), mailbox
+        self._early_events = [*events]
+        self._interrupt: Callable[[], object] = lambda: None
+        self._is_stopped = self._has_ended = False
+        self.is_away = False  # the function has left to wait for events or answers
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether the job's pause must not be skipped, because another attempt would be in vain."""
+        return self.is_away or self._postponed >= POSTPONED_MAX
+
+    async def attempt(self, payload: bytes) -> Outcome:
+        """`payload` is the job's payload with its secrets filled in."""
+        self._raw = self._raw or payload
+        if self.is_away:  # the test has moved the clock to the end of the wait
+            self._store.jump(self._store.away_seconds)
+        self.is_away = self._is_stopped = self._has_ended = False
+        context = self._context = self._next_context()
+        # A job that is submitted inside a step of another job is not part of that step.
+        step, parts, owners = STEP.set(None), _PARTS.set(()), LOCK_OWNERS.set(())
+        inherited = INHERITED.set(INHERITED_BY_DEFAULT)
+        try:
+            outcome = await self._outcome(context)
+        finally:
+            INHERITED.reset(inherited)
+            STEP.reset(step)
+            _PARTS.reset(parts)
+            LOCK_OWNERS.reset(owners)
+            self._interrupt = lambda: None
+        if self._is_stopped:
+            return None
+        if context.stop_at and time.monotonic() >= context.stop_at:
+            message = f"ran longer than its timeout of {self.assignment.timeout_ms / 1000:g} s"
+            return Failed("timeout", message, "timeout" in self._task.repeats, context.log_text())
+        return outcome
+
+    def stop(self) -> None:
+        """The job was cancelled while it runs."""
+        self._is_stopped = True
+        self._interrupt()
+
+    def end(self) -> None:
+        """The job is a dead letter. If it is retried, the step that has failed runs again."""
+        self.is_away, self._postponed, self._has_ended = False, 0, True
+        ended = self._store.ended
+        while ended and ended[-1].status in ("failed", "retrying"):
+            ended.pop()
+
+    async def _outcome(self, context: ContextStub) -> Outcome:
+        try:
+            return Completed(payloads.encode_result(await self._call(context)), context.log_text())
+        except HasLeft:
+            self.is_away = True
+            after_ms = math.ceil(self._store.away_seconds * 1000)
+            return Failed("retry_later", "waits", True, context.log_text(), after_ms, True)
+        except BeginAgain as again:
+            self._raw = given(payloads.encode(again.payload))
+            self._store, self.undos = EagerStore.after(self._store), []
+            self._mailbox.begin_again()
+            return self._postpone(context, again)
+        except RetryLater as later:
+            return self._postpone(context, later)
+        except BaseException as caught:
+            error = caught.args[0] if isinstance(caught, Exited) else caught
+            if ends_test(error):
+                raise
+            is_final = isinstance(error, (NonRetryable, *self._task.non_retryable))
+            is_final = is_final or (context.has_steps and context.function().has_raised(error))
+            if trace := trace_of(error):
+                context.keep_log(trace)
+            kind = "cancelled" if isinstance(error, asyncio.CancelledError) else type_name(error)
+            log = context.log_text()
+            return Failed(kind, text_of(error) or kind, not is_final, log, retry_after_ms(error))
+
+    def _postpone(self, context: ContextStub, error: BaseException) -> Failed:
+        self._postponed += 1  # some functions never end
+        after_ms = PARKED_MS if self.is_parked else retry_after_ms(error)
+        return Failed("retry_later", text_of(error), True, context.log_text(), after_ms, True)
+
+    def _next_context(self) -> ContextStub:
+        job = self.assignment
+        context = ContextStub(
+            str(job.job_id),
+            attempt=job.attempt,
+            name=job.name,
+            queue=job.queue,
+            failures=job.failures,
+            max_retries=job.max_retries,
+            after=self._context,
+        )
+        context.stop_at = time.monotonic() + job.timeout_ms / 1000 if job.timeout_ms else 0.0
+        context.recorder.non_retryable = self._task.non_retryable
+        self._store.mailbox = self._mailbox
+        context.recorder.store, self._store.run_call = self._store, self._run_call
+        self._interrupt = context.request_stop
+        while self._early_events:
+            self._store.send(*self._early_events.pop(0))
+        return context
+
+    async def _await(self, work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
+        """Cancels an async function when its time is up or its job is cancelled."""
+        loop = asyncio.get_running_loop()
+        seconds = context.stop_at - time.monotonic() if context.stop_at else None
+        async with asyncio.timeout(seconds) as limit:
+
+            def interrupt() -> None:
+                context.request_stop()
+                with suppress(RuntimeError):  # the function has ended in the meantime
+                    limit.reschedule(0)
+
+            self._interrupt = partial(loop.call_soon_threadsafe, interrupt)
+            return await run_alone(_finished(work, context), context)
+
+    async def _call(self, context: ContextStub) -> Any:
+        task, signature = self._task, self._task.signature()
+        arguments = signature.bind(self._raw)
+        if task.batch is not None:  # of this job alone
+            arguments = {name: [value] for name, value in arguments.items()}
+        if signature.context is not None:
+            arguments[signature.context] = context
+        value = _begin(task.app.hooks.wrap(task), arguments, context)
+        if inspect.iscoroutine(value):
+            run = self._await(value, context)
+            value = await run if has_loop() else asyncio.run(run)
+        if task.batch is None or value is None:
+            return value
+        (result,) = value
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    # -- events ----------------------------------------------------------------------------------
+
+    def hear(self, event: str, payload: Any) -> bool:
+        """Gives an event to the function. Returns whether the function was waiting for it."""
+        is_woken = not self._has_ended and self._store.hear(event, payload)
+        self.is_away &= not is_woken
+        return is_woken
+
+    def check_mailbox(self) -> None:
+        """A message has come. A function that begins again after each one is not stuck."""
+        self._postponed = 0
+        if not self._has_ended and self._store.hear_of_message():
+            self.is_away = False
+
+    @property
+    def questions(self) -> Mapping[int, Asked]:
+        """The open questions of the function, by the number of their wait."""
+        return {} if self._has_ended else self._store.questions
+
+    def answer(self, number: int, value: msgspec.Raw) -> None:
+        self._store.answer(number, value)
+        self.is_away = False
+
+    @property
+    def waits_for(self) -> str:
+        """The events and questions that the function waits for."""
+        asked = self.questions
+        return ", ".join(
+            repr(asked[wait.number].text if wait.number in asked else wait.event)
+            for wait in self._store.waiting
+        )
+
+
+async def _finished(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
+    """Gives back the messages of cancelled receives, as a worker does."""
+    try:
+        return await work
+    except SystemExit as exiting:
+        raise Exited(exiting) from None
+    finally:
+        error = sys.exception()
+        if context.has_steps and (error is None or isinstance(error, BeginAgain)):
+            await context.function().finish(error)
+
+
+def _begin(function: Any, arguments: dict[str, Any], context: ContextStub) -> Any:
+    """A plain function runs here, where its test has a database transaction."""
+    token = CURRENT.set(lambda: context)
+    try:
+        if inspect.iscoroutinefunction(function):
+            return function(**arguments)
+        with without_loop():
+            return function(**arguments)
+    finally:
+        CURRENT.reset(token)
+        context.recorder.tell_end()
+
+
+class EagerStore(MemoryStore):
+    """Sleeps take no time. For events the function leaves, as its test sends them later."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._loop: asyncio.AbstractEventLoop | None = None  # while the function is there
+        self.away_seconds = 0.0  # from when the function last left until its first wait times out
+
+    def time(self) -> float:
+        """Works without an event loop, because the test moves this clock between attempts."""
+        return time.monotonic() + self._skipped
+
+    @classmethod
+    def after(cls, store: MemoryStore) -> Self:
+        """For a function that begins again."""
+        made = cls()
+        made.ended = store.take_unclaimed()
+        for event in store.unread:
+            made.send(event.name, event.payload)
+        return made
+
+    def listen(self, listener: Callable[[], None]) -> None:
+        super().listen(listener)
+        self._loop = asyncio.get_running_loop()
+
+    async def say(self, said: Said) -> MoveAnswer:
+        if said.kind == "leave":
+            ends = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
+            is_for_event = ends <= self.time() + said.seconds + CLOCK_SECONDS
+            self.idle = "leave" if is_for_event else "jump"
+        answer = await super().say(said)
+        if said.kind == "leave" and not answer.code:
+            self._loop, self._listeners, self.away_seconds = None, [], said.seconds
+        return answer
+
+    def hear_of_message(self) -> bool:
+        """Whether a receive has got it."""
+        loop = self._loop
+        if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():
+            loop.call_soon_threadsafe(self.check_mailbox)
+            return False
+        return self.check_mailbox()
+
+    def hear(self, event: str, payload: Any) -> bool:
+        """Whether it is waited for."""
+        loop = self._loop
+        if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():
+            loop.call_soon_threadsafe(self.send, event, payload)
+            return False
+        count = len(self.waiting)
+        self.send(event, payload)
+        return len(self.waiting) < count

@@ -1,0 +1,42 @@
+"""Stores an application's declarations in the in-memory cluster, as a starting worker does."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ..application import declaration_sync as declared
+from ..errors import QuorateError
+from ..wire.parsing.job_fields import TaskOptions
+from ..worker.declarations import NO_OPTIONS, TASKS_AT_ONCE, options_of
+
+if TYPE_CHECKING:
+    from ..application.app import Scheduler
+    from ..clients.client import Client
+
+logger = logging.getLogger("quorate.testing")
+
+
+async def declare(app: Scheduler, client: Client) -> None:
+    """A declaration that is refused is logged, as in a worker. Declared schedules are left out, so
+    that they never add jobs to an unrelated test."""
+    options: list[tuple[str, TaskOptions]] = []
+    for name, task in app.tasks.items():
+        try:
+            if (found := options_of(task)) != NO_OPTIONS:
+                options.append((name, found))
+        except (QuorateError, msgspec.ValidationError, TypeError, ValueError) as error:
+            logger.error("the options of task %s cannot be declared: %s", name, error)
+    for start in range(0, len(options), TASKS_AT_ONCE):
+        some = dict(options[start : start + TASKS_AT_ONCE])
+        for refused in (await client.task_names.declare(some, queues=["*"])).refused:
+            logger.warning("%s", refused.detail)
+    for reaction in app.reactions:
+        try:
+            rule = reaction.rule()
+            await client.rules.set(reaction.name, rule.event, rule.job, rule.when)
+        except QuorateError as error:
+            logger.error("rule %s is not stored: %s", reaction.name, error)
+    await declared._bring_templates(app, client)

@@ -1,0 +1,216 @@
+"""What steps return in a test instead of being run, and what the function has asked for."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+from msgspec import Raw
+
+from ..application.durable import step_names as names
+from ..application.durable.function_attempt import Function
+from ..application.durable.recorded_decisions import decision_of
+from ..application.durable.replay_order import Recall
+from ..application.durable.step_names import Name
+from ..application.durable.step_retries import NO_OPTIONS, Options
+from ..application.durable.step_threads import STEP
+from ..clients import payloads
+from ..errors import PayloadInvalid
+from ..wire.answer_schema import misfit
+from ..wire.durable import StepView
+from .source_locations import calling_place
+
+if TYPE_CHECKING:
+    from ..application.context import Context
+    from ..application.durable.step_store import Said
+    from ..wire.questions import Asked as Question
+    from .memory_store import MemoryStore
+
+Call = Callable[[], Awaitable[Any]]
+
+
+class Asked(NamedTuple):
+    """A step or a wait. `what` is what it is called with, as far as that can be compared."""
+
+    place: str
+    what: tuple[bytes | None, ...]
+
+
+class Script:
+    """`steps`: by their names, those of `ctx.part` included, what they return; an exception is
+    raised."""
+
+    def __init__(self, steps: Mapping[Name, Any], answers: Mapping[Name, Any]) -> None:
+        self._given = {names.key_of(name): value for name, value in steps.items()}
+        self._answers = {names.key_of(name): value for name, value in answers.items()}
+        self._answered: set[bytes] = set()
+        self._steps: set[bytes] = set()  # that were called
+        self.asked: dict[bytes, Asked] = {}
+        self.raised: dict[bytes, Exception] = {}
+
+    def note(self, key: bytes, values: Iterable[Any]) -> None:
+        """The function asks for this."""
+        self.asked[key] = Asked(self._place(key), tuple(map(_text_of, values)))
+
+    def _place(self, key: bytes) -> str:
+        return calling_place()
+
+    def call_of(self, key: bytes, call: Call, returns: Any) -> Call:
+        """What is called for this step."""
+        self._steps.add(key)
+        called = _giving(self._given[key]) if key in self._given else call
+
+        async def keep() -> Any:
+            try:
+                return await called()
+            except Exception as error:
+                self.raised[key] = error
+                raise
+
+        return keep
+
+    def check(self, key: bytes, returns: Any) -> None:
+        """That the test gives what the step would."""
+        value = self._given.get(key)
+        if key not in self._given or isinstance(value, BaseException):
+            return
+        told = f"what `steps` gives for {names.shown(key)!r}"
+        try:
+            payloads.decoder_for(returns, told)(payloads.encode_result(value))
+        except PayloadInvalid as error:
+            raise TypeError(f"{told} is not what that step returns: {error}") from error
+
+    def answer_to(self, key: bytes, question: Question) -> Raw | None:
+        """What people say to that, by its name or its text; None: nothing."""
+        by_text = msgspec.json.encode(question.text)
+        found = next((each for each in (key, by_text) if each in self._answers), None)
+        if found is None:
+            return None
+        self._answered.add(found)
+        text = payloads.encode(self._answers[found])
+        schema, value = msgspec.json.decode(question.schema), msgspec.json.decode(text)
+        if (wrong := misfit(schema, value)) is not None:
+            told = names.shown(found)
+            raise TypeError(f"what `answers` gives for {told!r} does not fit: {wrong.text}")
+        return Raw(text)
+
+    def is_final(self, key: bytes) -> bool:
+        """Whether this step raises what it did in the end, however often it was tried."""
+        return isinstance(self._given.get(key), BaseException)
+
+    def unused(self) -> str:
+        """Why a test may not mean what it says; empty if it does."""
+        for key in self._given.keys() & self.asked.keys() - self._steps:
+            told = f"`steps` gives {names.shown(key)!r}, which is waited for and no step"
+            return f"{told}: give answers to questions in `answers`, and events in `events`"
+        given = {"steps": self._given, "answers": self._answers}
+        used = {*self.asked, *self._answered}
+        for told, by_key in given.items():
+            unused = [repr(names.shown(key)) for key in by_key if key not in used]
+            if unused:
+                asked = ", ".join(repr(names.shown(key)) for key in self.asked) or "nothing"
+                return f"`{told}` gives {', '.join(unused)}, but the function has asked for {asked}"
+        return ""
+
+
+class Diverged(BaseException):
+    """The function asks for a step that it did not ask for when it ran whole."""
+
+
+class Replay(Script):
+    """Steps return what they did when the function ran whole, in the same order."""
+
+    def __init__(self, whole: Script, ended: Iterable[StepView], saved: int) -> None:
+        super().__init__({}, {})
+        self._answers = whole._answers
+        self._whole = whole
+        self._ended = {
+            names.read(item.name): item
+            for item in ended
+            if item.kind == "step" and item.status != "retrying" and item.number > saved
+            if decision_of(item) is None
+        }
+        self._recall = Recall(self._ended)
+
+    def _place(self, key: bytes) -> str:
+        before = self._whole.asked.get(key)
+        return calling_place() if before is None else before.place
+
+    def check(self, key: bytes, returns: Any) -> None:
+        """It was when it ran."""
+
+    def is_final(self, key: bytes) -> bool:
+        return key in self._ended and self._ended[key].status == "failed"
+
+    def call_of(self, key: bytes, call: Call, returns: Any) -> Call:
+        async def give() -> Any:
+            found = self._ended.pop(key, None)
+            if found is None:
+                if key not in self._whole.asked:
+                    raise Diverged
+                return await asyncio.Future()  # it was cancelled
+            await self._recall.turn(found.number)
+            if found.status == "failed":
+                raise self._whole.raised[key]
+            return found.result
+
+        return give
+
+
+class ScriptedFunction(Function):
+    """Runs steps as the script says."""
+
+    def __init__(self, context: Context, store: MemoryStore, script: Script) -> None:
+        super().__init__(context, store)
+        self._memory = store
+        self._script = script
+
+    async def run(self, name: Name, call: Call, returns: Any, options: Options = NO_OPTIONS) -> Any:
+        if STEP.get() is None:
+            key = names.key_of(name)
+            self._script.note(key, _arguments_of(call))
+            self._script.check(key, returns)
+            call = self._script.call_of(key, call, returns)
+            if self._script.is_final(key):
+                options = options._replace(max_retries=0)
+        return await super().run(name, call, returns, options)
+
+    async def sleep(self, name: Name, duration: Any) -> None:
+        self._script.note(names.key_of(name), ())
+        await super().sleep(name, duration)
+
+    async def wait(
+        self, name: Name, wanted: Said, value: Callable[[], Awaitable[Raw]] | None = None
+    ) -> StepView | None:
+        key = names.key_of(name)
+        self._script.note(key, wanted.events)
+        if wanted.question is not None:
+            self._script.note(key, (wanted.question.text, wanted.question.schema))
+            answer = self._script.answer_to(key, wanted.question)
+            if answer is not None:
+                self._memory.answers[key] = answer
+        return await super().wait(name, wanted, value)
+
+
+def _giving(value: Any) -> Call:
+    async def give() -> Any:
+        if isinstance(value, BaseException):
+            raise value
+        return value
+
+    return give
+
+
+def _arguments_of(call: Any) -> list[Any]:
+    """Those of a `partial`."""
+    return [*getattr(call, "args", ()), *getattr(call, "keywords", {}).values()]
+
+
+def _text_of(value: Any) -> bytes | None:
+    """None: it cannot be compared."""
+    try:
+        return payloads.encode(value)
+    except PayloadInvalid:
+        return None

@@ -1,0 +1,118 @@
+"""Time as code within a simulation reads it: `time`, `datetime.now`, and what modules have imported
+from them. Other threads of the process see real time.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from datetime import UTC, datetime, tzinfo
+from functools import wraps
+from typing import TYPE_CHECKING, Any
+
+from .monkeypatching import replace
+
+if TYPE_CHECKING:
+    from .node import WorldClock
+    from .stepped_threads import Turns
+
+# Of the standard library these alone know clocks by names of their own. Those of test runners stay.
+OWN_NAMES = ("threading", "queue")
+OF_NOW = ("localtime", "gmtime", "ctime", "asctime", "strftime")  # unless they are told a time
+RUNNERS = ("_pytest", "pytest", "pluggy", "xdist", "execnet", "hypothesis", "coverage")
+
+
+def virtual_time(stack: ExitStack, clock: WorldClock, turns: Turns) -> None:
+    """Until the end of `stack`."""
+    loop, real = turns.loop, {name: getattr(time, name) for name in OF_NOW}
+
+    def now_s() -> float:
+        return clock.now_ms() / 1000
+
+    def here() -> time.struct_time:
+        local: time.struct_time = real["localtime"](now_s())
+        return local
+
+    def sleep(seconds: float) -> None:
+        if turns.is_stepped():
+            turns.pause(seconds)
+        else:
+            loop.clock.awake_s += seconds  # it holds up all others
+
+    virtual: dict[str, Callable[..., Any]] = {
+        "time": now_s,
+        "time_ns": lambda: clock.now_ms() * 1_000_000,
+        "monotonic": loop.time,
+        "monotonic_ns": lambda: int(loop.time() * 1e9),
+        "perf_counter": loop.time,
+        "perf_counter_ns": lambda: int(loop.time() * 1e9),
+        "sleep": sleep,
+        "localtime": lambda at=None: real["localtime"](now_s() if at is None else at),
+        "gmtime": lambda at=None: real["gmtime"](now_s() if at is None else at),
+        "ctime": lambda at=None: real["ctime"](now_s() if at is None else at),
+        "asctime": lambda at=None: real["asctime"](here() if at is None else at),
+        "strftime": lambda text, at=None: real["strftime"](text, here() if at is None else at),
+    }
+    names: dict[int, Callable[..., Any]] = {}
+    for name, call in virtual.items():
+        known = getattr(time, name)
+        names[id(known)] = _here(turns, call, known)
+        replace(stack, time, name, names[id(known)])
+    for module, name, value in [*_imported(names)]:
+        replace(stack, module, name, names[id(value)])
+    _replace_now(stack, turns, now_s)
+
+
+def _here(
+    turns: Turns, virtual: Callable[..., Any], real: Callable[..., Any]
+) -> Callable[..., Any]:
+    @wraps(real)
+    def call(*args: Any) -> Any:
+        return virtual(*args) if turns.is_here() else real(*args)
+
+    return call
+
+
+def _imported(names: dict[int, Any]) -> Iterator[tuple[Any, str, Any]]:
+    """`from time import sleep` and the like."""
+    for title, module in [*sys.modules.items()]:
+        package = title.partition(".")[0]
+        if package in RUNNERS or (package in sys.stdlib_module_names and title not in OWN_NAMES):
+            continue
+        table = getattr(module, "__dict__", None)
+        if type(table) is dict:
+            for name, value in [*table.items()]:
+                if id(value) in names:
+                    yield module, name, value
+
+
+def _replace_now(stack: ExitStack, turns: Turns, now_s: Callable[[], float]) -> None:
+    """Code holds the class itself, so its methods change. `today` asks `time.time`."""
+    # Python lets nobody change a class that is written in C, but has its table.
+    table = next((each for each in gc.get_referents(vars(datetime)) if type(each) is dict), None)
+    if table is None or not hasattr(ctypes, "pythonapi"):
+        return
+    real_now, real_utcnow = table["now"], table["utcnow"]
+
+    def now(cls: type[datetime], tz: tzinfo | None = None) -> Any:
+        if turns.is_here():
+            return cls.fromtimestamp(now_s(), tz)
+        return real_now.__get__(None, cls)(tz)
+
+    def utcnow(cls: type[datetime]) -> Any:
+        if turns.is_here():
+            return cls.fromtimestamp(now_s(), UTC).replace(tzinfo=None)
+        return real_utcnow.__get__(None, cls)()
+
+    for name, call in (("now", now), ("utcnow", utcnow)):
+        stack.callback(_set_method, table, name, table[name])
+        _set_method(table, name, classmethod(call))
+
+
+def _set_method(table: dict[str, Any], name: str, method: Any) -> None:
+    table[name] = method
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(datetime))

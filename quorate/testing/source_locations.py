@@ -1,0 +1,109 @@
+"""Where the code of a function stands that a test has to show to a person."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import random
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import date
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import Any
+
+from ..application.context import CURRENT
+from ..application.durable.blocking_calls import waiting_thread
+from ..application.durable.idle_detection import LIBRARIES, PACKAGE
+from ..application.durable.step_threads import STEP
+
+ORIGIN_FRAMES = 12
+COROUTINE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+MAKERS = ("random.py", "uuid.py", "secrets.py")
+
+
+def is_of_user(file: str) -> bool:
+    return not file.startswith((PACKAGE, *LIBRARIES, "<"))
+
+
+def place_of(file: str, line: int, function: str) -> str:
+    return f"{Path(file).name}:{line} in {function}"
+
+
+@contextmanager
+def keeping_origins() -> Iterator[None]:
+    """Coroutines know where they were made, also those that `asyncio.gather` runs."""
+    before = sys.get_coroutine_origin_tracking_depth()
+    sys.set_coroutine_origin_tracking_depth(max(before, ORIGIN_FRAMES))
+    try:
+        yield
+    finally:
+        sys.set_coroutine_origin_tracking_depth(before)
+
+
+def calling_place() -> str:
+    """Of the user's code that awaits this call; empty if that is not known."""
+    thread_id = waiting_thread()
+    frame = sys._current_frames().get(thread_id) if thread_id else sys._getframe()
+    while frame is not None:
+        code = frame.f_code
+        if is_of_user(code.co_filename) and (thread_id or code.co_flags & COROUTINE):
+            return place_of(code.co_filename, frame.f_lineno, code.co_name)
+        frame = frame.f_back
+    task = asyncio.current_task() if asyncio._get_running_loop() is not None else None
+    origin = None if task is None else getattr(task.get_coro(), "cr_origin", None)
+    return next((place_of(*made) for made in origin or () if is_of_user(made[0])), "")
+
+
+def note_submission(name: str) -> None:
+    """Of a job without a key. Between steps each attempt of a function does that again."""
+    get_context = CURRENT.get(None)
+    recorder = None if get_context is None else getattr(get_context(), "recorder", None)
+    if recorder is not None and STEP.get() is None:
+        recorder.submitted.append(f"{calling_place()} submits {name!r}")
+
+
+class Chances:
+    """Finds where code between steps asks for the time, or for something by chance."""
+
+    def __init__(self) -> None:
+        self.found: dict[str, str] = {}  # what is asked, by its place
+
+    @contextmanager
+    def watch(self) -> Iterator[None]:
+        before = sys.getprofile()
+        sys.setprofile(self._look)
+        threading.setprofile(self._look)  # plain functions have a thread
+        try:
+            yield
+        finally:
+            sys.setprofile(before)
+            threading.setprofile(None)
+
+    def _look(self, frame: FrameType, event: str, called: Any) -> None:
+        asks: FrameType | None = None
+        if event == "c_call" and _is_chance(called):
+            asks, name = frame, called.__qualname__
+        elif event == "call" and _makes_chance(frame.f_code):
+            asks, name = frame.f_back, frame.f_code.co_name
+        if asks is None or not is_of_user(asks.f_code.co_filename):
+            return
+        if CURRENT.get(None) is not None and STEP.get() is None:
+            code = asks.f_code
+            place = place_of(code.co_filename, asks.f_lineno, code.co_name)
+            self.found.setdefault(place, name)
+
+
+def _makes_chance(code: CodeType) -> bool:
+    return code.co_filename.endswith(MAKERS) and not code.co_name.startswith("_")
+
+
+def _is_chance(called: Any) -> bool:
+    owner = getattr(called, "__self__", None)
+    if isinstance(owner, type):
+        return issubclass(owner, date) and called.__name__ in ("now", "utcnow", "today")
+    module = getattr(owner, "__name__", "")
+    is_clock = module == "time" and called.__name__ != "sleep"
+    return is_clock or isinstance(owner, random.Random) or called.__name__ == "urandom"

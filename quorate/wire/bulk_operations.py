@@ -1,0 +1,211 @@
+"""Request and response types for batch submissions, bulk operations and job counts."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, ClassVar
+
+from msgspec import Meta, field
+
+from .base import Answer, Cursor, Request
+from .cross_field_rules import Broken, Rule, Rules, any_given, exactly_one, left_out, unless, within
+from .jobs import FailedSteps, JobId, JobRequest, Status
+from .parsing.job_fields import YEAR_SECONDS, Instant, Label, WantedMetadata, WantedWords
+
+IDS_MAX = 10_000
+# This response header says that all nodes accept compact batches, which state common options once.
+TAKES_HEADER, TAKES_ALIKE = "X-Quorate-Takes", "alike"
+SENT_ALIKE = b'{"like":'  # The start of a compact batch.
+ALIKE_BYTES_MAX = 512 << 10  # A node parses it without yielding.
+COMMON_BYTES_MAX = 1 << 10  # Otherwise a short request could store a lot of data.
+EarlierUndo = Annotated[
+    Annotated[str, Meta(pattern="^[0-9]{1,16}$")] | None,
+    Meta(description="The previous response's `undo`, to continue the same operation."),
+]
+
+
+class BatchRequest(Request):
+    """A batch of jobs. A plain JSON array is accepted too."""
+
+    jobs: list[JobRequest]
+
+
+class JobFilterRequest(Request):
+    """Selects the jobs that match all given fields."""
+
+    RULES = Rules(
+        any_given(
+            *("status", "queue", "name", "tag", "schedule_id", "older_than_seconds"),
+            *("metadata", "description"),
+        )
+    )
+
+    status: Status | None = None
+    queue: Label | None = None
+    name: Label | None = None
+    tag: Label | None = None
+    schedule_id: Label | None = None
+    older_than_seconds: (
+        Annotated[
+            float,
+            Meta(ge=0, le=10 * YEAR_SECONDS, description="Submitted so long ago, or longer."),
+        ]
+        | None
+    ) = None
+    metadata: WantedMetadata | None = None
+    description: WantedWords | None = None
+
+
+class BulkRequest(Request):
+    """Selects jobs by exactly one of `ids` and `filter`. A filter affects at most 10,000 jobs per
+    request. `dry_run` lists the jobs without changing them."""
+
+    RULES = Rules(exactly_one("ids", "filter", at="/ids"), within("filter"))
+
+    dry_run: bool = False
+
+    ids: Annotated[list[JobId], Meta(max_length=IDS_MAX)] | None = None
+    filter: JobFilterRequest | None = None
+    undo: EarlierUndo = None
+
+
+class BulkRetryRequest(BulkRequest):
+    """The dead letters to retry, by `ids` or by `filter`."""
+
+    failed_steps: FailedSteps = "refuse"
+
+
+NOT_ASKED = ("schedule_id", "older_than_seconds")
+
+
+def _asks_too_much(request: Any) -> Broken | None:
+    wanted = request.filter
+    if wanted is None or all(getattr(wanted, name) is None for name in NOT_ASKED):
+        return None
+    message = (
+        "a status request cannot filter by schedule or age: list the runs of the schedule instead"
+    )
+    return "/filter", message
+
+
+class StatusRequest(BulkRequest):
+    """Selects jobs by exactly one of `ids` and `filter`. The filter cannot use schedule or age."""
+
+    RULES = Rules(
+        *BulkRequest.RULES.all,
+        Rule(
+            _asks_too_much,
+            lambda kind: unless({"filter": unless(left_out(JobFilterRequest, *NOT_ASKED))}),
+        ),
+    )
+
+
+class BatchError(Answer, omit_defaults=True):
+    """Why one job of a batch was refused."""
+
+    index: int
+    code: str
+    detail: str
+    pointer: str | None = None
+
+
+class BatchAnswer(Answer, omit_defaults=True):
+    """The result of a batch. `ids` are in request order, with null for refused jobs. `existing`
+    lists the indexes of jobs that already existed under their `unique_key`. `warnings` name jobs
+    that no registered worker can take."""
+
+    ids: list[str | None]
+    errors: list[BatchError]
+    existing: list[int] = []
+    warnings: list[str] = []
+
+
+class BatchMinimal(Answer):
+    """The answer to `Prefer: return=minimal`: ids are `first` to `last` without a gap."""
+
+    first: str | None
+    last: str | None
+    count: int
+    errors: list[BatchError]
+
+
+class ItemResult(Answer, omit_defaults=True):
+    """The outcome of a bulk operation for one job."""
+
+    COMPONENT: ClassVar[str] = "BulkItem"
+
+    id: str
+    # A plain default would be omitted from the JSON.
+    ok: bool = field(default_factory=lambda: True)
+    status: str | None = None
+    code: str | None = None
+    detail: str | None = None
+
+
+class BulkAnswer(Answer):
+    """The result of a bulk operation. If `more` is true, further jobs match: send the request
+    again. `POST /v1/undo/{undo}` reverts the operation within an hour."""
+
+    items: list[ItemResult] = []
+    more: bool = False
+    undo: str | None = None
+
+
+class ClonesFilter(Request):
+    """Selects the jobs that match all given fields. To repeat a schedule's runs, use a backfill."""
+
+    RULES = Rules(any_given("status", "queue", "name", "tag", "metadata", "description"))
+
+    status: Status | None = None
+    queue: Label | None = None
+    name: Label | None = None
+    tag: Label | None = None
+    metadata: WantedMetadata | None = None
+    description: WantedWords | None = None
+
+
+class ClonesRequest(Request):
+    """Clones the jobs that match `filter`, in any status. `dry_run` only lists them."""
+
+    RULES = Rules(within("filter"))
+
+    filter: ClonesFilter
+    ended_since: Annotated[
+        Instant | None, Meta(description="Only jobs that ended then or later.")
+    ] = None
+    cursor: Annotated[Cursor, Meta(description="The previous response's `next_cursor`.")] = ""
+    dry_run: bool = False
+
+
+class ClonedJob(Answer):
+    """A job and its clone. `clone_id` is null if no clone was created."""
+
+    id: str
+    clone_id: str | None = None
+
+
+class ClonesAnswer(Answer):
+    """One page of cloned jobs, possibly empty. Continue with `next_cursor`."""
+
+    items: list[ClonedJob] = []
+    next_cursor: str | None = None
+
+
+class CountAnswer(Answer):
+    """Job counts by status. `failed` counts dead letters, which can be replayed."""
+
+    pending: int = 0
+    running: int = 0
+    failed: int = 0
+
+
+class HeldJobs(Answer):
+    """The ready jobs of one queue and task that cannot be dispatched, and the reason."""
+
+    queue: str
+    name: str = ""
+    reason: str = ""
+    ready: int = 0
+
+
+class HeldAnswer(Answer):
+    items: list[HeldJobs] = []

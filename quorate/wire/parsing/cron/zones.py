@@ -1,0 +1,257 @@
+"""Time zones as intervals of constant UTC offset, read from `tzdata` and never from the system.
+
+So all nodes of a release compute the same times. A zone's file lists transitions up to some year,
+and ends with a rule for later years. That rule is not parsed. Its transitions are found by weekly
+probes and bisection.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from datetime import UTC, date, datetime
+from functools import lru_cache
+from io import BytesIO
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from quorate.wire.package_versions import release_of
+from quorate.wire.parsing.cron.days import DAY_MAX, DAY_S, EPOCH_DAY
+from quorate.wire.parsing.cron.errors import TimingError
+from quorate.wire.parsing.cron.fields import RULES_VERSION
+
+if TYPE_CHECKING:
+    from importlib.resources.abc import Traversable
+
+SHORT_CHARACTERS_MAX = 5  # of an abbreviation, or of an offset such as +0530
+EXAMPLES = "Europe/Berlin or America/New_York"
+
+# An ambiguous abbreviation maps to the largest place that uses it.
+ABBREVIATIONS = {
+    "z": "UTC",
+    "bst": "Europe/London",
+    "west": "Europe/Lisbon",
+    "cest": "Europe/Berlin",
+    "mez": "Europe/Berlin",
+    "mesz": "Europe/Berlin",
+    "eest": "Europe/Athens",
+    "msk": "Europe/Moscow",
+    "edt": "America/New_York",
+    "cst": "America/Chicago",
+    "cdt": "America/Chicago",
+    "mdt": "America/Denver",
+    "pst": "America/Los_Angeles",
+    "pdt": "America/Los_Angeles",
+    "ist": "Asia/Kolkata",
+    "sgt": "Asia/Singapore",
+    "hkt": "Asia/Hong_Kong",
+    "jst": "Asia/Tokyo",
+    "kst": "Asia/Seoul",
+    "aest": "Australia/Sydney",
+    "aedt": "Australia/Sydney",
+    "nzst": "Pacific/Auckland",
+    "nzdt": "Pacific/Auckland",
+}
+
+RELEASES = (
+    f"tzdata {release_of('tzdata')}, croniter {release_of('croniter')}, cron-rules {RULES_VERSION}"
+)
+END_S = DAY_MAX * DAY_S
+WEEK_S = 7 * DAY_S
+NAME_CHARACTERS_MAX = 64
+
+
+# Suggests a time zone for a name that does not exist.
+#
+# Fuzzy matching misleads for abbreviations (CEST resembles EST). So common abbreviations have a
+# table, and other short names get no suggestion.
+def like(name: str, known: Iterable[str]) -> str:
+    """Returns the zone that was probably meant, or examples of zone names."""
+    lower = name.lower()
+    by_lower = {zone.lower(): zone for zone in known}
+    if lower in by_lower:
+        return by_lower[lower]
+    if lower in ABBREVIATIONS:
+        return ABBREVIATIONS[lower]
+    if len(name) <= SHORT_CHARACTERS_MAX:
+        return EXAMPLES
+    from difflib import get_close_matches
+
+    close = get_close_matches(lower, by_lower, n=1)
+    return by_lower[close[0]] if close else EXAMPLES
+
+
+class Change(Struct, frozen=True, gc=False):
+    """A transition of the UTC offset from `before_s` to `after_s`, at the time `at_s`."""
+
+    at_s: int
+    before_s: int
+    after_s: int
+
+
+class Stretch(Struct, frozen=True, gc=False):
+    """[start, end) in UTC with one offset, and the offsets of its neighbours."""
+
+    start_s: int
+    end_s: int
+    offset_s: int
+    before_s: int
+    following_s: int
+
+
+class Zone:
+    """One IANA zone; all times are whole seconds since 1970."""
+
+    def __init__(self, name: str, data: bytes) -> None:
+        from zoneinfo import ZoneInfo  # Imported late, to save half a MiB.
+
+        self.name = name
+        self.info = ZoneInfo.from_file(BytesIO(data), key=name)
+        self._listed, rule = _read(data)
+        self._ruled = b"," in rule  # the rule for later years has a summer time
+        self._last_year = _year(self._listed[-1]) if self._listed else 0
+        self._years: dict[int, tuple[Change, ...]] = {}
+
+    def offset_s(self, at_s: int) -> int:
+        offset = datetime.fromtimestamp(at_s, self.info).utcoffset()
+        assert offset is not None
+        return offset.days * DAY_S + offset.seconds
+
+    def abbreviation(self, at_s: int) -> str:
+        return datetime.fromtimestamp(at_s, self.info).tzname() or ""
+
+    def local_s(self, at_s: int) -> int:
+        return at_s + self.offset_s(at_s)
+
+    def stretches(self, from_s: int) -> Iterator[Stretch]:
+        """Yields the constant-offset intervals that end after `from_s`. Long ones may be split."""
+        offset_s = self.offset_s(from_s)
+        if not self._moves(_year(from_s) - 1):
+            yield Stretch(from_s, END_S, offset_s, offset_s, offset_s)
+            return
+        year = _year(from_s)
+        changes = [*self._changes(year - 1), *self._changes(year)]
+        at = bisect_right(changes, from_s, key=lambda change: change.at_s)
+        start_s, before_s = from_s, offset_s
+        if at:
+            start_s, before_s = changes[at - 1].at_s, changes[at - 1].before_s
+        while start_s < END_S:
+            for change in changes[at:]:
+                yield Stretch(start_s, change.at_s, offset_s, before_s, change.after_s)
+                start_s, before_s, offset_s = change.at_s, offset_s, change.after_s
+            year += 1
+            if not self._moves(year):
+                yield Stretch(start_s, END_S, offset_s, before_s, offset_s)
+                return
+            changes, at = list(self._changes(year)), 0
+
+    def instant_s(self, local_s: int) -> int:
+        """The first instant at which the local time is `local_s`, or has just jumped over it."""
+        for stretch in self.stretches(local_s - 2 * DAY_S):
+            if local_s < stretch.end_s + stretch.offset_s:
+                return max(stretch.start_s, local_s - stretch.offset_s)
+        return END_S
+
+    def _moves(self, year: int) -> bool:
+        """Whether the offset can change in this year or later."""
+        return self._ruled or year <= self._last_year
+
+    def _changes(self, year: int) -> tuple[Change, ...]:
+        found = self._years.get(year)
+        if found is None:
+            found = self._years[year] = tuple(self._find_changes(year))
+        return found
+
+    def _find_changes(self, year: int) -> Iterator[Change]:
+        if not self._moves(year):
+            return
+        first_s, end_s = _year_start_s(year), _year_start_s(year + 1)
+        listed = [s for s in self._listed if first_s <= s < end_s]
+        probed = {*range(first_s, end_s, WEEK_S), *listed, *(s - 1 for s in listed), end_s - 1}
+        left_s, left = first_s - 1, self.offset_s(first_s - 1)
+        for right_s in sorted(probed):
+            right = self.offset_s(right_s)
+            if right != left:
+                yield Change(self._halve(left_s, right_s, left), left, right)
+            left_s, left = right_s, right
+
+    def _halve(self, left_s: int, right_s: int, left: int) -> int:
+        """The first second after `left_s` whose offset is no longer `left`."""
+        while right_s - left_s > 1:
+            middle_s = (left_s + right_s) // 2
+            if self.offset_s(middle_s) == left:
+                left_s = middle_s
+            else:
+                right_s = middle_s
+        return right_s
+
+
+@lru_cache(maxsize=1024)
+def zone(name: str) -> Zone:
+    """Loads a time zone by its IANA name. Raises TimingError for an unknown name."""
+    if name not in _names():
+        raise TimingError(_unknown(name), "/timezone")
+    return Zone(name, _file("zoneinfo", *name.split("/")).read_bytes())
+
+
+def local_text(instant_ms: int, timezone: str) -> str:
+    """Formats a timestamp like 2027-03-28T03:00:00+02:00[Europe/Berlin], with any milliseconds."""
+    moment = zone(timezone)
+    at_s, ms = divmod(instant_ms, 1000)
+    offset_s = moment.offset_s(at_s)
+    local = datetime.fromtimestamp(at_s + offset_s, UTC).strftime("%Y-%m-%dT%H:%M:%S")
+    sign = "-" if offset_s < 0 else "+"
+    hours, minutes = divmod(abs(offset_s) // 60, 60)
+    fraction = f".{ms:03}" if ms else ""
+    return f"{local}{fraction}{sign}{hours:02}:{minutes:02}[{timezone}]"
+
+
+@lru_cache(maxsize=1)
+def _names() -> frozenset[str]:
+    return frozenset(_file("zones").read_text(encoding="utf-8").split())
+
+
+def _file(*names: str) -> Traversable:
+    from importlib.resources import files
+
+    return files("tzdata").joinpath(*names)
+
+
+def _unknown(name: str) -> str:
+    if len(name) > NAME_CHARACTERS_MAX:
+        return "the time zone is not an IANA name: write one like Europe/Berlin"
+    return f"there is no time zone {name!r}: write an IANA name like {like(name, _names())}"
+
+
+def _read(data: bytes) -> tuple[list[int], bytes]:
+    """Returns the transition times and the rule of a TZif file, which `zoneinfo` does not
+    expose."""
+    old = struct.unpack(">6l", data[20:44])
+    skipped = _body_bytes(old, 4)
+    head = data[44 + skipped :]
+    counts = struct.unpack(">6l", head[20:44])
+    times = struct.unpack(f">{counts[3]}q", head[44 : 44 + 8 * counts[3]])
+    rule = head[44 + _body_bytes(counts, 8) :].strip(b"\n")
+    return [s for s in times if s > 0], rule
+
+
+def _body_bytes(counts: tuple[int, ...], time_bytes: int) -> int:
+    utc_count, standard_count, leap_count, time_count, type_count, character_count = counts
+    return (
+        time_count * (time_bytes + 1)
+        + type_count * 6
+        + character_count
+        + leap_count * (time_bytes + 4)
+        + standard_count
+        + utc_count
+    )
+
+
+def _year(at_s: int) -> int:
+    return date.fromordinal(EPOCH_DAY + at_s // DAY_S).year
+
+
+def _year_start_s(year: int) -> int:
+    return (date(year, 1, 1).toordinal() - EPOCH_DAY) * DAY_S

@@ -1,0 +1,28 @@
+"""Parses a past timestamp that may be given as just a time of day, such as `14:02`."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime, timedelta
+
+from .timestamps import parse_moment
+
+OF_DAY = re.compile(r"([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d))?")
+
+
+class MomentError(ValueError):
+    """A timestamp cannot be parsed. The message is one line with an example."""
+
+
+def past_moment(text: str, now: datetime | None = None) -> datetime:
+    """Parses a timestamp. A time of day means its most recent occurrence in UTC. Raises
+    MomentError."""
+    if found := OF_DAY.fullmatch(text.strip()):
+        now = now or datetime.now(UTC)
+        hour, minute, second = (int(part or 0) for part in found.groups())
+        moment = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
+        return moment - timedelta(days=moment > now)
+    try:
+        return parse_moment(text)
+    except ValueError as error:
+        raise MomentError(f"{error}, or 14:02 for a time of the last 24 hours, UTC") from None

@@ -1,0 +1,71 @@
+"""The definition of a job that an event or an incoming webhook starts."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from msgspec import UNSET, Meta
+
+from .cross_field_rules import ABSENT, GIVEN, NULL, Broken, Rule, Rules, Schema, with_fields
+from .jobs import Delay, DelayMax, OnConflict
+from .parsing.job_fields import CallbackRequest, LaterRequest
+from .workflows import Pointer
+
+EventName = Annotated[
+    str,
+    Meta(
+        min_length=1, max_length=200, pattern=r"^[^*]*\*?$",
+        description="A name, or the beginning of names with a star behind it: payment:*",
+    ),
+]  # fmt: skip
+KEYLESS: Schema = {
+    "properties": {"on_conflict": {"const": "in_order"}, "delay_max_seconds": NULL},
+}
+TOLD = (
+    "the job's payload is the event itself: name a task, and give neither a payload nor a command"
+)
+
+
+def _has_another_payload(request: Any) -> Broken | None:
+    if request.name is UNSET:
+        return "/name", "this field is required"
+    if request.command is not None:
+        return "/command", TOLD
+    return None if request.payload is UNSET else ("/payload", TOLD)
+
+
+def _has_no_key(request: Any) -> Broken | None:
+    has_more = request.delay_max_seconds is not None or request.on_conflict != "in_order"
+    if request.key is None and has_more:
+        return "/key", (
+            "this needs a key: give the JSON pointer of the key in the body, such as /customer"
+        )
+    return None
+
+
+class StartedRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_only=True):
+    """A job that an event or webhook starts. Its payload is generated, and has the event's name in
+    `event` and its data in `body`."""
+
+    RULES = Rules(
+        Rule(
+            _has_another_payload,
+            lambda _: with_fields({"command": NULL, "payload": ABSENT}, "name"),
+        ),
+        Rule(_has_no_key, lambda _: {"anyOf": [KEYLESS, with_fields({"key": GIVEN}, "key")]}),
+    )
+
+    on_success: CallbackRequest | None = None
+    on_failure: CallbackRequest | None = None
+    key: Annotated[
+        Pointer | None,
+        Meta(
+            description=(
+                "The JSON pointer of the job's key in the body, such as /customer. Keys are "
+                "scoped per task; see on_conflict."
+            )
+        ),
+    ] = None
+    on_conflict: OnConflict = "in_order"
+    delay_seconds: Delay | None = None
+    delay_max_seconds: DelayMax | None = None

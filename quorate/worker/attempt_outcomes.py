@@ -1,0 +1,159 @@
+"""Turns the end of an attempt into one result for the cluster, and logs each failure.
+
+Error trackers and log searches rely on the ERROR records. Each has the exception, and the job, task
+and attempt as fields.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+
+from ..application.attempts.failures import (
+    MESSAGE_CHARS_MAX,
+    ReportedRemoteError,
+    is_postponed,
+    log_failure,
+    retry_after_ms,
+    text_of,
+    trace_of,
+    type_name,
+)
+from ..application.durable.unawaited_calls import cause_of
+from ..application.observers import WATCHERS, Outcome, tell_ended, tell_failed
+from ..errors import BeginAgain, NonRetryable
+from ..executors.base import NeverBegun, ProcessCrashed
+from .frames import Key
+from .report_queue import ReportQueue
+from .running_attempt import CANCELLED, LEFT, RELEASED, STALE, STOPPED, TIMEOUT, Running
+
+logger = logging.getLogger("quorate.worker")
+
+
+def _has_cleaned_up(run: Running, error: BaseException | None) -> bool:
+    """Whether the function of a cancelled job has reached the end of its clean-up."""
+    is_cleaning_up = run.made is not None and run.made.is_cleaning_up
+    return is_cleaning_up and isinstance(error, asyncio.CancelledError)
+
+
+class Endings:
+    """Reports the outcomes of attempts to the report queue, the log and the watchers."""
+
+    def __init__(self, outbox: ReportQueue) -> None:
+        self._outbox = outbox
+
+    def settle(self, run: Running, output: bytes | None, error: BaseException | None) -> None:
+        """Reports the attempt's result, which depends on its stop reason and its error."""
+        run.settled = True
+        reason = run.stop_reason
+        if reason in (CANCELLED, STALE, LEFT):
+            return
+        if reason == TIMEOUT and isinstance(error, NeverBegun):
+            logger.info("job %d (%s) is handed back: %s", run.key[0], run.kind.name, error)
+            self._outbox.released(run.key)
+        elif reason == TIMEOUT:
+            self._fail_timeout(run, error)
+        elif error is None:
+            self._outbox.done(run.key, output, run.log_text())
+        elif reason == STOPPED or _has_cleaned_up(run, error):  # The job is cancelled, not failed.
+            message = "" if isinstance(error, asyncio.CancelledError) else text_of(error)
+            message = message or "stopped, as the cluster asked"
+            self._outbox.failed(run.key, "cancelled", message, False, run.log_text())
+        elif reason == RELEASED and isinstance(error, asyncio.CancelledError):
+            self.hand_back(run, error)
+        else:
+            self._fail(run, error)
+
+    def hand_back(self, run: Running, error: BaseException | None = None) -> None:
+        """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
+        is_begun = run.started and not isinstance(error, NeverBegun)
+        if not is_begun or "shutdown" in run.kind.executor.repeats:
+            self._outbox.released(run.key)
+            return
+        message = "its worker had to stop before it had ended, and it must not run twice"
+        self._log(run, "worker_stopped", message, None, is_final=True)
+        self._outbox.failed(run.key, "worker_stopped", message, False, run.log_text())
+
+    def _fail(self, run: Running, error: BaseException) -> None:
+        error = cause_of(run.made, error)
+        if is_postponed(error):
+            self._postpone(run, error)
+            return
+        if isinstance(error, BeginAgain) and run.context().begin_again(error.payload):
+            return
+        if isinstance(error, ProcessCrashed) and "crash" not in run.kind.executor.repeats:
+            retryable = False
+        else:
+            retryable = not isinstance(error, (NonRetryable, *run.kind.executor.non_retryable))
+            retryable = retryable and not run.is_failed_step(error)
+        error_type = type_name(error)
+        if isinstance(error, asyncio.CancelledError):
+            error_type = "cancelled"  # The job raised it without being asked to stop.
+        if trace := trace_of(error):
+            run.context().keep_log(trace)
+        message = text_of(error) or error_type
+        self._log(run, error_type, message, error, is_final=not retryable)
+        self._outbox.failed(
+            run.key, error_type, message, retryable, run.log_text(), retry_after_ms(error)
+        )
+
+    def _postpone(self, run: Running, error: BaseException) -> None:
+        message, after_ms = text_of(error), retry_after_ms(error)
+        shown = self._outbox.mask(message)
+        logger.info("job %d (%s) is put off: %s", run.key[0], run.kind.name, shown)
+        self._outbox.failed(
+            run.key, "retry_later", message, True, run.log_text(), after_ms, postpones=True
+        )
+
+    def _fail_timeout(self, run: Running, error: BaseException | None) -> None:
+        message = f"ran longer than its timeout of {run.kind.timeout_ms / 1000:g} s"
+        if isinstance(error, asyncio.CancelledError) and (detail := text_of(error)):
+            message = f"{message}: {detail}"[:MESSAGE_CHARS_MAX]
+        cause = error.__cause__ if error is not None else None
+        if cause is not None and (trace := trace_of(cause)):  # where the function was interrupted
+            run.context().keep_log(trace)
+        retryable = "timeout" in run.kind.executor.repeats
+        self._log(run, TIMEOUT, message, error, is_final=not retryable)
+        self._outbox.failed(run.key, TIMEOUT, message, retryable, run.log_text())
+
+    def _log(
+        self,
+        run: Running,
+        error_type: str,
+        text: str,
+        error: BaseException | None,
+        *,
+        is_final: bool = False,
+    ) -> None:
+        log_failure(run.key, run.kind.name, error_type, text, error, self._outbox.mask)
+        # A pool process notifies its own watchers.
+        if WATCHERS and not isinstance(error, ReportedRemoteError):
+            masked_text = self._outbox.mask(text)
+            tell_failed(run.context(), error_type, masked_text, error, is_final=is_final)
+
+    def tell(self, run: Running, error: BaseException | None, seconds: float) -> None:
+        """Reports the attempt's outcome and duration to the watchers."""
+        outcome: Outcome = "completed"
+        if run.stop_reason not in (None, TIMEOUT) or _has_cleaned_up(run, error):
+            outcome = "stopped"
+        elif error is not None or run.stop_reason == TIMEOUT:
+            executor = run.kind.executor
+            is_final = isinstance(error, (NonRetryable, *executor.non_retryable)) or (
+                run.stop_reason == TIMEOUT and "timeout" not in executor.repeats
+            )
+            is_last = is_final or run.failures >= run.kind.max_retries
+            outcome = "failed" if is_last else "retried"
+            if error is not None and is_postponed(error):
+                outcome = "postponed"
+            elif isinstance(error, BeginAgain):
+                outcome = "completed"
+        tell_ended(run.kind.name, run.kind.queue, seconds, outcome)
+
+    def refuse_unknown(self, key: Key, name: str, known: Iterable[str]) -> None:
+        """Fails a job whose task this worker does not have."""
+        advice = f"if its task was renamed, @app.task(name={name!r}) keeps its jobs"
+        message = f"unknown task {name!r}: {advice}; this worker knows: {', '.join(sorted(known))}"
+        message = message[:MESSAGE_CHARS_MAX]
+        log_failure(key, name, "unknown_task", message, None)
+        self._outbox.failed(key, "unknown_task", message, False, None)

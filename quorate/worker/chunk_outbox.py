@@ -1,0 +1,210 @@
+"""Sends the stream chunks (pieces) of running jobs to the leader.
+
+Chunks are batched into frames. The latest chunks of each job are kept until a minute after its end,
+so that they can be resent to a new leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+
+from msgspec import UNSET, Raw
+
+from ..application.durable.stream_chunks import ITEM_BYTES, Sending
+from ..errors import QuorateError, Unavailable
+from ..wire.frames import encode
+from ..wire.workers import PiecesAnswer, PiecesRequest
+from .frames import Key
+
+FRAME_BYTES_MAX = 512 << 10
+PAUSE_SECONDS = 0.01  # between two frames
+PAUSE_FOR_EACH = 50e-6  # an extra pause for each streaming job
+KEPT_SECONDS = 60.0
+KEPT_BYTES_MAX = 64 << 20  # of jobs that have ended
+
+
+class PieceOutbox:
+    """The outgoing chunks. Only `of` is thread-safe. It sets `wake` when chunks are due."""
+
+    def __init__(self, wake: asyncio.Event) -> None:
+        self.is_taken = False  # whether the node takes pieces
+        # whether an attempt may still send
+        self.is_running: Callable[[Key], bool] = lambda key: False
+        self._wake = wake
+        self._by_key: dict[Key, Sending] = {}
+        self._due: dict[Key, None] = {}
+        self._unacked: dict[int, list[tuple[Sending, int]]] = {}
+        self._open: dict[Key, None] = {}  # attempts that are not known to have ended
+        self._ended: dict[Key, int] = {}  # ended attempts, with their kept bytes
+        self._next_at = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self._by_key)
+
+    @property
+    def is_owed(self) -> bool:
+        """Whether any frame is unacknowledged."""
+        return bool(self._unacked)
+
+    def find(self, key: Key) -> Sending | None:
+        return self._by_key.get(key)
+
+    def of(self, key: Key, on_loop: Callable[[Callable[[], None]], None]) -> Sending:
+        """Returns the attempt's chunk buffer, creating it if needed. It is thread-safe."""
+        found = self._by_key.get(key)
+        if found is None:
+            made = Sending(key[1], lambda _: on_loop(lambda: self._is_due(key)))
+            found = self._by_key.setdefault(key, made)
+        return found
+
+    def _is_due(self, key: Key) -> None:
+        if (sending := self._by_key.get(key)) is None:
+            return  # it belongs to another worker by now
+        self._due[key] = None
+        if not sending.is_over:
+            self._open[key] = None
+        if self._timer is None:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_at(max(self._next_at, loop.time()), self._wake.set)
+
+    def _take_due(self) -> dict[Key, None]:
+        """Takes the attempts that have new chunks or have just ended."""
+        for key in [key for key in self._open if not self.is_running(key)]:
+            sending = self._by_key[key]
+            sending.is_over = True
+            self._due[key] = None
+            del self._open[key]
+            self._ended[key] = sending.kept_bytes
+            asyncio.get_running_loop().call_later(KEPT_SECONDS, self._forget, key)
+        while sum(self._ended.values()) > KEPT_BYTES_MAX:
+            self._forget(next(iter(self._ended)))
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        due, self._due = self._due, {}
+        if due:
+            pause = max(PAUSE_SECONDS, PAUSE_FOR_EACH * len(due))
+            self._next_at = asyncio.get_running_loop().time() + pause
+        return due
+
+    def _forget(self, key: Key) -> None:
+        self._ended.pop(key, None)
+        self._open.pop(key, None)
+        if (sending := self._by_key.pop(key, None)) is not None:
+            sending.drop()
+
+    # -- the stream ------------------------------------------------------------------------------
+
+    def frames(
+        self, mask: Callable[[bytes], bytes], next_number: Callable[[], int]
+    ) -> Iterator[bytes]:
+        """Yields the unsent chunks as frames. `next_number` supplies the numbers that `ack`
+        receives."""
+        items: list[tuple[object, ...]] = []
+        said: list[tuple[Sending, int]] = []
+        size = 0
+        for key in self._take_due():
+            sending = self._by_key.get(key)
+            if sending is None:
+                continue
+            if not self.is_taken:
+                sending.drop()
+                continue
+            sending.number(mask)
+            for number, texts, step, restarts in sending.unsaid():
+                items.append((*key, number, texts, step, restarts))
+                said.append((sending, sending.said - 1))
+                size += sum(map(len, texts)) + ITEM_BYTES * len(texts)
+                if size > FRAME_BYTES_MAX:
+                    yield self._frame(next_number(), items, said)
+                    items, said, size = [], [], 0
+            if sending.is_over:
+                items.append((*key, sending.said, [], b"", False, True))
+        if items:
+            yield self._frame(next_number(), items, said)
+
+    def _frame(
+        self, number: int, items: list[tuple[object, ...]], said: list[tuple[Sending, int]]
+    ) -> bytes:
+        self._unacked[number] = said
+        return encode(("pieces", number, items))
+
+    def ack(self, number: int) -> None:
+        """Records that the node has acknowledged this frame."""
+        for sending, last in self._unacked.pop(number, ()):
+            sending.took(last)
+
+    def take(self) -> list[tuple[Key, Sending]]:
+        """Takes the attempts that have new chunks or have just ended, with their buffers."""
+        return [(key, self._by_key[key]) for key in self._take_due() if key in self._by_key]
+
+    def say_again(self) -> None:
+        """Marks all kept chunks as unsent after a reconnect. That includes attempts that the node
+        calls stale, because they may have ended with only the acknowledgement lost."""
+        self._unacked = {}
+        self._next_at = 0.0
+        for key, sending in self._by_key.items():
+            sending.say_again()
+            self._is_due(key)
+
+
+class PiecePoster:
+    """Sends chunks by HTTP requests, for the polling link. Each job has one request at a time."""
+
+    def __init__(
+        self,
+        outbox: PieceOutbox,
+        mask: Callable[[bytes], bytes],
+        put: Callable[[int, PiecesRequest], Awaitable[PiecesAnswer]],
+    ) -> None:
+        self._outbox = outbox
+        self._mask = mask
+        self._put = put
+        self._under_way: dict[Key, asyncio.Task[None]] = {}
+
+    def begin(self) -> None:
+        """Starts sending all new chunks."""
+        for key, sending in self._outbox.take():
+            if key not in self._under_way:
+                posting = asyncio.get_running_loop().create_task(self._post(key, sending))
+                self._under_way[key] = posting
+
+    async def end(self, key: Key) -> None:
+        """Waits until the attempt's chunks are sent, because its result must follow them."""
+        if (posting := self._under_way.get(key)) is not None:
+            await posting
+
+    async def _post(self, key: Key, sending: Sending) -> None:
+        try:
+            is_over = False
+            while not is_over:
+                sending.number(self._mask)
+                group = next(sending.unsaid(), None)
+                if group is None and not sending.is_over:
+                    return
+                number, texts, step, restarts = group or (sending.said, [], b"", False)
+                request = PiecesRequest(
+                    [*map(Raw, texts)], number, sending.oldest, Raw(step) if step else UNSET,
+                    restarts, group is None, key[1],
+                )  # fmt: skip
+                try:
+                    answer = await self._put(key[0], request)
+                except Unavailable:
+                    sending.say_again(number)
+                    continue
+                if answer.next < number + (group is not None):
+                    sending.say_again(answer.next)
+                else:
+                    sending.took(sending.said - 1)
+                    is_over = group is None
+        except QuorateError:
+            sending.drop()  # another worker has the job by now, or the node is of an older release
+            if sending.is_over:  # A new leader needs to know where the attempt has ended.
+                with suppress(QuorateError):
+                    last = PiecesRequest([], sending.end, sending.end, UNSET, False, True, key[1])
+                    await self._put(key[0], last)
+        finally:
+            del self._under_way[key]

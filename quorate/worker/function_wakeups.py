@@ -1,0 +1,27 @@
+"""Wakes the durable functions on this worker whose waits may have ended."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextvars import Context as Variables
+
+from .frames import Key
+from .running_attempt import Running
+
+_polling: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
+
+
+def wake(running: Mapping[Key, Running], keys: Iterable[Key]) -> None:
+    """Makes each of these attempts that has steps poll its journal."""
+    for key in [*keys]:
+        run = running.get(key)
+        if run is not None and run.made is not None and run.made.in_process is not None:
+            run.made.in_process.look()
+        if run is None or run.made is None or not run.made.has_steps:
+            continue
+        task = asyncio.get_running_loop().create_task(
+            run.made.function().look(), context=Variables()
+        )
+        _polling.add(task)
+        task.add_done_callback(_polling.discard)

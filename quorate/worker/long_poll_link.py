@@ -1,0 +1,415 @@
+"""The long-polling link, which uses plain HTTP requests for proxies that break WebSockets.
+
+Any node can answer, so it does not need to find the leader. Each result is one request, which is
+repeated until a node answers. This is slower than the stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from ..clients.texts.masking import masked
+from ..clients.transport import Transport
+from ..clients.views import read
+from ..errors import (
+    AccessDenied,
+    Conflict,
+    NotFound,
+    PayloadTooLarge,
+    QuorateError,
+    Unavailable,
+    ValidationError,
+    WorkerRefused,
+)
+from ..wire.frames.from_node import Assignment
+from ..wire.parsing.payload_flags import given
+from ..wire.parsing.payload_trace import with_origin
+from ..wire.workers import (
+    AssignmentAnswer,
+    CheckpointRequest,
+    CompleteRequest,
+    FailRequest,
+    HeartbeatAnswer,
+    HeartbeatRequest,
+    HeldAttempt,
+    LogRequest,
+    PiecesAnswer,
+    PiecesRequest,
+    PollAnswer,
+    PollRequest,
+    ProgressRequest,
+    RegisteredAnswer,
+    ReleaseRequest,
+    WorkerRequest,
+)
+from .chunk_outbox import PiecePoster
+from .frames import Key
+from .function_wakeups import wake
+from .link import LinkParts
+from .outage_log import Trouble
+from .report_queue import Result
+
+logger = logging.getLogger("quorate.worker")
+
+POLL_SECONDS = 10.0
+POLL_JOBS_MAX = 1000
+PAUSE_SECONDS = 0.5  # after an error, to avoid a busy loop
+DENIED_PAUSE_SECONDS = 2.0  # before a refused key is tried again
+REPORTS_AT_ONCE = 16
+NOTHING = msgspec.Raw(b"null")
+VERBS = {  # the last path segment, by request type
+    CompleteRequest: "complete",
+    FailRequest: "fail",
+    ReleaseRequest: "release",
+    CheckpointRequest: "checkpoint",
+    ProgressRequest: "progress",
+    LogRequest: "log",
+}
+Ending = CompleteRequest | FailRequest | ReleaseRequest
+Report = Ending | CheckpointRequest | ProgressRequest | LogRequest
+
+
+def _assignment(job: AssignmentAnswer) -> Assignment:
+    """Converts a polled job to the form in which the stream delivers it."""
+    payload = bytes(job.payload)
+    payload = given(payload) if job.has_payload else payload
+    return Assignment(
+        job_id=int(job.job_id),
+        attempt=job.attempt,
+        name=job.name,
+        queue=job.queue,
+        payload=with_origin(payload, job.traceparent) if job.traceparent else payload,
+        timeout_ms=round(job.timeout_seconds * 1000),
+        deadline_ms=round(job.deadline.timestamp() * 1000) if job.deadline else 0,
+        failures=job.failures,
+        max_retries=job.max_retries,
+        checkpoint=b"" if job.checkpoint in (UNSET, NOTHING) else bytes(job.checkpoint),
+    )
+
+
+class PollLink:
+    """A `Link` that polls for jobs over HTTP."""
+
+    def __init__(self, parts: LinkParts) -> None:
+        self._parts = parts
+        self._trouble = Trouble()
+        self._transport = Transport(
+            parts.nodes,
+            retry_seconds=30.0,
+            on_trouble=self._trouble.met,
+            credentials=parts.credentials,
+        )
+        self._pieces = PiecePoster(parts.outbox.pieces, parts.outbox.mask.json, self._put_pieces)
+        self._ttl_seconds = 10.0
+        self._draining = asyncio.Event()
+        self._reports = asyncio.Semaphore(REPORTS_AT_ONCE)
+        self._reporting: set[asyncio.Task[None]] = set()
+        self._registering = asyncio.Lock()
+        self._loops: list[asyncio.Task[None]] = []
+        self._reports_overruns = True
+        self._beats_early = asyncio.Event()
+
+    async def run(self) -> None:
+        """Registers the worker, and then polls, sends heartbeats and reports until `leave`."""
+        await self._register()
+        self._parts.outbox.restart((), 0)
+        loop = asyncio.get_running_loop()
+        self._loops = [
+            loop.create_task(self._forever(step))
+            for step in (self._poll, self._heartbeat, self._report)
+        ]
+        try:
+            await asyncio.gather(*self._loops)
+        except asyncio.CancelledError:
+            if not any(part.cancelled() for part in self._loops):
+                raise
+        finally:
+            for part in (*self._loops, *self._reporting):
+                part.cancel()
+            try:  # the worker may cancel this once more
+                await asyncio.gather(*self._loops, *self._reporting, return_exceptions=True)
+            finally:
+                await self._transport.close()
+
+    def stop_taking(self) -> None:
+        """Stops polling for jobs."""
+        self._draining.set()
+
+    async def leave(self) -> None:
+        """Deregisters the worker and ends `run`."""
+        worker_id, self._parts.identity.worker_id = self._parts.identity.worker_id, None
+        self._transport.retry_seconds = 3.0
+        try:
+            if worker_id is not None:
+                await self._transport.request("DELETE", f"/v1/workers/{worker_id}")
+        except QuorateError as error:
+            logger.warning("left without a goodbye, as the worker could not deregister: %s", error)
+        for part in self._loops:
+            part.cancel()
+
+    async def _forever(self, step: Any) -> None:
+        """Repeats `step` forever, despite any error other than WorkerRefused."""
+        while True:
+            try:
+                await step()
+            except NotFound:
+                await self._register()  # The cluster dropped the worker after a long silence.
+            except WorkerRefused:
+                raise
+            except Unavailable:
+                await asyncio.sleep(PAUSE_SECONDS)  # The transport has logged the reason.
+            except AccessDenied as error:
+                self._trouble.met(error.message)  # jobs still run, and a key can be renewed
+                await asyncio.sleep(DENIED_PAUSE_SECONDS)
+            except QuorateError as error:
+                logger.info("%s", error)
+                await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _register(self) -> None:
+        identity = self._parts.identity
+        before = identity.worker_id
+        async with self._registering:
+            if identity.worker_id != before:
+                return  # Another loop has registered already.
+            body = WorkerRequest(
+                name=identity.name, slots=identity.slots, queues=identity.queues,
+                tasks=identity.tasks, labels=identity.labels,
+            )  # fmt: skip
+            while True:
+                try:
+                    raw = await self._transport.request(
+                        "POST", "/v1/workers", msgspec.json.encode(body)
+                    )
+                    break
+                except ValidationError as error:
+                    raise WorkerRefused(error.message, code=error.code) from error
+                except AccessDenied as error:
+                    if before is None:
+                        raise WorkerRefused(error.message, code=error.code) from error
+                    self._trouble.met(error.message)  # jobs still run, and a key can be renewed
+                    await asyncio.sleep(DENIED_PAUSE_SECONDS)
+                except QuorateError as error:
+                    self._trouble.met(str(error))
+                    await asyncio.sleep(PAUSE_SECONDS)
+            self._trouble.over()
+            welcome = read(raw.body, RegisteredAnswer)
+            identity.worker_id = self._parts.runner.worker_id = welcome.worker_id
+            self._ttl_seconds = max(0.3, welcome.ttl_seconds)
+            self._parts.watchdog.registered(
+                welcome.worker_id,
+                self._transport.nodes,
+                self._ttl_seconds,
+                self._parts.credentials.key(),
+            )
+            nodes = ", ".join(map(masked, self._parts.nodes))
+            logger.info("worker %s polls %s", welcome.worker_id, nodes)
+            self._parts.on_registered()
+
+    def _path(self, verb: str) -> str:
+        return f"/v1/workers/{self._parts.identity.worker_id}/{verb}"
+
+    async def _poll(self) -> None:
+        runner = self._parts.runner
+        if self._draining.is_set() or runner.free_slots <= 0:
+            await runner.wait_change()
+            return
+        body = PollRequest(min(runner.free_slots, POLL_JOBS_MAX), POLL_SECONDS)
+        asking = asyncio.ensure_future(
+            self._transport.request(
+                "POST",
+                self._path("poll"),
+                msgspec.json.encode(body),
+                replayable=False,
+                answer_seconds=POLL_SECONDS + 10.0,
+            )
+        )
+        draining = asyncio.ensure_future(self._draining.wait())
+        try:
+            await asyncio.wait((asking, draining), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            draining.cancel()
+            if not asking.done():
+                # If jobs were assigned to this request, the cluster takes them back when the next
+                # heartbeat omits them, or when the worker deregisters.
+                asking.cancel()
+        if asking.done() and not asking.cancelled():
+            polled = read(asking.result().body, PollAnswer)
+            runner.start([*map(_assignment, polled.jobs)])
+
+    async def _heartbeat(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._ttl_seconds / 3):
+                await self._beats_early.wait()
+        self._beats_early.clear()
+        runner, outbox = self._parts.runner, self._parts.outbox
+        held = dict.fromkeys([*runner.running, *outbox.held])
+        over = outbox.overrunning if self._reports_overruns else ()
+        body = HeartbeatRequest(
+            running=[HeldAttempt(str(job_id), attempt) for job_id, attempt in held],
+            over=[HeldAttempt(str(job_id), attempt) for job_id, attempt in over],
+        )
+        asked_at = asyncio.get_running_loop().time()
+        try:
+            response = await self._transport.request(
+                "POST", self._path("heartbeat"), msgspec.json.encode(body)
+            )
+        except ValidationError:
+            if not body.over:
+                raise
+            self._reports_overruns = False  # a node of an earlier release
+            return
+        self._trouble.over()
+        beat = read(response.body, HeartbeatAnswer)
+        runner.cancel([(int(item.job_id), item.attempt) for item in beat.cancel])
+        runner.stop(
+            [(int(item.job_id), item.attempt) for item in beat.stop],
+            [(int(item.job_id), item.attempt) for item in beat.may_finish],
+        )
+        outbox.steps.hold.confirmed(asked_at, self._ttl_seconds)
+        wake(runner.running, [(int(item.job_id), item.attempt) for item in beat.woken])
+        if beat.tell_again:
+            outbox.pieces.say_again()
+            runner.report_again()
+        if beat.drain:
+            self._parts.on_drain()
+
+    async def _report(self) -> None:
+        outbox = self._parts.outbox
+        await outbox.wake.wait()
+        if outbox.take_overruns():
+            self._beats_early.set()
+        self._pieces.begin()
+        results, progress, lines = outbox.take()
+        said = [
+            self._report_live(job_id, CheckpointRequest(msgspec.Raw(state), attempt=attempt))
+            for job_id, attempt, state in outbox.checkpoints.take(outbox.held)
+        ]
+        await asyncio.gather(*said)  # before the results, which may be of the same attempts
+        for result in results:
+            await self._reports.acquire()
+            self._spawn(self._report_one(result))
+        for (job_id, attempt), (fraction, message) in progress.items():
+            await self._reports.acquire()
+            shown = ProgressRequest(attempt, fraction=fraction, message=message)
+            self._spawn(self._report_live(job_id, shown))
+        for (job_id, attempt), log_fields in lines.items():
+            await self._reports.acquire()
+            self._spawn(self._report_live(job_id, LogRequest(**log_fields, attempt=attempt)))
+
+    def _spawn(self, work: Any) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._reporting.add(task)
+        task.add_done_callback(self._reported)
+
+    def _reported(self, task: asyncio.Task[None]) -> None:
+        self._reporting.discard(task)
+        self._reports.release()
+
+    async def _report_one(self, result: Result) -> None:
+        """Sends one result, and retries until a node has answered."""
+        await self._pieces.end(result.key)
+        whole = report = self._measured(
+            _report_of(result, self._parts.identity.worker_id), result.key
+        )
+        while True:
+            try:
+                await self._put(result.key[0], report)
+            except Unavailable as error:
+                logger.info("the result of job %s is not delivered yet: %s", result.key[0], error)
+                continue
+            except AccessDenied as error:
+                # The key has expired, but the result is still valid.
+                self._trouble.met(error.message)
+                await asyncio.sleep(DENIED_PAUSE_SECONDS)
+                continue
+            except (Conflict, NotFound):
+                pass  # another attempt holds the job by now, or it is gone
+            except QuorateError as error:
+                plain = _for_first_release(report)
+                if isinstance(error, ValidationError) and plain != report:
+                    report = plain
+                    continue
+                logger.error("result of job %s was refused: %s", result.key[0], error)
+                if isinstance(whole, CompleteRequest) and not isinstance(report, FailRequest):
+                    # Without any result the job would run again and again.
+                    report = _refused(whole, error)
+                    continue
+            self._parts.outbox.settle(result.key)
+            return
+
+    def _measured(self, report: Ending, key: Key) -> Ending:
+        used = self._parts.outbox.measures.of(key)
+        if used is None:
+            return report
+        cpu_us, memory_bytes, slotless_ms, took_ms = used
+        return replace(
+            report,
+            cpu_seconds=cpu_us / 1e6 or None,
+            memory_bytes=memory_bytes or None,
+            slotless_seconds=slotless_ms / 1e3 or None,
+            took_seconds=took_ms / 1e3 or None,
+        )
+
+    async def _report_live(self, job_id: int, report: Report) -> None:
+        """Sends a checkpoint, progress report or log line. A failure is ignored."""
+        try:
+            await self._put(job_id, report)
+        except QuorateError as error:
+            logger.debug("%s of job %s was not taken: %s", VERBS[type(report)], job_id, error)
+
+    async def _put_pieces(self, job_id: int, said: PiecesRequest) -> PiecesAnswer:
+        path, body = f"/v1/jobs/{job_id}/pieces", msgspec.json.encode(said)
+        return read((await self._transport.request("PUT", path, body)).body, PiecesAnswer)
+
+    async def _put(self, job_id: int, report: Report) -> None:
+        path = f"/v1/jobs/{job_id}/{VERBS[type(report)]}"
+        await self._transport.request("PUT", path, msgspec.json.encode(report))
+
+
+def _refused(completion: CompleteRequest, error: QuorateError) -> FailRequest:
+    """Returns the failure that is reported in place of a result that the cluster has refused."""
+    return FailRequest(
+        str(error),
+        attempt=completion.attempt,
+        error_type="output_too_large" if isinstance(error, PayloadTooLarge) else error.code,
+        retryable=False,
+        worker_id=completion.worker_id,
+        log=completion.log,
+    )
+
+
+def _report_of(result: Result, worker_id: str | None) -> Ending:
+    item = result.item
+    attempt: int = item[1]
+    if result.kind == "released":
+        return ReleaseRequest(attempt)
+    if result.kind == "done":
+        output = UNSET if item[2] is None else msgspec.Raw(item[2])
+        return CompleteRequest(attempt, output=output, worker_id=worker_id, log=item[3] or None)
+    return FailRequest(
+        item[3],
+        attempt=attempt,
+        error_type=item[2],
+        retryable=item[4],
+        log=item[5] or None,
+        retry_after_seconds=item[6] / 1000 if len(item) > 6 else None,
+        postpones=len(item) > 7,
+    )
+
+
+def _for_first_release(report: Ending) -> Ending:
+    """Returns the report without the fields that a node of the first release refuses."""
+    unknown = "cpu_seconds", "memory_bytes", "slotless_seconds", "took_seconds"
+    report = replace(report, **dict.fromkeys(unknown))
+    if isinstance(report, CompleteRequest):
+        return replace(report, log=None)
+    if isinstance(report, FailRequest):
+        return replace(report, log=None, retry_after_seconds=None, postpones=False)
+    return report

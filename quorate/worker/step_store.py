@@ -1,0 +1,273 @@
+"""The worker's step store, which saves and reads the steps of durable functions in the cluster.
+
+Completed steps go over the stream, and all other moves by HTTP. Moves that accumulate during a
+request share the next one. The moves of one job keep their order, because each job is in only one
+frame or request at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import Context as Variables
+
+import msgspec
+from msgspec.structs import replace
+
+from ..application.attempts.failures import text_of
+from ..application.durable.step_store import Said, Store
+from ..clients.connection.credentials import Credentials
+from ..clients.transport import Transport
+from ..clients.views import read
+from ..errors import (
+    AccessDenied,
+    ClientClosed,
+    NotFound,
+    QueueFull,
+    QuorateError,
+    RetryLater,
+    Unavailable,
+)
+from ..wire.durable import MOVES_MAX, Move, MoveAnswer, MovesAnswer, MovesRequest, StepsAnswer
+from ..wire.jobs import JobView
+from .frames import Key
+from .step_frames import Saying, StepOutbox
+
+logger = logging.getLogger("quorate.worker")
+
+ASKS = b'{"moves":[]}'
+TRY_SECONDS = 20.0
+UPGRADE_SECONDS = 30.0  # the retry delay while the cluster's feature level is too low
+PAUSE_SECONDS = 0.5
+SERVER_ERROR = 500
+# Concurrent requests. More would mean smaller batches, and a third more cost per step.
+REQUESTS_MAX = 2
+AGAIN = "again"  # An earlier move of the same job was refused.
+BYTES_MAX = 4 << 20  # in one request, unless a single result has more
+
+
+class StepStore(Store):
+    """The `Store` of one attempt on a worker."""
+
+    def __init__(self, link: StepLink, key: Key) -> None:
+        self.key = key
+        self.waiting: deque[tuple[Said, asyncio.Future[MoveAnswer]]] = deque()
+        self.number = 0
+        self.is_busy = False  # A move is in flight.
+        self._link = link
+        self._loop = asyncio.get_running_loop()
+        self._held_at = link.outbox.hold.since()
+
+    def is_held(self, asked_at: float | None = None) -> bool:
+        hold = self._link.outbox.hold
+        if asked_at is None:
+            return hold.is_sure(self._held_at)
+        self._held_at = asked_at
+        return hold.is_sure(asked_at) or asked_at >= hold.since()
+
+    async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
+        if not (after or news) and (found := await self._link.outbox.begin(self.key)) is not None:
+            return found
+        try:
+            return await self._link.read(self.key, after, news=news)
+        except RetryLater as error:
+            self.refusal = error
+            raise
+
+    async def metadata(self) -> Mapping[str, str]:
+        return await self._link.metadata(self.key)
+
+    async def keep_output(self, output: bytes) -> bytes:
+        return await self._link.keep(self.key, output) if self._link.keep else output
+
+    def say(self, said: Said) -> asyncio.Future[MoveAnswer]:
+        answer: asyncio.Future[MoveAnswer] = self._loop.create_future()
+        self.waiting.append((said, answer))
+        if not self.is_busy:
+            self._link.wake(self)
+        return answer
+
+    def take(self) -> Saying:
+        """Takes the next move, numbers it, and marks it as in flight."""
+        self.is_busy = True
+        self.number += 1
+        said, answer = self.waiting.popleft()
+        return Saying(self, said, answer, self.number)
+
+
+class StepLink:
+    """Sends the moves of all durable functions of one worker, and reads their journals."""
+
+    def __init__(
+        self,
+        nodes: list[str],
+        credentials: Credentials,
+        outbox: StepOutbox | None = None,
+        keep: Callable[[Key, bytes], Awaitable[bytes]] | None = None,
+    ) -> None:
+        """The mask of `outbox` hides secrets in step errors and in values that people can see.
+        Other step results are not masked. `keep` stores large outputs."""
+        self.keep = keep
+        self.outbox = StepOutbox(asyncio.Event()) if outbox is None else outbox
+        self.outbox.link = self
+        self._transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
+        self._ready: dict[StepStore, None] = {}  # stores with unsent moves
+        self._requests: set[asyncio.Task[None]] = set()
+        self._is_due = False
+        self._is_taken = False  # The cluster is known to support steps.
+
+    def store_of(self, key: Key) -> StepStore:
+        return StepStore(self, key)
+
+    async def read(self, key: Key, after: int, *, news: bool) -> StepsAnswer:
+        """Reads a job's journal, retrying until a node answers. Raises RetryLater if the cluster
+        cannot save steps, as during an upgrade, so that no step starts."""
+        params = {"after": after or None, "news": "true" if news else None}
+        while True:
+            try:
+                if not self._is_taken:
+                    await self._transport.request("POST", "/v1/steps", ASKS)
+                    self._is_taken = True
+                answer = await self._transport.request(
+                    "GET", f"/v1/jobs/{key[0]}/steps", params=params
+                )
+                return read(answer.body, StepsAnswer)
+            except NotFound as error:
+                if not self._is_taken:
+                    told = (
+                        f"the leader runs a release without durable functions: upgrade it ({error})"
+                    )
+                    raise RetryLater(UPGRADE_SECONDS, told) from None
+                return StepsAnswer([])  # The job is gone, which its next move will reveal.
+            except QuorateError as error:
+                if error.code == "feature_level":
+                    raise RetryLater(UPGRADE_SECONDS, error.message) from None
+                if not _is_transient(error):
+                    raise
+                self._log_outage(error)
+                await asyncio.sleep(PAUSE_SECONDS)
+
+    async def metadata(self, key: Key) -> Mapping[str, str]:
+        answer = await self._transport.request("GET", f"/v1/jobs/{key[0]}")
+        return read(answer.body, JobView).metadata or {}
+
+    def wake(self, store: StepStore) -> None:
+        """Schedules a store that has unsent moves and none in flight."""
+        if self.outbox.is_taken:
+            self.outbox.add(store)
+        else:
+            self.ask(store)
+
+    def free(self, store: StepStore) -> None:
+        """Notes that the store's moves are answered, and schedules its next ones."""
+        store.is_busy = False
+        if store.waiting:
+            self.wake(store)
+
+    def ask(self, store: StepStore) -> None:
+        """Schedules the store's moves for an HTTP request."""
+        self._ready[store] = None
+        if not self._is_due:
+            self._is_due = True
+            asyncio.get_running_loop().call_soon(self._begin, context=Variables())
+
+    def _begin(self) -> None:
+        self._is_due = False
+        while self._ready and len(self._requests) < REQUESTS_MAX:
+            if says := self._take():
+                self.ask_again(says)
+
+    def ask_again(self, says: list[Saying]) -> None:
+        """Sends these moves by HTTP. They keep their numbers, so the cluster ignores duplicates."""
+        task = asyncio.get_running_loop().create_task(self._send(says), context=Variables())
+        self._requests.add(task)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._requests.discard(task)
+        self._begin()
+
+    def _take(self) -> list[Saying]:
+        """Takes the moves for the next request."""
+        says = list[Saying]()
+        size = 0
+        while self._ready and len(says) < MOVES_MAX and size < BYTES_MAX:
+            store = next(iter(self._ready))
+            del self._ready[store]
+            # The node takes a move that a later one has overtaken for a repetition, and drops it.
+            if store.is_busy:
+                continue
+            while store.waiting and len(says) < MOVES_MAX and (size < BYTES_MAX or not says):
+                says.append(store.take())
+                value = says[-1].said.value
+                size += len(bytes(value)) if isinstance(value, msgspec.Raw) else 0
+        return says
+
+    async def _send(self, says: list[Saying]) -> None:
+        moves = [_move(each.store.key, each.number, self._masked(each.said)) for each in says]
+        try:
+            answers = await self._post(moves)
+            told = [*zip(says, answers, strict=True)]
+            for saying, answer in reversed(told):
+                if answer.code == AGAIN:
+                    saying.store.waiting.appendleft((saying.said, saying.answer))
+            for saying, answer in told:
+                if answer.code != AGAIN and not saying.answer.done():
+                    saying.answer.set_result(answer)
+        except QuorateError as error:
+            for saying in says:
+                if not saying.answer.done():
+                    saying.answer.set_exception(error)
+        finally:
+            for store in dict.fromkeys(saying.store for saying in says):
+                self.free(store)
+
+    def _masked(self, said: Said) -> Said:
+        is_shown = said.is_shown or said.kind in ("failed", "tried")
+        if not is_shown or not isinstance(said.value, msgspec.Raw):
+            return said
+        return replace(said, value=msgspec.Raw(self.outbox.mask.json(bytes(said.value))))
+
+    async def _post(self, moves: list[Move]) -> list[MoveAnswer]:
+        """Posts the moves, retrying on transient errors. If the request is invalid, each move is
+        posted separately, so that only the bad one is refused."""
+        body = msgspec.json.encode(MovesRequest(moves))
+        while True:
+            try:
+                answer = await self._transport.request("POST", "/v1/steps", body)
+                return read(answer.body, MovesAnswer).moves
+            except QuorateError as error:
+                if not _is_transient(error):
+                    if len(moves) == 1:
+                        return [MoveAnswer(error.code, text_of(error))]
+                    break
+                self._log_outage(error)
+            await asyncio.sleep(PAUSE_SECONDS)
+        return [(await self._post([move]))[0] for move in moves]
+
+    def _log_outage(self, error: QuorateError) -> None:
+        logger.warning("durable functions wait until the cluster can save their steps: %s", error)
+
+    async def close(self) -> None:
+        for task in self._requests:
+            task.cancel()
+        await self._transport.close()
+
+
+def _is_transient(error: QuorateError) -> bool:
+    """Whether the error is transient: an unavailable or full cluster, or a key that can be
+    renewed."""
+    if isinstance(error, ClientClosed):
+        return False
+    return isinstance(error, Unavailable | AccessDenied | QueueFull) or error.status >= SERVER_ERROR
+
+
+def _move(key: Key, number: int, said: Said) -> Move:
+    job_id, attempt = key
+    return Move(
+        str(job_id), attempt, number, said.kind, msgspec.Raw(said.name), said.value,
+        said.began, said.seconds, list(said.events), said.wait, said.known, said.pause,
+        said.question,
+    )  # fmt: skip

@@ -1,0 +1,337 @@
+"""The WebSocket link. The leader pushes jobs against credit, and results return in batched frames.
+
+The link finds and follows the leader by itself. Running jobs continue while it is down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+
+import aiohttp
+import msgspec
+
+from ..clients.connection.credentials import is_refused
+from ..clients.texts.masking import masked
+from ..errors import WorkerRefused
+from ..wire import frames
+from ..wire.frames import from_node, from_worker
+from ..wire.parsing import trace_ids as traces
+from .frames import SPOKEN, decode
+from .function_wakeups import wake
+from .leader_finder import CONNECT_SECONDS, LeaderFinder, Way
+from .link import KeyRefused, LinkLost, LinkParts
+from .outage_log import Trouble
+from .resource_labels import labels_now
+
+logger = logging.getLogger("quorate.worker")
+
+REGISTER_SECONDS = 5.0
+BACKOFF_FIRST_SECONDS = 0.05
+BACKOFF_MAX_SECONDS = 2.0
+LEAVE_SECONDS = 3.0
+GOODBYE_SECONDS = 1.5  # for the node to read the Bye frame
+DOUBT_SECONDS = 0.5
+RELAY = "X-Quorate-Relay"  # asks a node to pass the stream on to the leader
+NOT_LEADER_STATUS = 503
+FRAME_BYTES_MAX = 64 * 1024 * 1024
+TRANSIENT_ERRORS = frozenset({"try_again", "not_leader", "no_quorum", "overloaded", "draining"})
+
+
+class StreamLink:
+    """A `Link` that keeps a WebSocket open to the current leader."""
+
+    def __init__(self, parts: LinkParts) -> None:
+        self._parts = parts
+        self._finder = LeaderFinder(parts.nodes)
+        self._session: aiohttp.ClientSession | None = None
+        self._ttl_seconds = 10.0
+        self._received_at = 0.0
+        self._sent_at = 0.0
+        self._heartbeat_due = False
+        self._draining = False
+        self._drain_sent = False
+        self._leaving = False
+        self._bye_sent = False
+        self._left = asyncio.Event()  # set when `run` has finished
+        self._registered = False
+        self._shown_key: str | None = None
+        self._shown_labels: dict[str, str] = {}
+        self._trouble = Trouble()
+        self._closing: set[asyncio.Task[bool]] = set()
+
+    # -- lifetime ------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Connects to the leader, and reconnects with backoff until `leave`."""
+        tries = 0
+        async with aiohttp.ClientSession(
+            middlewares=(self._parts.credentials.show,)
+        ) as self._session:
+            self._finder.session = self._session
+            while not self._bye_sent:
+                self._registered = False
+                try:
+                    await self._serve(await self._finder.leader())
+                except KeyRefused as error:
+                    if self._parts.identity.worker_id is None:
+                        raise WorkerRefused(str(error), code="unauthorized") from error
+                    if self._leaving:
+                        break
+                    self._trouble.met(str(error))  # jobs still run, and a key can be renewed
+                except (LinkLost, aiohttp.ClientError, TimeoutError, OSError) as error:
+                    if self._leaving:
+                        break
+                    self._trouble.met(str(error) or type(error).__name__)
+                tries = 0 if self._registered else tries + 1
+                pause = min(BACKOFF_MAX_SECONDS, BACKOFF_FIRST_SECONDS * 2 ** min(tries, 8))
+                await asyncio.sleep(random.uniform(pause / 4, pause))
+            await asyncio.gather(*self._closing, return_exceptions=True)
+        self._left.set()
+
+    def stop_taking(self) -> None:
+        """Tells the leader to send no more jobs."""
+        self._draining = True
+        self._parts.outbox.wake.set()
+
+    async def leave(self) -> None:
+        """Deregisters the worker, and waits up to LEAVE_SECONDS for that."""
+        self._leaving = True
+        self._parts.outbox.wake.set()
+        try:
+            async with asyncio.timeout(LEAVE_SECONDS):
+                await self._left.wait()
+        except TimeoutError:
+            logger.warning(
+                "left without a goodbye: no node answered when the worker tried to deregister"
+            )
+
+    # -- one connection ------------------------------------------------------------------------
+
+    async def _serve(self, way: Way) -> None:
+        self._shown_key = self._parts.credentials.key()
+        socket = await self._connect(way)
+        try:
+            await self._register(socket, way.url)
+            await self._converse(socket, way)
+        finally:
+            self._parts.outbox.steps.close()
+            self._close(socket)
+
+    async def _connect(self, way: Way) -> aiohttp.ClientWebSocketResponse:
+        assert self._session is not None
+        url = way.url
+        try:
+            # A paused or unreachable node must not hold us: another one leads by now.
+            async with asyncio.timeout(CONNECT_SECONDS):
+                return await self._session.ws_connect(
+                    f"{url}/v1/workers/stream",
+                    protocols=(frames.SUBPROTOCOL,),
+                    max_msg_size=FRAME_BYTES_MAX,
+                    timeout=aiohttp.ClientWSTimeout(ws_close=1.0),
+                    headers={RELAY: "1"} if way.is_relayed else None,
+                )
+        except aiohttp.WSServerHandshakeError as error:
+            if is_refused(error.status, error.headers):
+                raise KeyRefused(url) from error
+            self._learn(error)
+            if error.status != NOT_LEADER_STATUS:  # The response did not come from a node.
+                self._finder.missed(way.leader)
+            raise LinkLost(f"{url} does not lead ({error.status})") from error
+        except (aiohttp.ClientError, TimeoutError, OSError):
+            self._finder.missed(way.leader)
+            raise
+
+    def _close(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        """Closes the socket in the background, because a silent node would not answer the
+        handshake."""
+        closing = asyncio.get_running_loop().create_task(socket.close())
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
+
+    def _learn(self, error: aiohttp.WSServerHandshakeError) -> None:
+        """Takes the leader's address from a follower's refusal, if it has one."""
+        leader = error.headers.get("X-Quorate-Leader", "") if error.headers else ""
+        if leader.startswith("http"):
+            self._finder.hint = leader.rstrip("/")
+
+    async def _register(self, socket: aiohttp.ClientWebSocketResponse, url: str) -> None:
+        parts, identity = self._parts, self._parts.identity
+        held = list(parts.runner.running) + list(parts.outbox.held)
+        self._shown_labels = labels_now(identity.labels)
+        offer = from_worker.Offer(
+            slots=identity.slots, name=identity.name, queues=identity.queues, tasks=identity.tasks,
+            labels=self._shown_labels, worker_id=identity.worker_id,
+            running=msgspec.Raw(frames.encode([*dict.fromkeys(held)])), speaks=SPOKEN,
+        )  # fmt: skip
+        asked_at = asyncio.get_running_loop().time()
+        await socket.send_bytes(frames.encode(from_worker.Register(offer)))
+        async with asyncio.timeout(REGISTER_SECONDS):
+            answer = await self._next(socket)
+        if not isinstance(answer, from_node.Registered):
+            raise LinkLost(f"{url} did not answer the registration")
+        identity.worker_id = parts.runner.worker_id = answer.worker_id
+        parts.runner.trace_seed, parts.runner.trace_below = traces.told(answer.speaks)
+        self._ttl_seconds = max(0.3, answer.ttl_seconds)
+        self._drain_sent = False
+        self._registered = True
+        parts.watchdog.registered(
+            answer.worker_id,
+            [url, *self._finder.addresses.nodes],
+            self._ttl_seconds,
+            parts.credentials.key(),
+        )
+        parts.runner.drop(answer.stale)
+        parts.outbox.steps.hold.confirmed(asked_at, self._ttl_seconds)
+        parts.outbox.columns = frames.COLUMNS in answer.speaks
+        parts.outbox.takes_checkpoints = frames.CHECKPOINTS in answer.speaks
+        parts.outbox.measures.is_taken = frames.MEASURES in answer.speaks
+        parts.outbox.pieces.is_taken = frames.PIECES in answer.speaks
+        parts.outbox.steps.is_taken = frames.STEPS in answer.speaks
+        parts.outbox.restart(answer.stale, parts.runner.free_slots)
+        if frames.WHOLE_LOGS in answer.speaks:
+            parts.runner.report_again()
+        wake(parts.runner.running, parts.runner.running)  # Wake-ups may have been missed.
+        self._trouble.over()
+        logger.info("worker %s serves %s", answer.worker_id, masked(url))
+        parts.on_registered()
+
+    async def _converse(self, socket: aiohttp.ClientWebSocketResponse, way: Way) -> None:
+        loop = asyncio.get_running_loop()
+        parts = [
+            loop.create_task(self._read(socket, way.url)),
+            loop.create_task(self._write(socket)),
+            loop.create_task(self._watch(way)),
+            loop.create_task(self._doubt(way.leader)),
+        ]
+        try:
+            done, _ = await asyncio.wait(parts, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for part in parts:
+                part.cancel()
+            await asyncio.gather(*parts, return_exceptions=True)
+        for part in done:
+            part.result()
+
+    async def _next(self, socket: aiohttp.ClientWebSocketResponse) -> from_node.Incoming | None:
+        """Reads the next frame, or None for an unknown type. Raises LinkLost if the node is
+        gone."""
+        message = await socket.receive()
+        if message.type is not aiohttp.WSMsgType.BINARY:
+            raise LinkLost(f"the node closed the stream ({socket.close_code})")
+        self._received_at = asyncio.get_running_loop().time()
+        self._parts.outbox.steps.hold.heard(self._received_at)
+        try:
+            frame = decode(message.data)
+        except msgspec.MsgspecError as error:
+            raise LinkLost(f"the node sent a frame that cannot be read: {error}") from error
+        if isinstance(frame, from_node.Error):
+            self._refused(frame)
+        if isinstance(frame, from_node.Moved):
+            self._finder.hint = frame.leader.rstrip("/") if frame.leader else None
+            raise LinkLost("the node is no longer the leader")
+        return frame
+
+    def _refused(self, frame: from_node.Error) -> None:
+        """Raises LinkLost if a retry can help, and otherwise WorkerRefused."""
+        identity = self._parts.identity
+        if self._registered or frame.code in TRANSIENT_ERRORS:
+            raise LinkLost(f"{frame.code}: {frame.message}")
+        # The cluster may have dropped this id, so register anew.
+        if identity.worker_id is not None:
+            identity.worker_id = None
+            raise LinkLost(f"{frame.code}: {frame.message}")
+        raise WorkerRefused(frame.message or frame.code, code=frame.code)
+
+    async def _read(self, socket: aiohttp.ClientWebSocketResponse, url: str) -> None:
+        runner, outbox = self._parts.runner, self._parts.outbox
+        while True:
+            frame = await self._next(socket)
+            if isinstance(frame, from_node.Like):
+                runner.start_like(frame)
+            elif isinstance(frame, from_node.Jobs):
+                runner.start(frame.jobs)
+            elif isinstance(frame, from_node.Ack):
+                outbox.ack(frame.seq)
+            elif isinstance(frame, from_node.Saved | from_node.Begun):
+                outbox.steps.take(frame)
+            elif isinstance(frame, from_node.Cancel):
+                runner.cancel(frame.keys)
+            elif isinstance(frame, from_node.Stop):
+                runner.stop(frame.keys, frame.may_finish)
+            elif isinstance(frame, from_node.Woken):
+                wake(runner.running, frame.keys)
+            elif isinstance(frame, from_node.Members):
+                self._finder.addresses.learn(frame.addresses, url)
+            elif isinstance(frame, from_node.Drain):
+                if frame.why:
+                    logger.warning("this worker gets no more jobs: %s", frame.why)
+                self._parts.on_drain()
+
+    async def _write(self, socket: aiohttp.ClientWebSocketResponse) -> None:
+        """Sends the queued frames in rounds. Results accumulate while a round is being sent."""
+        loop, outbox = asyncio.get_running_loop(), self._parts.outbox
+        while True:
+            await outbox.wake.wait()
+            for frame in outbox.frames():
+                await socket.send_bytes(frame)
+                # Only what was really sent may postpone a heartbeat: a round can be empty.
+                self._sent_at = loop.time()
+            if self._draining and not self._drain_sent:
+                self._drain_sent = True
+                await socket.send_bytes(frames.encode(from_worker.Drain()))
+            if self._heartbeat_due:
+                self._heartbeat_due = False
+                await socket.send_bytes(frames.encode(from_worker.Heartbeat()))
+                self._sent_at = loop.time()
+            if self._leaving:
+                await socket.send_bytes(frames.encode(from_worker.Bye()))
+                self._bye_sent = True
+                # Let the node close the socket, or it might lose frames that it has not read yet.
+                await asyncio.sleep(GOODBYE_SECONDS)
+                return
+
+    async def _watch(self, way: Way) -> None:
+        """Schedules heartbeats, and reconnects if the node is silent or the key, price or route
+        changes."""
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(self._ttl_seconds / 4)
+            if self._parts.credentials.key() != self._shown_key:
+                raise LinkLost("the worker has a new key: connecting again to present it")
+            if not self._leaving and labels_now(self._parts.identity.labels) != self._shown_labels:
+                raise LinkLost(
+                    "the worker's price has changed at this hour: connecting again to report it"
+                )
+            if way.is_relayed and await self._finder.is_within_reach(way.leader):
+                raise LinkLost("the leader can be reached directly again: connecting to it")
+            if loop.time() - self._received_at > self._ttl_seconds:
+                # A task may have blocked the loop; what arrived meanwhile must be read first.
+                await asyncio.sleep(min(0.5, self._ttl_seconds / 10))
+                if loop.time() - self._received_at > self._ttl_seconds:
+                    raise LinkLost(f"the node was silent for {self._ttl_seconds:g} s")
+            if loop.time() - self._sent_at >= self._ttl_seconds / 4:
+                self._heartbeat_due = True
+                self._parts.outbox.wake.set()
+
+    async def _doubt(self, url: str) -> None:
+        """Asks other nodes who leads when this node is silent although a response is due.
+
+        A host that has vanished closes no connection, and waiting for the TTL would delay jobs. The
+        link is dropped only if another node names a different leader.
+        """
+        loop, outbox = asyncio.get_running_loop(), self._parts.outbox
+        pause_s, owed, heard_at = DOUBT_SECONDS, False, 0.0
+        while True:
+            await asyncio.sleep(random.uniform(pause_s / 2, pause_s))
+            is_silent = owed and outbox.is_owed and heard_at == self._received_at
+            owed, heard_at = outbox.is_owed, self._received_at
+            # A node sends a frame at least every third of the TTL.
+            is_silent |= loop.time() - heard_at > self._ttl_seconds / 3 + DOUBT_SECONDS
+            if not is_silent:
+                pause_s = DOUBT_SECONDS
+                continue
+            if await self._finder.another_leads(url):
+                raise LinkLost(f"{url} is silent, and another node is the leader")
+            pause_s = min(pause_s * 1.5, self._ttl_seconds / 4)
