@@ -260,6 +260,8 @@ ROWS: Rows = {
     "POST /v1/workflows/{workflow_id}/pause": EMPTY,
     "POST /v1/workflows/{workflow_id}/resume": EMPTY,
     "POST /v1/workflows/{workflow_id}/retry": _bodies(Body("all of it", {"failed_only": False})),
+    "POST /v1/workflows/{workflow_id}/rerun": _bodies(Body("all of it", {})),
+    "POST /v1/workflows/{workflow_id}/mark": _bodies(Body("no such step", {"step": "x" * 4_000})),
     "GET /v1/dlq": _gets(*PAGES, "limit=500&error=nothing", "group=nothing"),
     "GET /v1/dlq/groups": _gets("limit=500"),
     "GET /v1/dlq/{job_id}": PLAIN,

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from argparse import Namespace
+from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from .options import Commands, leaf, option, with_client
+from .options import Commands, UsageError, json_value, leaf, option, with_client
 from .output import print_json, wants_json
 from .pagination import first_of
 from .request_commands import Shown, ask, done, rows
 
 if TYPE_CHECKING:
     from ..clients.client import Client
-    from ..clients.resources.workflows import StepView, WorkflowView
+    from ..clients.resources.workflows import RerunAnswer, StepView, WorkflowView
 
 COLUMNS = ("id", "name", "status", "created_at", "finished_at", "steps", "reason")
 MARKS = {
@@ -52,8 +52,18 @@ def add(verbs: Commands) -> None:
         verbs, "pause", run_pause, "stop submitting a workflow's jobs; running jobs continue"
     )
     resume = ask(verbs, "resume", run_resume, "resume a paused workflow")
-    for parser in (show, cancel, retry, pause, resume):
+    rerun = ask(verbs, "rerun", run_rerun, "clear steps and everything downstream, and rerun them")
+    mark = leaf(verbs, "mark", run_mark, "mark a step as completed or skipped without running it")
+    for parser in (show, cancel, retry, pause, resume, rerun, mark):
         parser.add_argument("id")
+    add_rerun_options(rerun)
+    mark.add_argument("step", help="the id of the step")
+    mark.add_argument("status", choices=("completed", "skipped"), help="the step's new status")
+    mark.add_argument(
+        "--result",
+        metavar="JSON",
+        help="the completed step's output, or - to read it from stdin; later steps may need it",
+    )
     which = retry.add_mutually_exclusive_group()
     which.add_argument(
         "--failed", action="store_true", help="rerun only the failed steps (the default)"
@@ -61,6 +71,73 @@ def add(verbs: Commands) -> None:
     which.add_argument(
         "--all", action="store_true", help="rerun every step, including completed ones"
     )
+
+
+def add_rerun_options(parser: ArgumentParser) -> None:
+    """Adds the options that `workflows rerun` and `schedules rerun` share."""
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument(
+        "--from",
+        dest="steps",
+        metavar="STEP",
+        action="append",
+        help="rerun this step and all steps that depend on it; may be repeated",
+    )
+    which.add_argument("--all", action="store_true", help="rerun every step")
+    for flag, text in (
+        ("--failed", "start only from steps that failed or were cancelled"),
+        ("--no-downstream", "do not rerun later steps that have already run"),
+        ("--ignore-missing", "go ahead although runs, steps or item results are no longer kept"),
+        ("--dry-run", "only show what would be cleared"),
+    ):
+        parser.add_argument(flag, action="store_true", help=text)
+
+
+def rerun_options(args: Namespace) -> dict[str, Any]:
+    """Returns the keyword arguments of `rerun` that the options stand for."""
+    if not (args.steps or args.all or args.failed):
+        raise UsageError("Say which steps to rerun: --from STEP, --failed or --all.")
+    return {
+        "downstream": not args.no_downstream,
+        "only_failed": args.failed,
+        "ignore_missing": args.ignore_missing,
+        "dry_run": args.dry_run,
+    }
+
+
+def rerun_report(answer: RerunAnswer) -> Shown:
+    """Returns a printer that lists the cleared steps of each workflow."""
+    lines = []
+    for run in answer.runs:
+        time = "" if run.nominal_at is None else f" ({run.nominal_at.isoformat()})"
+        cancels = f" (cancels the running {', '.join(run.cancels)})" if run.cancels else ""
+        lines.append(f"workflow {run.workflow_id}{time}: {', '.join(run.steps)}{cancels}")
+    lines += [f"Warning: {warning}" for warning in answer.warnings]
+    steps, runs = sum(len(run.steps) for run in answer.runs), len(answer.runs)
+    count = f"{steps} step{'s' * (steps != 1)} in {runs} workflow{'s' * (runs != 1)}"
+    if not runs:
+        lines.append("No step needs to be cleared. Nothing was changed.")
+    elif answer.dry_run:
+        lines.append(f"Dry run: a rerun would clear {count}. Nothing was changed.")
+    else:
+        lines.append(f"Cleared {count}.")
+    return done("\n".join(lines), answer)
+
+
+async def run_rerun(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate workflows rerun`."""
+    options = rerun_options(args)
+    return rerun_report(await client.workflows.rerun(args.id, *args.steps or (), **options))
+
+
+def run_mark(args: Namespace) -> int:
+    """Runs `quorate workflows mark`."""
+    given = {} if args.result is None else {"output": json_value(args.result)}
+    view = with_client(
+        args, lambda client: client.workflows.mark(args.id, args.step, args.status, **given)
+    )
+    _changed(view)(args)
+    return 0
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:
@@ -134,6 +211,8 @@ def _line(step: StepView) -> str:
         parts += [f"{counts.failed} failed"] if counts.failed else []
     if step.job_id:
         parts.append(f"job {step.job_id}")
+    if step.reruns:
+        parts.append(f"run {step.reruns + 1}")
     if step.undo is not None:
         parts.append(f"undo {step.undo.status}")
     waits = [

@@ -18,7 +18,9 @@ import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
+
+from msgspec import UNSET
 
 from ..errors import ClientClosed, ClosedMeanwhile
 from .connection.blocking import RUNNER
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
     from .client import Client
     from .resources.events import JobEvent
     from .resources.job_streams import Stream
-    from .resources.workflows import Run, WorkflowView
+    from .resources.workflows import RerunAnswer, Run, WorkflowView
     from .sync_types import SyncCalls as _Calls
 else:
     _Calls = object
@@ -433,6 +435,35 @@ class SyncRun:
     def retry(self, *, failed_only: bool = True) -> WorkflowView:
         """Reruns the workflow's incomplete steps, or all steps; see `Run.retry`."""
         return self._thread.call(self._run.retry(failed_only=failed_only))
+
+    def rerun(
+        self,
+        *steps: str,
+        downstream: bool = True,
+        only_failed: bool = False,
+        ignore_missing: bool = False,
+        dry_run: bool = False,
+    ) -> RerunAnswer:
+        """Clears steps and everything downstream so that they run again; see `Workflows.rerun`."""
+        return self._thread.call(
+            self._run.rerun(
+                *steps,
+                downstream=downstream,
+                only_failed=only_failed,
+                ignore_missing=ignore_missing,
+                dry_run=dry_run,
+            )
+        )
+
+    def mark(
+        self,
+        step: str,
+        status: Literal["completed", "skipped"] = "completed",
+        *,
+        output: Any = UNSET,
+    ) -> WorkflowView:
+        """Ends a step as completed or skipped without running it; see `Workflows.mark`."""
+        return self._thread.call(self._run.mark(step, status, output=output))
 
     def wait(self, timeout: Duration | None = None) -> WorkflowView:
         """Waits until the workflow has finished and returns it; see `Run.wait`."""

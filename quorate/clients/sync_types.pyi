@@ -49,7 +49,7 @@ from quorate.wire.tenants import Quotas, TenantView
 from quorate.wire.triggered_jobs import EventName, StartedRequest
 from quorate.wire.undo import TakeBackAnswer, UndoableView
 from quorate.wire.workers import ReleaseView, WorkerView
-from quorate.wire.workflows import WhenRequest, WorkflowSummary, WorkflowView
+from quorate.wire.workflows import RerunAnswer, WhenRequest, WorkflowSummary, WorkflowView
 from typing import Any, Literal, Unpack
 
 class SyncAccess:
@@ -673,6 +673,12 @@ class SyncWorkflows:
         ...
     def retry(self, workflow_id: str, *, failed_only: bool=True) -> WorkflowView:
         """Reruns the steps that did not complete and their dependents, or all steps if `failed_only` is False."""
+        ...
+    def rerun(self, workflow_id: str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False) -> RerunAnswer:
+        """Clears steps so that they run again, and returns which steps were cleared. The workflow may be running or finished. Running jobs of the cleared steps are cancelled."""
+        ...
+    def mark(self, workflow_id: str, step: str, status: Literal['completed', 'skipped']='completed', *, output: Any=...) -> WorkflowView:
+        """Ends a step as completed or skipped without running it, and lets the workflow continue. Pass `output` if a later step reads the completed step's result."""
         ...
 
 class SyncDeadLetters:

@@ -318,7 +318,8 @@ class FakeCluster:
             raise refuse(response)
         if method != "GET" and not _DEFERRED.get():
             await self._work()
-            if parts[0] == "workflows":  # the answer shows how far the workflow has come
+            # The answer shows how far the workflow has come.
+            if parts[0] == "workflows" and parts[-1] != "rerun":
                 now = self._get("workflows", response.json()["id"])
                 return response._replace(body=now.body)
         return response

@@ -230,6 +230,43 @@ class WorkflowRetryRequest(Request):
     failed_only: bool = True
 
 
+StepPath = Annotated[
+    str,
+    Meta(min_length=1, max_length=4_000, description="A step's id, such as `load` or `load.a`."),
+]
+
+
+class RerunRequest(Request):
+    """Clears steps of a workflow, so that they run again with the results of the other steps."""
+
+    steps: Annotated[
+        list[StepPath],
+        Meta(max_length=STEPS_MAX, description="The steps to rerun. Left out: every step."),
+    ] = []
+    downstream: Annotated[
+        bool, Meta(description="Also rerun all steps that depend on these steps.")
+    ] = True
+    only_failed: Annotated[
+        bool, Meta(description="Start only from those of `steps` that failed or were cancelled.")
+    ] = False
+    ignore_missing: Annotated[
+        bool,
+        Meta(description="Go ahead although runs, steps or results of items are no longer kept."),
+    ] = False
+    dry_run: Annotated[bool, Meta(description="Only report what would be cleared.")] = False
+
+
+class MarkRequest(Request):
+    """Ends a step as completed or skipped without running it. Its running jobs are cancelled."""
+
+    step: StepPath
+    status: Literal["completed", "skipped"] = "completed"
+    output: Annotated[
+        Raw | UnsetType,
+        Meta(description="The completed step's result. Required if a later step reads it."),
+    ] = UNSET
+
+
 # -- answers -------------------------------------------------------------------------------------
 
 
@@ -305,6 +342,25 @@ class StepView(Answer):
     counts: ItemCounts | None = None
     errors: list[ItemError] = []
     undo: UndoView | None = None
+    marked: Annotated[bool, Meta(description="A user set its status; see `reason`.")] = False
+    reruns: Annotated[int, Meta(description="How often it was cleared after it had started.")] = 0
+
+
+class ClearedRun(Answer):
+    """A workflow with the steps that a rerun clears. `cancels` lists those that are running."""
+
+    workflow_id: str
+    nominal_at: Time | None = None
+    steps: list[str] = []
+    cancels: list[str] = []
+
+
+class RerunAnswer(Answer):
+    """What a rerun has cleared, or would clear. Workflows with nothing to clear are left out."""
+
+    dry_run: bool = False
+    runs: list[ClearedRun] = []
+    warnings: list[str] = []
 
 
 class _Workflow(Answer):

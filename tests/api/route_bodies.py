@@ -69,6 +69,8 @@ BODIES: dict[str, Any] = {
     "POST /v1/workflows/{workflow_id}/pause": {},
     "POST /v1/workflows/{workflow_id}/resume": {},
     "POST /v1/workflows/{workflow_id}/retry": {},
+    "POST /v1/workflows/{workflow_id}/rerun": {},
+    "POST /v1/workflows/{workflow_id}/mark": {"step": "a"},
     "PUT /v1/tenants/{name}": {"jobs": 10},
     "PUT /v1/tenants/{name}/encryption": {},
     "PUT /v1/jobs/{job_id}/checkpoint": {"attempt": 1, "checkpoint": 1},

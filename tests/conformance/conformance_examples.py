@@ -307,6 +307,8 @@ EXAMPLES: dict[str, Example] = {
     "POST /v1/workers/release": Example(pool, {"pool": "pool-pooled", "count": 1}),
     "POST /v1/workflows": Example(body=FLOW, variants=FLOWS),
     "POST /v1/workflows/{workflow_id}/retry": Example(failed_workflow),
+    "POST /v1/workflows/{workflow_id}/rerun": Example(failed_workflow, {"steps": ["a"]}),
+    "POST /v1/workflows/{workflow_id}/mark": Example(failed_workflow, {"step": "a", "output": 1}),
     "POST /v1/schedules": Example(body=JOB | FAR),
     "PUT /v1/schedules/{schedule_id}": Example(body=JOB | FAR, variants=(JOB | FAR | LINKED,)),
     "POST /v1/schedules/{schedule_id}/trigger": Example(body={"overlap": "allow_all"}),

@@ -113,6 +113,7 @@ async def test_a_limited_key_runs_nothing_again_that_has_follow_ups_in_other_que
         ("/v1/jobs/retry", {"ids": [dead["job_id"]]}),
         ("/v1/dlq/replay", {"all": True}),
         (f"/v1/workflows/{flow_id}/retry", {}),
+        (f"/v1/workflows/{flow_id}/rerun", {}),
     ):
         assert (await limited.request("POST", path, body)).status == 403, path
 

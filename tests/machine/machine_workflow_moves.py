@@ -17,7 +17,9 @@ from cluster.machine.workflows.commands import (
     ITEM,
     CancelWorkflow,
     Edge,
+    MarkStep,
     PauseWorkflow,
+    RerunSteps,
     RetryWorkflow,
     StepPlan,
     SubmitWorkflow,
@@ -34,6 +36,11 @@ NOTES = b'{"description":"b"}'
 def workflow(state: State, m: Move) -> c.Command:
     """Three steps or four, wired at random; now and then one is cancelled or tried again."""
     known = list(state.tables.workflows.by_id)
+    if m.a > 6 and m.d % 3 == 0 and state.level >= ISOLATION:
+        step, ids = "abcdef"[m.c % 6], (pick(known, m.b), pick(known, m.a))
+        if m.a % 2:
+            return MarkStep(ids[0], step, m.b % 2 == 0, (b"", b"[1,2]")[m.d % 2], "ann")
+        return RerunSteps(ids, (step,)[: m.b % 4], m.d % 2 == 0, m.b % 5 == 0)
     if m.a > 9 and m.c % 3 == 0:
         return PauseWorkflow(pick(known, m.b), m.d % 2 == 0)
     if m.a > 9:

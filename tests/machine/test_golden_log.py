@@ -74,7 +74,9 @@ from cluster.machine.workers.placement import Wants
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     Edge,
+    MarkStep,
     PauseWorkflow,
+    RerunSteps,
     RetryWorkflow,
     StepPlan,
     SubmitWorkflow,
@@ -214,6 +216,8 @@ SAMPLES: list[Command] = [
     MakeRoomForEvent("paid", 1),
     RetryWorkflow(1, False),
     PauseWorkflow(5),
+    RerunSteps((1, 5), ("a",), False, True),
+    MarkStep(1, "a", False, b"7", "ann"),
     c.SubmitLinked(
         [
             LinkedGroup(

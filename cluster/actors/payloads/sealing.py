@@ -46,7 +46,7 @@ from cluster.machine.model import JobChanges
 from cluster.machine.nouns import NOUNS
 from cluster.machine.rules import Rule
 from cluster.machine.schedules.commands import PutOpenSchedule
-from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
+from cluster.machine.workflows.commands import MarkStep, StepPlan, SubmitWorkflow
 from cluster.machine.workflows.conditions import Condition
 from cluster.machine.workflows.views import is_mapped_over
 from quorate.wire.parsing.marker_search import any_has
@@ -244,6 +244,19 @@ class Sealer:
     def _workflow(self, command: SubmitWorkflow) -> SubmitWorkflow:
         return replace(command, steps=tuple(map(self._step, command.steps)))
 
+    def _mark(self, command: MarkStep) -> MarkStep:
+        """Encrypt the output of a marked step as if its job had returned it."""
+        flow = self._tables.workflows.by_id.get(command.workflow_id)
+        plans = () if flow is None or not command.output else flow.plans
+        place = next((n for n, plan in enumerate(plans) if plan.id == command.step), None)
+        if place is None:
+            return replace(command, output=b"")
+        envelopes = self.data_keys.sealing(plans[place].spec.queue)
+        if envelopes is not None and any(plan.each == place for plan in plans):
+            return replace(command, output=envelopes.items(quoted(command.output)))
+        output = command.output if envelopes is None else quoted(command.output)
+        return replace(command, output=_value(envelopes, output))
+
     def _step(self, step: StepPlan) -> StepPlan:
         envelopes = self.data_keys.sealing(step.spec.queue)
         if envelopes is None:
@@ -418,5 +431,6 @@ _SEALS: dict[type, Callable[[Sealer, Any], Any]] = {
     ChangeJob: Sealer._change,
     RemakeJobs: Sealer._remade,
     SubmitWorkflow: Sealer._workflow,
+    MarkStep: Sealer._mark,
     **dict.fromkeys(DECLARED, Sealer._declared),
 }

@@ -20,7 +20,7 @@ from cluster.machine.commands import (
 from cluster.machine.jobs.links.requests import Callback
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import RetryWorkflow
+from cluster.machine.workflows.commands import MarkStep, RerunSteps, RetryWorkflow
 
 
 def follow_up_queues(work: object) -> Iterator[str]:
@@ -53,6 +53,9 @@ def _started_by(state: State, command: Command) -> Iterator[object]:
         for job_id in command.job_ids:
             watchers = tables.watched.of(job_id)
             yield from (tables.callbacks.get(w.id) for w in watchers if w.kind == CALLBACKS)
-    elif isinstance(command, RetryWorkflow):
+    elif isinstance(command, RetryWorkflow | MarkStep):
         flow = tables.workflows.by_id.get(command.workflow_id)
         yield from flow.plans if flow is not None else ()
+    elif isinstance(command, RerunSteps):
+        for flow in map(tables.workflows.by_id.get, command.workflow_ids):
+            yield from flow.plans if flow is not None else ()

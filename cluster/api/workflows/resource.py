@@ -102,7 +102,7 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
     view = views.workflow(services.raft.state, result.first)
     if view is None and views.end_of_key(services.raft.state, command.key)[0]:
         return respond(await _forgotten(services, command, request, result.first), 200, headers)
-    answer = await _answer(services, _seen(view, str(result.first)))
+    answer = await workflow_answer(services, _seen(view, str(result.first)))
     return respond(answer, 201 if result.count else 200, headers)
 
 
@@ -191,7 +191,7 @@ async def get_workflow(call: Call[None, WaitQuery]) -> wire.WorkflowView:
         async with while_connected(call.request):
             await services.waiters.workflow_over(view.id, call.query.wait)
         view = find_workflow(services, text)
-    return await _answer(services, view)
+    return await workflow_answer(services, view)
 
 
 @routes.add(
@@ -265,7 +265,7 @@ async def _change(
         raise ProblemError("conflict", message)
     if result is Rejected.UNKNOWN_JOB:
         raise _unknown(str(workflow_id))
-    return await _answer(services, find_workflow(services, str(workflow_id)))
+    return await workflow_answer(services, find_workflow(services, str(workflow_id)))
 
 
 def _unknown(text: str) -> ProblemError:
@@ -308,7 +308,7 @@ def head(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
     }
 
 
-async def _answer(services: Services, view: WorkflowView) -> wire.WorkflowView:
+async def workflow_answer(services: Services, view: WorkflowView) -> wire.WorkflowView:
     steps: list[wire.StepView] = []
     lookups, slices = 0, Slices(services.clock)
     for step in view.steps:
@@ -366,4 +366,5 @@ def step_answer(step: StepView, reason: str | None, output: msgspec.Raw) -> wire
         ) if counts is not None else None,
         [wire.ItemError(str(job_id), shown_cause(text)) for job_id, text in step.errors],
         wire.UndoView(step.undo, str(step.undo_job_id or "")) if step.undo else None,
+        marked=step.marked, reruns=step.reruns,
     )  # fmt: skip

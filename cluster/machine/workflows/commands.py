@@ -141,3 +141,27 @@ class PauseWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=85):
 
     workflow_id: int
     paused: bool = True
+
+
+class RerunSteps(Struct, array_like=True, frozen=True, gc=False, tag=270):
+    """Clear steps in all of these workflows or in none, so that the steps run again.
+
+    `steps` are step ids, and none means every step. `only_failed` keeps those of them that failed
+    or were cancelled. With `downstream`, all steps that depend on them are cleared too.
+    """
+
+    workflow_ids: Annotated[tuple[int, ...], Meta(min_length=1)]
+    steps: tuple[str, ...] = ()
+    downstream: bool = True
+    only_failed: bool = False
+
+
+class MarkStep(Struct, array_like=True, frozen=True, gc=False, tag=271):
+    """End a step as succeeded or skipped without running it. `output` is JSON, or empty if none was
+    given. `by` names the caller in the step's reason."""
+
+    workflow_id: int
+    step: str
+    skips: bool = False
+    output: bytes = b""
+    by: str = ""

@@ -23,13 +23,22 @@ UNDONE_AT_ONCE = 1_000
 
 def tagged(spec: JobSpec, flow: Workflow, plan: StepPlan) -> JobSpec:
     """Return the spec with the tags by which the jobs of a workflow or step can be listed."""
-    own = (f"workflow:{flow.id}", tag_of(flow, plan))
+    own = dict.fromkeys((f"workflow:{flow.id}", tag_of(flow, plan), results_tag(flow, plan)))
     return replace(spec, tags=(*spec.tags, *own))
 
 
 def tag_of(flow: Workflow, plan: StepPlan) -> str:
     """Return the tag that all jobs of a step carry."""
     return f"workflow:{flow.id}/{plan.id}"
+
+
+def results_tag(flow: Workflow, plan: StepPlan) -> str:
+    """Return the tag that only the current jobs of a map step carry. After a rerun it is numbered,
+    so that later steps do not read the results of the earlier run as well."""
+    for place, count in flow.reruns.items() if plan.is_group else ():
+        if flow.plans[place].id == plan.id:
+            return f"{tag_of(flow, plan)}/{count + 1}"
+    return tag_of(flow, plan)
 
 
 def leave_run(state: State, runs: dict[int, tuple[int, int]], job_id: int) -> None:

@@ -125,12 +125,14 @@ def _read(level: int, flow: Workflow, place: int) -> None:
         step.frame, step.cuts = (), []
 
 
-def copy_unread_items(level: int, flow: Workflow, place: int) -> None:
-    """Copy the unread items out of a step's output before that output is discarded. Map steps that
-    have ended and depend on the step are left out, because they restart too."""
+def copy_unread_items(level: int, flow: Workflow, place: int, *, of_all: bool = False) -> None:
+    """Copy the unread items out of a step's output before that output is discarded. Unless `of_all`
+    is set, map steps that have ended and depend on the step are left out, because they restart."""
     for later, plan in enumerate(flow.plans):
         step = flow.steps[later]
-        if plan.each != place or (step.is_over and any(e.step == place for e in plan.after)):
+        if plan.each != place:
+            continue
+        if not of_all and step.is_over and any(e.step == place for e in plan.after):
             continue
         while step.unread:
             _read(level, flow, later)

@@ -2,31 +2,56 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.levels import CORRECTIONS, SHARING
+from cluster.machine.base.levels import CORRECTIONS, ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.tenant_quotas import full_text
 from cluster.machine.jobs import lifecycle
 from cluster.machine.results import Rejected
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
+    MarkStep,
     PauseWorkflow,
+    RerunSteps,
     RetryWorkflow,
     SubmitWorkflow,
 )
-from cluster.machine.workflows.table import WORKFLOWS_MAX, WORKFLOWS_SHARE, WorkflowTable
+from cluster.machine.workflows.table import WAITING, WORKFLOWS_MAX, WORKFLOWS_SHARE, WorkflowTable
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
 
+AUDITED_IDS_MAX = 31
+
 
 def _audit_view(state: State, command: Any) -> tuple[str, Any]:
+    if isinstance(command, RerunSteps):
+        return _audit_rerun(state, command)
     row = state.tables.workflows.by_id.get(command.workflow_id)
     shown = None if row is None else {"name": row.name, "status": lifecycle.STATUS[row.state]}
+    if row is not None and shown is not None and isinstance(command, MarkStep):
+        for plan, step in zip(row.plans, row.steps, strict=True):
+            if plan.id == command.step:
+                status = "waiting" if step.state == WAITING else lifecycle.STATUS[step.state]
+                shown |= {"step": plan.id, "step_status": status}
     return f"workflow {command.workflow_id}", shown
+
+
+def _audit_rerun(state: State, command: RerunSteps) -> tuple[str, Any]:
+    ids, by_id = command.workflow_ids, state.tables.workflows.by_id
+    statuses = Counter(lifecycle.STATUS[by_id[i].state] for i in ids if i in by_id)
+    shown = {
+        "workflows": dict(statuses),
+        "steps": command.steps or "all",
+        "downstream": command.downstream,
+        "only_failed": command.only_failed,
+    }
+    more = f" and {len(ids) - AUDITED_IDS_MAX} more" if len(ids) > AUDITED_IDS_MAX else ""
+    return f"workflow {', '.join(map(str, ids[:AUDITED_IDS_MAX]))}{more}", shown
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
@@ -40,14 +65,17 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 NOUN = Noun(
     name="workflow",
     level=SHARING,
+    later={ISOLATION: (RerunSteps, MarkStep)},
     tables=(WorkflowTable,),
     commands=(SubmitWorkflow,),
     audited={
         CancelWorkflow: "cancel",
         RetryWorkflow: "retry",
         PauseWorkflow: "pause or resume",
+        RerunSteps: "rerun",
+        MarkStep: "mark step",
     },
-    reducers=("workflows.requests", "workflows.pausing"),
+    reducers=("workflows.requests", "workflows.pausing", "workflows.rerunning"),
     look=_audit_view,
     forget=_forget,
     refusals={

@@ -7,7 +7,7 @@ import msgspec
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcomes import JobEnd, encode_outcome
 from cluster.machine.levels import CORRECTIONS
-from cluster.machine.workflows.compensation import tag_of
+from cluster.machine.workflows.compensation import results_tag
 from cluster.machine.workflows.table import WAITING, Workflow
 
 NULL = msgspec.Raw(b"null")
@@ -18,7 +18,7 @@ def items_output(level: int, flow: Workflow, place: int, failed: int) -> msgspec
     plan, step = flow.plans[place], flow.steps[place]
     counts = {"total": step.total, "completed": step.completed, "failed": failed}
     errors = [{"job_id": str(job_id), "error": text} for job_id, text in step.errors]
-    results = {"tag": tag_of(flow, plan)} if level >= CORRECTIONS else {}
+    results = {"tag": results_tag(flow, plan)} if level >= CORRECTIONS else {}
     return msgspec.Raw(msgspec.json.encode({**counts, "errors": errors, **results}))
 
 

@@ -108,7 +108,7 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
         if is_whole or follows or (was_undone and plan.undo is not None):
             begin_anew(state, flow, place)
         elif place not in failed:
-            if step.state == lifecycle.SKIPPED:
+            if step.state == lifecycle.SKIPPED and not step.marked:
                 begin_anew(state, flow, place)  # Other steps may need it now.
             continue
         elif step.bad or step.unbegun:

@@ -410,7 +410,7 @@ def _reset_dependents(state: State, flow: Workflow, first: int) -> None:
 def reset_skipped_waits(state: State, flow: Workflow) -> None:
     """Reset the skipped wait steps, because after a retry they may be needed again."""
     for place in state.tables.workflows.graphs[flow.id].waits:
-        if flow.steps[place].state == lifecycle.SKIPPED:
+        if flow.steps[place].state == lifecycle.SKIPPED and not flow.steps[place].marked:
             begin_anew(state, flow, place)
             flow.unjudged = True
 
@@ -421,6 +421,8 @@ def begin_anew(state: State, flow: Workflow, place: int) -> None:
         forget_dead(state, job_id)
     if place in state.tables.workflows.graphs[flow.id].lists:
         copy_unread_items(state.level, flow, place)
+    if flow.steps[place].started_ms and state.level >= ISOLATION:
+        flow.reruns[place] = flow.reruns.get(place, 0) + 1
     flow.steps[place] = Step()
 
 

@@ -98,6 +98,8 @@ def judge_with_nesting(level: int, flow: Workflow, graph: Graph, place: int) -> 
 
 def is_fulfilled(edge: Edge, step: Step) -> bool:
     if edge.at_least:
+        if step.marked:
+            return step.state == lifecycle.COMPLETED
         return step.completed >= edge.at_least
     return _ended_as_required(edge, step) and (
         edge.when is None or str(edge.when) not in step.unmet

@@ -71,6 +71,7 @@ class Step(Struct, array_like=True, gc=False):
     unread: int = 0
     cuts: list[int] = []
     frame: tuple[bytes, ...] = ()
+    marked: bool = False  # A user set the state by hand; from level ISOLATION on.
 
     @property
     def is_over(self) -> bool:
@@ -102,6 +103,8 @@ class Workflow(Struct, array_like=True, gc=False):
     deadline_ms: int = 0  # 0: no deadline
     unjudged: bool = False  # Steps were reset, and have not been evaluated since.
     key_ttl_ms: int = 0  # how long it keeps its key after its end
+    # From level ISOLATION on: how often each step was reset after it had started, by step index.
+    reruns: dict[int, int] = {}
 
     @property
     def owner(self) -> str:
@@ -168,6 +171,10 @@ class WorkflowTable:
         """Whether a new workflow with these steps may begin."""
         limit, share = WORKFLOWS_MAX, WORKFLOWS_SHARE
         return self.usage.has_room(state, _owner_of(plans), 1, limit=limit, share=share)
+
+    def may_reopen(self, state: State, owner: str, count: int) -> bool:
+        """Whether this many finished workflows of the owner may run again."""
+        return self.usage.has_room(state, owner, count, limit=WORKFLOWS_MAX, share=WORKFLOWS_SHARE)
 
     def rows(self) -> Iterator[Workflow]:
         """Yield all workflows: first the finished ones in order of their end, then the rest."""

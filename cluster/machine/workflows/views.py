@@ -52,6 +52,8 @@ class StepView(NamedTuple):
     errors: list[tuple[int, str]]
     undo: str
     undo_job_id: int
+    marked: bool = False
+    reruns: int = 0
 
 
 class WorkflowView(NamedTuple):
@@ -208,7 +210,7 @@ def _step(level: int, flow: Workflow, place: int) -> StepView:
         after, plan.join or len(after), each, step.job_id, step.started_ms, step.ended_ms,
         _output(level, flow, place), _counts(step) if plan.is_group else None,
         list(step.errors), "" if step.undo == WAITING else lifecycle.STATUS[step.undo],
-        step.undo_id,
+        step.undo_id, step.marked, flow.reruns.get(place, 0),
     )  # fmt: skip
 
 

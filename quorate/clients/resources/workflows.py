@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Literal
 
+from msgspec import UNSET, Raw
 from msgspec.structs import replace
 
 from ...errors import (
@@ -19,10 +20,14 @@ from ...errors import (
 from ...wire.base import Page
 from ...wire.workflows import (
     OVER,
+    ClearedRun,
     Condition,
     EdgeView,
     ItemCounts,
     ItemError,
+    MarkRequest,
+    RerunAnswer,
+    RerunRequest,
     StepView,
     UndoView,
     WorkflowRequest,
@@ -49,10 +54,12 @@ from .base import Resource
 
 __all__ = [
     "OVER",
+    "ClearedRun",
     "Condition",
     "EdgeView",
     "ItemCounts",
     "ItemError",
+    "RerunAnswer",
     "Run",
     "StepView",
     "UndoView",
@@ -184,6 +191,47 @@ class Workflows(Resource[WorkflowView]):
         `failed_only` is False."""
         return await self._act(workflow_id, "retry", WorkflowRetryRequest(failed_only))
 
+    async def rerun(
+        self,
+        workflow_id: str,
+        *steps: str,
+        downstream: bool = True,
+        only_failed: bool = False,
+        ignore_missing: bool = False,
+        dry_run: bool = False,
+    ) -> RerunAnswer:
+        """Clears steps so that they run again, and returns which steps were cleared. The workflow
+        may be running or finished. Running jobs of the cleared steps are cancelled.
+
+        Args:
+            *steps: The ids of the steps to rerun. Without any, every step runs again.
+            downstream: Also reruns all steps that depend on these steps.
+            only_failed: Starts only from those of the steps that failed or were cancelled.
+            ignore_missing: Goes ahead although the history no longer has the results of items that
+                a cleared step may read.
+            dry_run: Only reports what would be cleared.
+
+        Raises:
+            ValidationError: The workflow has no such step.
+            Conflict: The steps cannot run again. The message says why.
+        """
+        body = RerunRequest([*steps], downstream, only_failed, ignore_missing, dry_run)
+        path = self._at(workflow_id, "rerun")
+        return await self._ask(RerunAnswer, "POST", path, body, replayable=dry_run)
+
+    async def mark(
+        self,
+        workflow_id: str,
+        step: str,
+        status: Literal["completed", "skipped"] = "completed",
+        *,
+        output: Any = UNSET,
+    ) -> WorkflowView:
+        """Ends a step as completed or skipped without running it, and lets the workflow continue.
+        Pass `output` if a later step reads the completed step's result."""
+        given = UNSET if output is UNSET else Raw(payloads.encode(output))
+        return await self._act(workflow_id, "mark", MarkRequest(step, status, given))
+
     async def _act(
         self, workflow_id: str, verb: str, body: object, *, replayable: bool = False
     ) -> WorkflowView:
@@ -231,6 +279,34 @@ class Run:
         """Reruns the steps that did not complete and their dependents, or all steps if
         `failed_only` is False."""
         return await self._workflows.retry(self.id, failed_only=failed_only)
+
+    async def rerun(
+        self,
+        *steps: str,
+        downstream: bool = True,
+        only_failed: bool = False,
+        ignore_missing: bool = False,
+        dry_run: bool = False,
+    ) -> RerunAnswer:
+        """Clears steps and everything downstream so that they run again; see `Workflows.rerun`."""
+        return await self._workflows.rerun(
+            self.id,
+            *steps,
+            downstream=downstream,
+            only_failed=only_failed,
+            ignore_missing=ignore_missing,
+            dry_run=dry_run,
+        )
+
+    async def mark(
+        self,
+        step: str,
+        status: Literal["completed", "skipped"] = "completed",
+        *,
+        output: Any = UNSET,
+    ) -> WorkflowView:
+        """Ends a step as completed or skipped without running it; see `Workflows.mark`."""
+        return await self._workflows.mark(self.id, step, status, output=output)
 
     async def wait(self, timeout: Duration | None = None) -> WorkflowView:
         """Waits until the workflow has finished, successfully or not, and returns it.

@@ -1,0 +1,89 @@
+"""Reruns and marks over HTTP: fan-outs, old results, tenants, encryption and the audit trail."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from api_fakes import Api, serving
+from tenants_rig import Tenants
+from test_api_workflows import anybody, begin, end
+
+from cluster.machine import snapshot
+
+FAN_OUT = ({"id": "find"}, {"id": "shrink", "each": "find"}, {"id": "report", "after": ["shrink"]})
+
+
+@pytest.fixture
+async def api(tmp_path: Path) -> AsyncIterator[Api]:
+    async with serving(tmp_path, encryption_key=f"red={'ab' * 32}") as served:
+        yield served
+
+
+async def fanned_out(api: Api) -> str:
+    await anybody(api)
+    flow = await begin(api, *FAN_OUT)
+    await end(api, "find", output=["a"])
+    await end(api, "shrink", output="old")
+    await end(api, "report")
+    return flow
+
+
+async def test_a_later_step_finds_only_the_items_of_the_latest_fan_out(api: Api) -> None:
+    flow = await fanned_out(api)
+    assert (await api("POST", f"/v1/workflows/{flow}/rerun", {"steps": ["shrink"]})).status == 200
+    assert await end(api, "shrink", output="new") == "a"
+    summary = await end(api, "report")
+    jobs = await api.get(f"/v1/jobs?tag={summary['tag']}")
+    assert [job["output"] for job in jobs["items"]] == ["new"]
+    assert len((await api.get(f"/v1/jobs?tag=workflow:{flow}/shrink"))["items"]) == 2
+
+
+async def test_a_rerun_is_refused_when_the_history_has_lost_the_items_results(api: Api) -> None:
+    flow = await fanned_out(api)
+    path, dry = f"/v1/workflows/{flow}/rerun", {"steps": ["report"], "dry_run": True}
+    assert (await api("POST", path, dry)).json["warnings"] == []
+    api.node.raft.state.tables.workflows.by_id[int(flow)].steps[1].started_ms -= 31 * 86_400_000
+    refused = await api("POST", path, {"steps": ["report"]})
+    assert refused.code == "conflict"
+    assert "item results of step shrink" in refused.json["detail"]
+    assert len((await api("POST", path, dry | {"ignore_missing": True})).json["warnings"]) == 1
+    assert (await api("POST", path, {"steps": ["shrink"]})).status == 200
+
+
+async def test_a_marked_fan_out_counts_as_complete_for_a_threshold(api: Api) -> None:
+    await anybody(api)
+    after = [{"step": "shrink", "at_least": 2}]
+    flow = await begin(api, {"id": "shrink", "each": [1, 2]}, {"id": "report", "after": after})
+    await end(api, "shrink")
+    path = f"/v1/workflows/{flow}/mark"
+    assert (await api("POST", path, {"step": "shrink", "output": 1})).pointer == "/output"
+    marked = (await api("POST", path, {"step": "shrink"})).json
+    assert marked["steps"][0]["output"]["completed"] == 1
+    assert marked["steps"][0]["counts"]["running"] == 0
+
+
+async def test_a_tenant_marks_its_own_step_encrypted_and_audited(tenants: Tenants) -> None:
+    await tenants("cluster", "PUT", "/v1/tenants/red/encryption", {})
+    steps = [{"name": "t", **step} for step in FAN_OUT]
+    flow = (await tenants("red", "POST", "/v1/workflows", {"name": "f", "steps": steps})).json["id"]
+    path, mark = f"/v1/workflows/{flow}", {"step": "find", "output": ["top secret"]}
+    tenants.keys["ann"] = await tenants.key("red", name="ann", role="admin")
+    assert (await tenants("blue", "POST", f"{path}/mark", mark)).status == 404
+    assert (await tenants("blue", "POST", f"{path}/rerun", {})).status == 404
+    assert (await tenants("ann", "POST", f"{path}/mark", mark | {"output": 1})).status == 422
+    marked = (await tenants("ann", "POST", f"{path}/mark", mark)).json
+    assert marked["steps"][0]["reason"] == "marked as completed by ann"
+    (item,) = (await tenants.get("red", "/v1/jobs?status=pending"))["items"]
+    assert item["payload"] == "top secret"
+    assert b"top secret" not in b"".join(snapshot.dump(tenants.api.node.raft.state))
+    await tenants("ann", "POST", f"{path}/rerun", {"steps": ["shrink"]})
+    rerun, entry = (await tenants.get("red", "/v1/audit"))["items"][:2]
+    assert (entry["action"], entry["target"]) == ("mark step", f"workflow {flow}")
+    assert (entry["before"]["step_status"], entry["after"]["step_status"]) == (
+        "running",
+        "completed",
+    )
+    assert (rerun["action"], rerun["after"]["steps"]) == ("rerun", ["shrink"])
+    assert entry["by"].startswith("ann ") and rerun["by"] == entry["by"]

@@ -1,0 +1,89 @@
+"""Clearing and marking steps at random moments keeps a workflow consistent and lets it finish."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from machine_replicas import dump
+from test_workflow_graph import move, plans_of
+from test_workflows import raised, tell
+
+from cluster.machine import commands as c
+from cluster.machine import invariants, snapshot
+from cluster.machine.events import SendEvent
+from cluster.machine.jobs import lifecycle
+from cluster.machine.model import JobSpec
+from cluster.machine.state import State
+from cluster.machine.workflows.commands import (
+    ITEM,
+    Edge,
+    MarkStep,
+    PauseWorkflow,
+    RerunSteps,
+    StepPlan,
+    SubmitWorkflow,
+)
+
+
+def finish_jobs(state: State, output: bytes = b"[1]") -> None:
+    """Lets every stopping attempt report, and completes every job once."""
+    for job_id, row in [*state.tables.stopping.by_job.items()]:
+        tell(state, c.CompleteJobs(1, [job_id], [row.letter.job.attempt]))
+    for job_id in [*state.tables.jobs]:
+        tell(state, c.AssignJobs(1, [job_id]))
+        tell(state, c.CompleteJobs(1, [job_id], [state.tables.jobs[job_id].attempt], [output]))
+
+
+def by_hand(state: State, rng: random.Random) -> list[c.Command]:
+    flow = state.tables.workflows.by_id[1]
+    step, chance = rng.choice(flow.plans).id, rng.random()
+    if chance < 0.3:
+        return [RerunSteps((1,), (step,), rng.random() < 0.6, rng.random() < 0.2)]
+    if chance < 0.6:
+        return [MarkStep(1, step, rng.random() < 0.4, rng.choice((b"", b"[1,2]")))]
+    if chance < 0.8:
+        return [c.AssignJobs(1, [*state.tables.jobs][:2])]
+    finish_jobs(state)
+    return []
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_a_workflow_finishes_whatever_is_cleared_and_marked(seed: int) -> None:
+    rng, state = random.Random(seed), raised()
+    tell(state, SubmitWorkflow("flow", plans_of(rng)))
+    for _ in range(40):
+        tell(state, *(by_hand if rng.random() < 0.5 else move)(state, rng))
+        invariants.check(state)
+    restored = snapshot.load(snapshot.dump(state))
+    for each in (state, restored):
+        for _ in range(40):
+            if each.tables.workflows.by_id[1].state != lifecycle.RUNNING:
+                break
+            tell(each, PauseWorkflow(1, paused=False), SendEvent("paid", b"7", 0))
+            finish_jobs(each)
+        assert each.tables.workflows.by_id[1].state != lifecycle.RUNNING
+        assert not each.tables.jobs
+    assert dump(state) == dump(restored)
+
+
+def test_the_new_job_waits_until_the_old_attempt_has_stopped() -> None:
+    state = raised()
+    tell(state, SubmitWorkflow("flow", (StepPlan("a", JobSpec("t"), (b"1",)),)))
+    tell(state, c.AssignJobs(1, [2]), RerunSteps((1,), ("a",)))
+    assert [*state.tables.stopping.by_job] == [2]
+    assert not state.tables.jobs
+    tell(state, c.CompleteJobs(1, [2], [1], [b"1"]))
+    assert [*state.tables.jobs] == [3]
+    assert state.tables.workflows.by_id[1].steps[0].job_id == 3
+
+
+def test_a_running_map_step_keeps_its_items_when_only_its_source_is_cleared() -> None:
+    state, items = raised(), [b"%d" % n for n in range(1_002)]
+    source = StepPlan("a", JobSpec("a"), (b"1",))
+    each = StepPlan("b", JobSpec("b"), (b"", b""), (ITEM,), (Edge(0),), each=0, max_parallel=1)
+    tell(state, SubmitWorkflow("flow", (source, each)))
+    finish_jobs(state, b"[%b]" % b",".join(items))
+    tell(state, RerunSteps((1,), ("a",), downstream=False))
+    step = state.tables.workflows.by_id[1].steps[1]
+    assert (step.unread, step.items[::-1]) == (0, items[1:])
