@@ -74,7 +74,7 @@ async def test_a_tenant_marks_its_own_step_encrypted_and_audited(tenants: Tenant
     assert (await tenants("blue", "POST", f"{path}/rerun", {})).status == 404
     assert (await tenants("ann", "POST", f"{path}/mark", mark | {"output": 1})).status == 422
     marked = (await tenants("ann", "POST", f"{path}/mark", mark)).json
-    assert marked["steps"][0]["reason"] == "marked as completed by ann"
+    assert marked["steps"][0]["reason"].startswith("marked as completed by ann (")
     (item,) = (await tenants.get("red", "/v1/jobs?status=pending"))["items"]
     assert item["payload"] == "top secret"
     assert b"top secret" not in b"".join(snapshot.dump(tenants.api.node.raft.state))
