@@ -75,6 +75,18 @@ def test_the_product_imports_no_module_by_an_old_name() -> None:
     assert faults == []
 
 
+def test_only_the_job_storage_reads_the_parts_of_the_job_table() -> None:
+    """The contract for the storage sees imports, but not attributes."""
+    parts = re.compile(r"jobs\.(rows\b(?!\()|apart|blocks|block_of|in_blocks|home_of)|\.block\b")
+    found = [
+        name
+        for name, path in zip(NAMES, PRODUCT, strict=True)
+        if under(name, "cluster") and not under(name, "cluster.machine.jobs.storage")
+        if parts.search(text_of(path))
+    ]
+    assert found == ["cluster.machine.invariants"]
+
+
 def test_the_root_script_imports_neither_raft_nor_pickle() -> None:
     """The contracts cover packages only."""
     assert not re.search(r"(import|from) (pysyncobj|pickle)", text_of(ROOT / "node.py"))
@@ -220,6 +232,7 @@ FORBIDDEN_IMPORTS = {
     "cluster.consensus": "pickle",
     "cluster.insight": "cluster.actors.proposals",
     "cluster.serving": "quorate.errors",
+    "cluster.machine.views": "cluster.machine.jobs.storage.blocks",
     "quorate.wire": "quorate.clients",
     "quorate.clients": "quorate.application",
     "quorate.worker": "quorate.contrib",

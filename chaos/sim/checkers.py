@@ -355,9 +355,7 @@ class Queues(Checker):
                     if self._was_ready(due_ms, latest_ms):
                         self._world.fail(f"job {job_id} stands behind one that was due after it")
         jobs = leader.raft.state.tables.jobs
-        ready = {job.id for job in jobs.all_rows() if job.state == lifecycle.READY}
-        for block in jobs.blocks.values():
-            ready.update(block.ids() if block.state == lifecycle.READY else ())
+        ready = {i for each in jobs.entries() if each.state == lifecycle.READY for i in each.ids()}
         for job_id in sorted(ready - queued):
             self._world.fail(f"job {job_id} is ready and in no queue")
 
@@ -372,13 +370,8 @@ class Queues(Checker):
 def _waiting(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
     """Each job that may be given out, and when it was due."""
     for entry in entries:
-        if not isinstance(entry, Job):
-            due_ms = entry.block.run_at_ms
-            yield from (
-                (job_id, due_ms) for job_id in entry.block.ids() if entry.at <= job_id < entry.end
-            )
-        elif entry.state == lifecycle.READY:
-            yield entry.id, entry.run_at_ms
+        if entry.state == lifecycle.READY:
+            yield from ((job_id, entry.run_at_ms) for job_id in entry.ids())
 
 
 class Histories(Checker):

@@ -19,7 +19,7 @@ from cluster.history.chunks.chunk import Values
 from cluster.history.chunks.columns import Blobs, Repeated
 from cluster.history.record import FinishedJob, PastAttempt
 from cluster.machine.effects import Ended as Lot
-from cluster.machine.effects import EndedSlice, Finished
+from cluster.machine.effects import EndedRun, Finished
 from cluster.machine.jobs.keys.table import KeyRow, KeyUsage, SetRow
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.jobs.links.requests import Needs
@@ -149,7 +149,7 @@ class Part(msgspec.Struct, gc=False):
     index: int
     ids: Sequence[int]
     rows: Sequence[Finished]
-    together: EndedSlice | None
+    together: EndedRun | None
 
     def between(self, start: int, stop: int) -> Part:
         ids, rows, together = self.ids[start:stop], self.rows[start:stop], self.together
@@ -167,7 +167,7 @@ class Part(msgspec.Struct, gc=False):
 
     def payloads(self) -> tuple[bytes, Sequence[int]]:
         if self.together is not None:
-            return self.together.some.blob_of(self.ids)
+            return self.together.payloads()
         payloads = [each.job.payload for each in self.rows]
         return b"".join(payloads), [*map(len, payloads)]
 
@@ -258,7 +258,7 @@ def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[Part
     for rows, together in (
         entry_jobs.pieces() if isinstance(entry_jobs, Lot) else [(entry_jobs, None)]
     ):
-        if isinstance(together, EndedSlice):
+        if isinstance(together, EndedRun):
             yield Part(index, together.ids, (), together)
         elif rows:
             if rows[0].job.id > rows[-1].job.id:  # a purge lists the newest job first

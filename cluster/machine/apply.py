@@ -128,6 +128,8 @@ def _end_batch(state: State, effects: Effects) -> None:
     """Reset the fields of the state that are valid for one batch only."""
     state.new_jobs, state.submitted = NO_JOBS, None
     state.next_jobs, state.results = [], []
+    if state.ready_in_bulk:
+        state.ready_in_bulk = set()
     if state.slotless_ms:
         state.slotless_ms = {}
     job_keys = state.tables.job_keys

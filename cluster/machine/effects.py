@@ -20,10 +20,11 @@ from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs.keys.table import KeyRow, KeyUsage
 from cluster.machine.jobs.lifecycle import COMPLETED
 from cluster.machine.jobs.links.requests import Needs
+from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.limits.table import Limit, Subject
 from cluster.machine.model import ScheduleEvent
 from cluster.machine.queues import Control
-from cluster.machine.tables import Block, Job, JobTable, Slice, SpecRow
+from cluster.machine.tables import Job, JobEntry, SpecRow
 from cluster.machine.workers.prices import Spent, Use
 
 UNDONE = "undone"  # `error_type` of an ending that was reversed by undo
@@ -54,19 +55,6 @@ class Began(RunList[Job]):
         return fact.kind, fact.run_at_ms, fact.started_ms
 
 
-class StartedSlice(Struct, frozen=True, gc=False):
-    """A lazy entry of `Began` for jobs of one slice, whose rows are built only on demand."""
-
-    jobs: JobTable
-    some: Slice
-    ids: Sequence[int]
-
-    def each(self) -> list[Job]:
-        """Build the rows. A job that is no longer live has usually completed in the same batch."""
-        rows = zip(self.ids, self.jobs.row_of_each(self.ids), strict=True)
-        return [row or self.some.rows((job_id,), COMPLETED)[0] for job_id, row in rows]
-
-
 class Ended(RunList[Finished]):
     """The list of jobs that ended in this batch. Neighbours form a run if they have the same spec,
     final state, start time and end time."""
@@ -79,7 +67,7 @@ class Ended(RunList[Finished]):
     def add_all(self, others: list[Finished]) -> None:
         """Append all entries of `others` without materialising lazy ones."""
         for facts, together in others.pieces() if isinstance(others, Ended) else [(others, None)]:
-            if isinstance(together, EndedSlice):
+            if isinstance(together, EndedRun):
                 self.add_lazy_run(together.first(), len(together.ids), together)
             else:
                 self += facts
@@ -93,7 +81,7 @@ class Ended(RunList[Finished]):
         return ids
 
 
-class EndedSlice(Struct, frozen=True, gc=False):
+class EndedRun(Struct, frozen=True, gc=False):
     """A lazy entry of `Ended` for jobs of one slice that ended in the same way. `outputs` and
     `needs` are empty if no job has any."""
 
@@ -112,6 +100,10 @@ class EndedSlice(Struct, frozen=True, gc=False):
         job, errors = self.some.row(self.ids[0], self.state), (self.error_type, self.error_message)
         return Finished(job, self.finished_ms, None, *errors, spent=self.spent)
 
+    def payloads(self) -> tuple[bytes, Sequence[int]]:
+        """Return the concatenated payloads of the jobs and the length of each."""
+        return self.some.blob_of(self.ids)
+
     def each(self) -> list[Finished]:
         jobs, outputs = self.some.rows(self.ids, self.state), self.outputs or repeat(None)
         texts = map(repeat, (self.error_type, self.error_message, ""))
@@ -122,8 +114,8 @@ class EndedSlice(Struct, frozen=True, gc=False):
 class Effects(Struct, gc=False):
     """The changes that one batch made. Each list is in the order in which the changes happened."""
 
-    jobs_ready: list[Job | Block]  # may be assigned from now on
-    # Jobs that left the ready queue without running. One row may represent many jobs of a block.
+    jobs_ready: list[JobEntry]  # may be assigned from now on
+    # Jobs that left the ready queue without running. One row may represent many similar jobs.
     jobs_withdrawn: list[Job]
     jobs_assigned: Began
     jobs_finished: Ended

@@ -8,10 +8,10 @@ from itertools import chain
 
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique import REQUEST, UNIQUE
-from cluster.machine.jobs.storage.slices import PACK_FACTOR
+from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice
 from cluster.machine.schedules.invariants import check_schedules
 from cluster.machine.state import State
-from cluster.machine.tables import Job, JobExtra, JobTable, Slice
+from cluster.machine.tables import Job, JobExtra, JobTable
 from cluster.machine.time.wheel import (
     BACKFILL,
     BLOCK_DUE,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
@@ -15,11 +14,9 @@ from cluster.machine.jobs.spending import with_spent
 from cluster.machine.levels import BASE_LEVEL, BILLS, CORRECTIONS, HOLDS, ISOLATION, REPAIRS
 from cluster.machine.limits.breakers import end_probe
 from cluster.machine.results import Result, Submitted
-from cluster.machine.tables import Block, Job, Slice, Tables, Totals, new_row
+from cluster.machine.tables import Job, Tables, Totals, new_row
 from cluster.machine.time.time_jumps import Leap
-from cluster.machine.time.wheel import DUE, Timers
-
-Rows = TypeVar("Rows", list[Job], Slice, None)
+from cluster.machine.time.wheel import Timers
 
 FIRST_ID = 1
 NO_JOBS = range(0)
@@ -40,6 +37,7 @@ class State:
         self.now_ms = 0
         self.epoch = 0
         self.digest = 0
+        self._wants_fast_paths = True  # a setting of this node, so it is not replicated
         self.level = BASE_LEVEL
         self.next_job_id = FIRST_ID
         self.next_worker_id = FIRST_ID
@@ -66,6 +64,7 @@ class State:
         # Within a batch: the cached result of `slots_shared` for each worker.
         self.slotless_ms: dict[int, dict[int, int]] = {}
         self.next_jobs: list[int] = []  # within a batch: jobs made ready by the end of others
+        self.ready_in_bulk: set[int] = set()  # within a batch: see `bulk.ready_alone`
         self.attempts_stopped: list[Stopping] = []  # of cancelled jobs, until `_tell_stopped`
         # Valid within one command, until `turn_taking.arrange`, and only while jobs need locks:
         self.attempts_ended: list[int] = []
@@ -84,6 +83,16 @@ class State:
         self.tables.controls.knows_tenants = self.tables.limits.knows_tenants = level >= HOLDS
         self.tables.starts.makes_up = level >= BILLS
         self.tables.workflows.has_shares = level >= ISOLATION
+        # Below ISOLATION, a few results depend on how a job is stored, so all replicas must store
+        # jobs in the same way.
+        self.uses_fast_paths = self._wants_fast_paths or level < ISOLATION
+
+    def switch_off_fast_paths(self) -> None:
+        """Store and handle every job on its own from now on. Results and digests do not change.
+        Call this before any projection is built from the state."""
+        self._wants_fast_paths, self.level = False, self._level
+        if not self.uses_fast_paths:
+            self.own_all(sorted(self.tables.jobs))
 
     @property
     def has_holds(self) -> bool:
@@ -113,40 +122,12 @@ class State:
         effects.jobs_ready.append(job)
 
     def own(self, job_id: int) -> Job | None:
-        """Return a live job's row for modification. A job in a block gets its own row first."""
-        return self.own_all((job_id,))[0]
+        """Return a live job's row for modification, or None if the job is not live."""
+        return self.tables.jobs.own_all((job_id,), self.timers)[0]
 
     def own_all(self, job_ids: Sequence[int]) -> list[Job | None]:
-        """Return the rows of these jobs for modification, with None for a job that is not live."""
-        if job_ids and job_ids[0] > job_ids[-1]:  # jobs leave a block in runs of ascending ids
-            return self.own_all(job_ids[::-1])[::-1]
-        jobs, at = self.tables.jobs, 0
-        rows: list[Job | None] = []
-        while at < len(job_ids):
-            job = jobs.row(job_ids[at])
-            block = jobs.block_of(job_ids[at]) if job is None else None
-            if block is None:
-                rows.append(job)
-            else:
-                rows += self._own_run(block, block.run(job_ids, at))
-            at = len(rows)
-        return rows
-
-    def _own_run(self, block: Block, ids: list[int]) -> list[Job]:
-        rows = self.take_out(block, ids, block.leave(ids))
-        if block.state == lifecycle.SCHEDULED:
-            timer = self.timers.add(block.run_at_ms, DUE, ids)
-            for row in rows:
-                row.timer = timer
-        return rows
-
-    def take_out(self, block: Block, ids: Sequence[int], rows: Rows) -> Rows:
-        """Update the job table and the block's timer after these jobs have left the block."""
-        self.tables.jobs.take_out(block, ids, rows)
-        if not block.live and block.timer is not None:
-            self.timers.drop(block.timer)
-            block.timer = None
-        return rows
+        """Return `own` for each of these jobs."""
+        return self.tables.jobs.own_all(job_ids, self.timers)
 
     def take_back(self, job: Job) -> Job:
         """Replace a job's row with a copy and return it. Holders of the old row see no more

@@ -47,10 +47,8 @@ from cluster.machine.jobs.links.watchers import Watched
 from cluster.machine.jobs.lock_queues import Turns
 from cluster.machine.jobs.notes import JobNotes
 from cluster.machine.jobs.spending import Spending
-from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, new_row
-from cluster.machine.jobs.storage.slices import Slice
-from cluster.machine.jobs.storage.table import JobTable
+from cluster.machine.jobs.storage.table import JobEntry, JobTable, single_jobs
 from cluster.machine.limits.breakers import Breakers
 from cluster.machine.limits.rate_limiters import Starts
 from cluster.machine.limits.table import Limits
@@ -67,14 +65,14 @@ from cluster.plan import Plan
 from cluster.timerwheel import Timer
 
 __all__ = [  # re-exported, so that other modules need not know the storage package
-    "Block",
     "Job",
+    "JobEntry",
     "JobExtra",
     "JobTable",
     "QueueRow",
-    "Slice",
     "SpecRow",
     "new_row",
+    "single_jobs",
 ]
 
 T = TypeVar("T", bound=AnyTable)

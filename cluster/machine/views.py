@@ -20,8 +20,14 @@ from cluster.machine.jobs.dead_letters.listing import Failure, failures
 from cluster.machine.jobs.dead_letters.table import DeadJob
 from cluster.machine.jobs.gate_facts import add_gate_facts, gate_facts
 from cluster.machine.jobs.keys.table import JobKey
-from cluster.machine.jobs.listing import Kinds, job_ids, job_ids_in_steps, running, still_fitting
 from cluster.machine.jobs.notes import Search
+from cluster.machine.jobs.storage.listing import (
+    Kinds,
+    job_ids,
+    job_ids_in_steps,
+    running,
+    still_fitting,
+)
 from cluster.machine.limits.breakers import Breaker, breaker_of
 from cluster.machine.limits.table import Limit, Subject
 from cluster.machine.model import Attempt, JobSpec

@@ -19,7 +19,7 @@ async def test_others_are_served_between_its_parts(
     rests: list[int] = []
 
     async def rest(_: object, seconds: float, began_ms: int) -> None:
-        rests.append(round(seconds * submission.IN_BLOCKS_PER_S))
+        rests.append(round(seconds * submission.IN_BULK_PER_S))
         await api.submit()
 
     for module in (submission, resource):
@@ -71,8 +71,8 @@ async def test_it_rests_only_while_others_are_at_work(api: Api) -> None:
 @pytest.mark.parametrize(
     ("more", "per_s"),
     [
-        ({}, submission.IN_BLOCKS_PER_S),
-        ({"keys": {"customer": "c"}}, submission.IN_BLOCKS_PER_S / 2),
+        ({}, submission.IN_BULK_PER_S),
+        ({"keys": {"customer": "c"}}, submission.IN_BULK_PER_S / 2),
         ({"description": "by hand"}, submission.ROWS_PER_S),
     ],
 )

@@ -22,10 +22,9 @@ from cluster.machine.commands import encode_batch
 from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage import blocks
+from cluster.machine.jobs.storage.blocks import Block, BlockEntry
 from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.snapshot.format import BlockEntry
 from cluster.machine.state import State
-from cluster.machine.tables import Block
 from cluster.machine.views import JobFilter
 
 EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", "150"))
@@ -181,13 +180,13 @@ def test_a_block_is_due_in_one_step_and_then_gives_its_jobs_away_one_by_one() ->
 def test_jobs_leave_a_block_in_one_run_also_when_the_newest_come_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    runs, own_run = list[int](), State._own_run
+    runs, leave = list[int](), Block.leave
 
-    def counted(state: State, block: Block, ids: list[int]) -> list[blocks.Job]:
+    def counted(block: Block, ids: list[int]) -> list[blocks.Job]:
         runs.append(len(ids))
-        return own_run(state, block, ids)
+        return leave(block, ids)
 
-    monkeypatch.setattr(State, "_own_run", counted)
+    monkeypatch.setattr(Block, "leave", counted)
     state = State()
     tell(state, submit(500, at_ms=5_000))
     wanted = JobFilter("pending")

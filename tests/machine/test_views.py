@@ -15,9 +15,9 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.base.steps import at_once
-from cluster.machine.jobs import lifecycle, listing
+from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import listing as dead_listing
-from cluster.machine.jobs.storage import blocks
+from cluster.machine.jobs.storage import blocks, listing
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import SomeQueues
 from cluster.machine.state import State

@@ -9,15 +9,16 @@ from collections.abc import Callable
 
 import msgspec
 
-from cluster.actors.dispatch.queues.ready import Lane, Span
+from cluster.actors.dispatch.queues.ready import Lane
 from cluster.actors.proposals.leadership_proof import LeadershipProof
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine.base.registry import REDUCERS, Reducer
 from cluster.machine.commands import CompleteJobs, CompleteMany, SubmitJobs
 from cluster.machine.effects import Effects
+from cluster.machine.jobs.storage.spans import Span
 from cluster.machine.results import Result
 from cluster.machine.state import State
-from cluster.machine.tables import Block, Job
+from cluster.machine.tables import Job, JobEntry
 
 MUTANT_VARIABLE = "QUORATE_CHAOS_MUTANT"
 
@@ -50,10 +51,10 @@ def no_keys() -> None:
 def newest_first() -> None:
     """The leader gives out what became ready last."""
 
-    def add(lane: Lane, entry: Job | Block) -> None:
-        is_row = isinstance(entry, Job)
-        lane.level(entry.kind.spec.priority).appendleft(entry if is_row else Span(entry))
-        lane._jobs += 1 if is_row else entry.live
+    def add(lane: Lane, entry: JobEntry) -> None:
+        some = entry if isinstance(entry, Job) else Span.of(entry)
+        lane.level(entry.kind.spec.priority).appendleft(some)
+        lane._jobs += entry.live
 
     Lane.add = add  # type: ignore[method-assign]
 

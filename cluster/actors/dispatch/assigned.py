@@ -19,7 +19,8 @@ if TYPE_CHECKING:
     from cluster.actors.payloads.data_keys import DataKeys
     from cluster.machine.durable.table import Functions
     from cluster.machine.jobs.checkpoints import Checkpoints
-    from cluster.machine.tables import Job, Slice, SpecRow
+    from cluster.machine.jobs.storage.slices import Slice
+    from cluster.machine.tables import Job, SpecRow
 
 LIKE_MIN = 4  # Smaller groups are not worth a header.
 

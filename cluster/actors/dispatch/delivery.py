@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Any
 
 from cluster.actors.dispatch.assigned import Assigned, Together
-from cluster.actors.dispatch.queues.taken import Taken, ids_of, rows_of
 from cluster.actors.payloads.data_keys import DataKeys
 from cluster.actors.payloads.sealing import AWAITS_KEY
 from cluster.actors.proposals.proposer import Proposer
@@ -17,6 +16,7 @@ from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.actors.workers.stopping import cancelled_since, is_stopping
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.spans import Taken, ids_of, rows_of
 from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
 
@@ -78,10 +78,10 @@ class Delivery:
         session.sink.send_jobs(Assigned(held, *work, have_extras=have_extras))
 
     def pass_on(self, session: Session, runs: Sequence[range], reserved: int) -> bool:
-        """The fast path of `deliver`: send jobs that are stored as slices without creating rows.
+        """The fast path of `deliver`: send jobs that started together without creating rows.
         Return False, and send nothing, if the fast path does not apply."""
         jobs, count = self._raft.state.tables.jobs, sum(map(len, runs))
-        found = jobs.apart.together(runs, session.worker_id)
+        found = jobs.started_together(runs, session.worker_id)
         is_here = self._registry.sessions.get(session.worker_id) is session
         if found is None or count < reserved or self._proposer.sealer.data_keys.is_on:
             return False

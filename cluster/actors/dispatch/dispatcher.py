@@ -20,7 +20,6 @@ from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.quarantine import Quarantine
 from cluster.actors.dispatch.queues.headroom import Room
 from cluster.actors.dispatch.queues.ready import ReadyQueues
-from cluster.actors.dispatch.queues.taken import ids_of, rows_of
 from cluster.actors.dispatch.share_out import LIMITED_AT_ONCE, share_out
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
@@ -29,9 +28,10 @@ from cluster.actors.workers.session import Session
 from cluster.machine.commands import AssignJobs, AssignMany, Command
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.spans import ids_of, rows_of
 from cluster.machine.levels import COMMAND_LEVELS
 from cluster.machine.results import Result, Settled
-from cluster.machine.tables import Block, Job
+from cluster.machine.tables import Job, JobEntry
 from cluster.policy.overload import HELD_FROM
 from cluster.raft_state import RaftState
 
@@ -372,10 +372,7 @@ def _command(shares: list[Share]) -> Command:
     )
 
 
-def _any_ready(entries: Iterable[Job | Block]) -> bool:
+def _any_ready(entries: Iterable[JobEntry]) -> bool:
     """Return whether any job is still ready. The entry that created it may also have assigned
     it."""
-    return any(
-        entry.state == lifecycle.READY if isinstance(entry, Job) else entry.live > 0
-        for entry in entries
-    )
+    return any(entry.state == lifecycle.READY and entry.live for entry in entries)

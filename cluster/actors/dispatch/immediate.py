@@ -21,7 +21,7 @@ from cluster.actors.workers.session import Session
 from cluster.actors.workers.stopping import cancelled_since
 from cluster.machine.commands import AssignNew, AssignRun, AssignSubmitted, JobGroup, MixedGroup
 from cluster.machine.jobs.links.requests import AssignNext
-from cluster.machine.jobs.storage.slices import SLICE_JOBS_MIN
+from cluster.machine.jobs.storage.spans import TOGETHER_MIN
 from cluster.machine.levels import COMMAND_LEVELS
 from cluster.machine.model import JobSpec
 from cluster.machine.results import Given, Result
@@ -171,7 +171,7 @@ class ImmediateDispatch:
     def settle(self, session: Session, reserved: int, result: Result) -> None:
         job_ids = result.job_ids if isinstance(result, Given) else []
         delivery = self._dispatcher.delivery
-        if len(job_ids) >= SLICE_JOBS_MIN:
+        if len(job_ids) >= TOGETHER_MIN:
             run = range(job_ids[0], job_ids[-1] + 1)
             if [*run] == job_ids and delivery.pass_on(session, [run], reserved):
                 return

@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from cluster.actors.dispatch.capacity import Share
 from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.queues.ready import ReadyQueues
-from cluster.actors.dispatch.queues.taken import Taken
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.jobs import lifecycle
@@ -30,7 +29,8 @@ from cluster.machine.jobs.ending.worker_gone import (
     lost_workers,
     was_lost_before,
 )
-from cluster.machine.tables import Block, Job
+from cluster.machine.jobs.storage.spans import Taken
+from cluster.machine.tables import Job, JobEntry, single_jobs
 from cluster.machine.workers.placement import suits
 from cluster.raft_state import RaftState
 
@@ -62,7 +62,7 @@ class Quarantine:
         self._registry = registry
         self._ready = ready
         self._placement = placement
-        self._returned: deque[Job | Block] = deque()  # Jobs of lost workers, not yet examined.
+        self._returned: deque[Job] = deque()  # Jobs of lost workers, not yet examined.
         self._waiting: dict[int, Job] = {}
         self._taken: set[int] = set()  # The waiting suspects that were removed from their queues.
         self._trials: dict[Session, Trial] = {}
@@ -101,16 +101,16 @@ class Quarantine:
         self._ready.settle([job.id for job in back])
         self._ready.give_back([job for job in back if self._is_ready(job)])
 
-    def see(self, entries: Iterable[Job | Block]) -> None:
+    def see(self, entries: Iterable[JobEntry]) -> None:
         """Note the jobs of a lost worker, so that suspects are found before they are dispatched. A
         suspect that started late on the next worker could be blamed for another job's crash."""
-        self._returned.extend(entries)
+        self._returned.extend(single_jobs(entries))
 
     def _find_suspects(self) -> None:
         """Find the suspects in the next batch of returned jobs. A worker may leave 100,000."""
         for _ in range(min(len(self._returned), LOOKED_AT_ONCE)):
             job = self._returned.popleft()
-            if isinstance(job, Job) and job.extra is not None and is_suspect(job):
+            if job.extra is not None and is_suspect(job):
                 self._waiting[job.id] = job
 
     def sift(self, shares: list[Share]) -> list[Share]:
@@ -121,7 +121,7 @@ class Quarantine:
         others = []
         for session, jobs in shares:
             if isinstance(jobs, Taken):
-                aside = {}  # Jobs that are still in a block cannot be suspects.
+                aside = {}  # These jobs have never started, so they cannot be suspects.
             else:
                 some = [job for job in jobs if job.extra is not None]
                 aside = {job.id: job for job in some if self._is_held(job)}

@@ -22,7 +22,6 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.levels import is_known
 from cluster.machine.results import PerJob
-from cluster.machine.tables import Job
 from cluster.machine.workers.placement import release_of, with_release
 from cluster.machine.workers.requirement_checks import Places
 from cluster.raft_state import RaftState
@@ -107,12 +106,7 @@ def _first_of(line: Lane, due_ms: int) -> Iterator[int]:
     time."""
     for _, entries in line.levels:
         for entry in entries:
-            row = entry if isinstance(entry, Job) else entry.block
-            if row.run_at_ms > due_ms:
+            if entry.run_at_ms > due_ms:
                 break
-            if isinstance(entry, Job):
-                if entry.state == lifecycle.READY:
-                    yield entry.id
-            else:
-                live = entry.block.ids()
-                yield from (job_id for job_id in live if entry.at <= job_id < entry.end)
+            if entry.state == lifecycle.READY:
+                yield from entry.ids()

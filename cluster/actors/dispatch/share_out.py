@@ -11,7 +11,7 @@ from cluster.actors.dispatch.preemptible import PreemptibleRebalancer
 from cluster.actors.dispatch.queues.lane_heaps import AnyLane
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.workers.session import Session
-from cluster.machine.jobs.storage.slices import SLICE_JOBS_MIN
+from cluster.machine.jobs.storage.spans import TOGETHER_MIN
 from cluster.machine.tables import Job
 
 TAKEN_AT_ONCE = 10_000  # Jobs per pass.
@@ -115,7 +115,7 @@ class _Pass:
 def _deal(takers: list[Taker], jobs: Sequence[Job]) -> Iterator[Share]:
     """Split `jobs` among the workers in order, and deduct their credit."""
     at = 0
-    if len(jobs) < SLICE_JOBS_MIN * len(takers):
+    if len(jobs) < TOGETHER_MIN * len(takers):
         jobs = [*jobs]
     for session, share in takers:
         own = jobs[at : at + share]

@@ -8,7 +8,6 @@ when the correction is safe without an operator.
 from __future__ import annotations
 
 import logging
-from itertools import chain
 from typing import Any, NamedTuple
 
 from cluster.actors.actor import Actor
@@ -20,7 +19,7 @@ from cluster.clock import Clock
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.levels import REPAIRS
 from cluster.machine.results import DONE
-from cluster.machine.time.setback import jobs_in, judge
+from cluster.machine.time.setback import judge
 from cluster.machine.time.shift import Shift
 from cluster.machine.time.time_jumps import across
 from cluster.raft_state import RaftState
@@ -109,10 +108,10 @@ class TimeCorrector(Actor):
         state, slices = self._raft.state, Slices(self._clock)
         shift, jobs = Shift(found.from_ms, found.to_ms), state.tables.jobs
         waiting_again = moved = 0
-        for entry in list(chain(jobs.all_rows(), jobs.blocks.values())):
+        for entry in list(jobs.entries()):
             fate = judge(entry, shift)
-            waiting_again += fate.waits_again * jobs_in(entry)
-            moved += fate.moves * jobs_in(entry)
+            waiting_again += fate.waits_again * entry.live
+            moved += fate.moves * entry.live
             await slices.step()
         rows = state.tables.schedules.values()
         schedules = sum(row.accounted_ms > found.to_ms for row in rows)

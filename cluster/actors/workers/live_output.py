@@ -12,7 +12,6 @@ from cluster.actors.workers.stream_chunks import StreamBuffers
 from cluster.actors.workers.waiting_holders import Waiting
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
-from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
 from quorate.wire.parsing.text_encodings import DROPPED
 
@@ -151,7 +150,7 @@ class LiveJobOutput:
             self._forget_log(job_id)
             self._forget_wait(job_id)
         for job in effects.jobs_ready:
-            if isinstance(job, Job):  # Jobs in a block have never run.
+            if job.attempt:
                 self._forget_progress(job.id)
                 self._forget_log(job.id)  # The log was saved with the attempt's outcome.
                 self._forget_wait(job.id)

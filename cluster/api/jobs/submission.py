@@ -35,10 +35,10 @@ from cluster.machine.commands import (
     SubmitMixed,
 )
 from cluster.machine.durable.step_journal import AdvanceFunctions
-from cluster.machine.jobs.ending.block_cancellation import runs_of
 from cluster.machine.jobs.keys.relays import COUNTED, counted_key
 from cluster.machine.jobs.keys.unique import find_request
 from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.jobs.storage import bulk
 from cluster.machine.levels import COMMAND_LEVELS, RELAYS
 from cluster.machine.results import Rejected, Result, Submitted
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
@@ -90,7 +90,7 @@ NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 PART_JOBS = 1_000
 # Jobs per second that a bulk request may change under full load: 2 % of what two slow cores can do.
 # In a block, a job with keys counts twice.
-ROWS_PER_S, IN_BLOCKS_PER_S = 500, 1_000
+ROWS_PER_S, IN_BULK_PER_S = 500, 1_000
 MANY_PATIENCE_S = 60.0  # the timeout of clients and forwarding nodes for a bulk request
 _NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
@@ -173,13 +173,13 @@ async def propose_in_parts(
 
 
 def _turn_s(services: Services, part: Command) -> float:
-    """Returns the seconds to allow under full load for cancelling jobs that are stored in blocks.
+    """Returns the seconds to allow under full load for cancelling jobs in bulk.
     Returns 0 for any other command."""
     state = services.raft.state
-    if type(part) is not CancelJobs or not runs_of(state, part.job_ids):
+    if type(part) is not CancelJobs or not bulk.can_cancel(state, part.job_ids):
         return 0.0
     keyed = sum(map(state.tables.job_keys.jobs.__contains__, part.job_ids))
-    return (len(part.job_ids) + keyed) / IN_BLOCKS_PER_S
+    return (len(part.job_ids) + keyed) / IN_BULK_PER_S
 
 
 async def throttle_bulk(services: Services, seconds: float, began_ms: int) -> None:

@@ -17,7 +17,7 @@ from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.lookup import find_job
 from cluster.api.jobs.peer_lookup import NotInLocalHistoryError, statuses
 from cluster.api.jobs.submission import (
-    IN_BLOCKS_PER_S,
+    IN_BULK_PER_S,
     MANY_PATIENCE_S,
     ROWS_PER_S,
     propose,
@@ -27,9 +27,9 @@ from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.api.undo.undo_records import NEEDS, is_own
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage import bulk
 from cluster.machine.results import Rejected
 from cluster.machine.undo.before_image import Former, ids_in
-from cluster.machine.undo.blocks import runs_of
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
 from cluster.machine.undo.refusals import can_foresee, foreseen
 from quorate.wire.base import Items
@@ -208,8 +208,8 @@ async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> floa
     former = page.former() if is_cancelled else None
     completed = await _completed(call, former) if former else []
     turn_s = page.jobs / ROWS_PER_S
-    if former and runs_of(services.raft.state, former):
-        turn_s = (page.jobs + len(former.needs)) / IN_BLOCKS_PER_S
+    if former and bulk.can_restore(services.raft.state, former):
+        turn_s = (page.jobs + len(former.needs)) / IN_BULK_PER_S
     async with room_for_jobs(services, page.jobs if is_cancelled else 0):
         try:
             await propose(services, Undo(page.undo_id, page.number, completed))

@@ -24,8 +24,9 @@ from cluster.insight.forecast.run_statistics import Usual
 from cluster.insight.forecast.workforce import Workforce
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.table import KeyRow
+from cluster.machine.jobs.storage.spans import Span, all_spans
 from cluster.machine.state import State
-from cluster.machine.tables import Block, Job, SpecRow
+from cluster.machine.tables import Job, SpecRow
 from cluster.policy.forecast import Lot, Outlook, Running
 
 DRAWS_MAX = 16  # samples per group of jobs that arrive together
@@ -146,11 +147,11 @@ class _Reader:
         }
         self._read_rows([*tables.jobs.all_rows()])
         edges = sorted({*parts.edges(), *self._turns, *(job_id + 1 for job_id in self._turns)})
-        for block in tables.jobs.blocks.values():
-            if id(block.kind) not in self._left_out:
-                inside = edges[bisect_right(edges, block.id) : bisect_left(edges, block.end)]
-                for start, end in pairwise([block.id, *inside, block.end]):
-                    self._read_range(block, start, end)
+        for span in all_spans(self._state):
+            if id(span.kind) not in self._left_out:
+                inside = edges[bisect_right(edges, span.at) : bisect_left(edges, span.end)]
+                for start, end in pairwise([span.at, *inside, span.end]):
+                    self._read_span(span.part(range(start, end), 0))
 
     # -- jobs ------------------------------------------------------------------------------------
 
@@ -208,15 +209,15 @@ class _Reader:
         elif id(spec) not in self._left_out:
             self._wait(spec, apart, job.id, job.run_at_ms, 1)
 
-    def _read_range(self, block: Block, start: int, end: int) -> None:
-        """Counts a range of a block's jobs that differ at most in their keys. Working by range
+    def _read_span(self, span: Span) -> None:
+        """Counts a range of jobs that differ at most in their keys. Working by range
         keeps one workflow or lock from forcing a per-job pass over a million others."""
-        by_keys: Mapping[KeyRow | None, int] = {None: block.count(start, end)}
+        by_keys: Mapping[KeyRow | None, int] = {None: span.count()}
         if self._keyed:
-            by_keys = Counter(map(self._keyed.get, block.ids_between(start, end)))
+            by_keys = Counter(map(self._keyed.get, span.ids()))
         for row, jobs in by_keys.items():
             if jobs:
-                self._wait(block.kind, self._apart(start, row), start, block.run_at_ms, jobs)
+                self._wait(span.kind, self._apart(span.at, row), span.at, span.run_at_ms, jobs)
 
     def _wait(self, spec: SpecRow, apart: Apart, job_id: int, due_ms: int, jobs: int) -> None:
         part = self.parts.find(job_id)

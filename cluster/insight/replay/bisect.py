@@ -84,12 +84,10 @@ def _specs(state: State, job_id: int, end: int) -> Iterator[tuple[JobSpec, int, 
     `end`."""
     jobs = state.tables.jobs
     while job_id < end:
-        block, count = jobs.block_of(job_id), 1
-        if block is not None:
-            count = min(block.end, end) - job_id
-            yield block.kind.spec, count, ""
-        elif (row := jobs.row(job_id)) is not None:
-            yield row.kind.spec, 1, row.extra.schedule_id if row.extra is not None else ""
+        entry, count = jobs.find(job_id), 1
+        if entry is not None:
+            count = min(entry.end, end) - job_id
+            yield entry.kind.spec, count, entry.extra.schedule_id if entry.extra is not None else ""
         job_id += count
 
 

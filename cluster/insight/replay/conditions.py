@@ -17,7 +17,7 @@ from cluster.machine.limits.table import Subject
 from cluster.machine.model import JobSpec
 from cluster.machine.queues import Kind
 from cluster.machine.state import State
-from cluster.machine.tables import Block, Job
+from cluster.machine.tables import Job
 from quorate.wire.parsing.durations import parse_duration
 
 EXAMPLES = (
@@ -231,13 +231,11 @@ class Oldest:
 
 
 def _due(state: State, queue: str) -> Iterator[tuple[int, int]]:
-    """Yields (job id, due time) for each ready job or block in a queue."""
+    """Yields (job id, due time) for each ready entry in a queue."""
     jobs, row = state.tables.jobs, state.tables.queues.get(queue)
-    waiting: list[Job | Block] = [*jobs.all_rows(), *jobs.blocks.values()]
-    for each in waiting:
+    for each in [*jobs.entries()]:
         if each.state == lifecycle.READY and each.kind.queue is row:
-            job_id = each.next_live(each.id) if isinstance(each, Block) else each.id
-            yield job_id, each.run_at_ms
+            yield next(each.ids()), each.run_at_ms
 
 
 class Failed:

@@ -7,7 +7,6 @@ from collections import Counter
 from cluster.backup import BackupError
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.tables import Block, Job
 
 from .bisect import Range
 from .conditions import ConditionError
@@ -77,8 +76,7 @@ def guess(record: Record, wanted: Range) -> str:
 
 def _waits_ms(state: State) -> Counter[str]:
     jobs, found = state.tables.jobs, Counter[str]()
-    waiting: list[Job | Block] = [*jobs.all_rows(), *jobs.blocks.values()]
-    for each in waiting:
+    for each in jobs.entries():
         if each.state == lifecycle.READY:
             queue = each.kind.spec.queue
             found[queue] = max(found[queue], state.now_ms - each.run_at_ms)

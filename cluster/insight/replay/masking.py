@@ -24,7 +24,7 @@ from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.commands import Batch, Unreadable, decode_command
 from cluster.machine.jobs.change_commands import ChangeJob, Remade
 from cluster.machine.jobs.creator_tags import MARK
-from cluster.machine.snapshot.format import BlockEntry
+from cluster.machine.jobs.storage.blocks import BlockEntry
 
 T = TypeVar("T")
 

@@ -214,7 +214,7 @@ def _holders(state: State, thing: Thing) -> Iterator[Thing]:
             yield Thing("task", told(own_task((spec.queue, spec.name))))
     jobs = state.tables.jobs
     for job_id, row in islice(state.tables.job_keys.jobs.items(), KEYED_LOOKED_AT):
-        job = jobs.block_of(job_id) or jobs.row(job_id)
+        job = jobs.find(job_id)
         if job is not None and thing.has(job.kind.spec):
             for key in row.keys.keys:
                 yield from (Thing("key", key.name), Thing("key", f"{key.name} {key.value}"))

@@ -66,7 +66,7 @@ def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[L
         for job_id in ids:
             row = keyed.get(job_id)
             seen[row] += 1
-            weights[row] += entry.left / len(ids)  # type: ignore[assignment]
+            weights[row] += entry.live / len(ids)  # type: ignore[assignment]
         yield
     lots, scale = list[Lot](), jobs / (sum(weights.values()) or 1)
     for row, much in weights.items():

@@ -6,27 +6,26 @@ attempt is refused.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import chain, compress, groupby, repeat
 
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
 from cluster.machine.commands import AssignJobs, AssignMany, CompleteJobs, CompleteMany
-from cluster.machine.effects import Effects, Finished, StartedSlice
+from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle, spending
 from cluster.machine.jobs import lock_scheduling as turn_taking
-from cluster.machine.jobs.admission import admission, consecutive
-from cluster.machine.jobs.ending.bulk_paths import BULK_JOBS_MIN, complete_slices, may_stay_in_slice
+from cluster.machine.jobs.admission import admission
 from cluster.machine.jobs.ending.cancel_while_running import has_stopped
 from cluster.machine.jobs.ending.finished_side_data import finder, take_notes
 from cluster.machine.jobs.keys.unique import release_unique
 from cluster.machine.jobs.side_tables import has_any
-from cluster.machine.jobs.storage import slices
+from cluster.machine.jobs.storage import bulk
+from cluster.machine.jobs.storage.bulk import BULK_JOBS_MIN, Runs
 from cluster.machine.limits import breakers
 from cluster.machine.results import NONE_REFUSED, PerJob, Rejected, Result, Settled
 from cluster.machine.state import State
-from cluster.machine.tables import Block, Job, JobExtra, SpecRow
+from cluster.machine.tables import Job, SpecRow
 from cluster.machine.time.wheel import OVERDUE, OVERDUE_GRACE_MS
 from cluster.timerwheel import Timer
 
@@ -35,9 +34,6 @@ LOCKED_AT_ONCE = 250  # jobs between yields while any job needs a lock, which is
 
 ASSIGN = lifecycle.transitions("assign")
 COMPLETE = lifecycle.transitions("complete")
-
-
-Runs = list[tuple[SpecRow, Timer | None, int]]  # (spec, timer, count) of neighbouring jobs
 
 
 @reduces(AssignJobs)
@@ -91,17 +87,8 @@ def _start_all(
     refused: list[int] = []
     while at < len(ids):
         job = table.find(ids[at])
-        if isinstance(job, Block) and job.state in ASSIGN:
-            run = job.run(ids, at)
-            by = holders[at : at + len(run)]
-            begin = run if admit is None else admit(job.kind, run, by)
-            if len(begin) < len(run):
-                refused += sorted({*run}.difference(begin))
-            for some in consecutive(begin) if len(begin) < len(run) else (run,):
-                first = some[0] - run[0]
-                for share in _shares(some, by[first : first + len(some)]):
-                    _start_run(state, job, *share, watch, effects, of=ids)
-            at += len(run)
+        if not isinstance(job, Job) and job is not None and job.state in ASSIGN:
+            at += bulk.start(state, job, ids, holders, at, admit, watch.timer, refused, effects)
             continue
         if (
             isinstance(job, Job)
@@ -116,20 +103,6 @@ def _start_all(
             refused.append(ids[at])
         at += 1
     return refused
-
-
-def _shares(
-    ids: Sequence[int], holders: Sequence[int]
-) -> Iterator[tuple[Sequence[int], Sequence[int]]]:
-    """Split consecutive jobs by worker, unless the parts would be too small to be worth it."""
-    is_shared = holders.count(holders[0]) < len(holders)
-    if not is_shared or len(holders) < BULK_JOBS_MIN * len({*holders}):
-        yield ids, holders
-        return
-    at = 0
-    for _, run in groupby(holders):
-        start, at = at, at + len(list(run))
-        yield ids[start:at], holders[start:at]
 
 
 class _OverdueTimers:
@@ -169,55 +142,7 @@ def _start(state: State, job: Job, worker_id: int, watch: _OverdueTimers) -> Non
     if state.tables.tenants_running:
         state.tables.count_tenant(job.kind, 1)
     if job.extra is not None:
-        _stop_expiring(state, job.extra)
-
-
-def _start_run(
-    state: State,
-    block: Block,
-    ids: Sequence[int],
-    holders: Sequence[int],
-    watch: _OverdueTimers,
-    effects: Effects,
-    *,
-    of: Sequence[int] = (),
-) -> None:
-    """Start the first attempt of consecutive jobs of a block. `of` is all jobs of the command."""
-    count, queue, workers = len(ids), block.kind.queue, state.tables.workers
-    timer = watch.timer(block.kind, range(ids[0], ids[0] + count))
-    attempt = state.first_attempt(ids[0])
-    some = None
-    if (
-        (count >= slices.SLICE_JOBS_MIN or slices.is_edge(ids, of))
-        and holders.count(holders[0]) == count
-        and may_stay_in_slice(state.tables, ids)
-    ):
-        some = block.start_together(ids, holders[0], state.now_ms, timer, attempt)
-    if some is not None:
-        state.take_out(block, ids, some)
-        workers[holders[0]].slices[some.like.id] = some
-        together = StartedSlice(state.tables.jobs, some.ended(), ids)
-        effects.jobs_assigned.add_lazy_run(some.like, count, together)
-    else:
-        rows = block.start(ids, holders, state.now_ms, timer, attempt)
-        state.take_out(block, ids, rows)
-        for job_id, worker_id in zip(ids, holders, strict=True):
-            workers[worker_id].running[job_id] = attempt
-        effects.jobs_assigned.add_run(rows)
-        for job in rows if block.extra is not None else ():
-            if job.extra is not None:
-                _stop_expiring(state, job.extra)
-    queue.ready -= count
-    queue.running += count
-    block.kind.task.running += count
-    if state.tables.tenants_running:
-        state.tables.count_tenant(block.kind, count)
-
-
-def _stop_expiring(state: State, extra: JobExtra) -> None:
-    if extra.expire_timer is not None:
-        state.timers.drop(extra.expire_timer)
-        extra.expire_timer = None
+        state.timers.release_expiry(job.extra)
 
 
 @reduces(CompleteJobs)
@@ -269,7 +194,8 @@ def _complete(
 ) -> list[int]:
     """Record successful attempts, reported by the workers in `holders`. Returns the refused
     indexes."""
-    if len(holders) >= BULK_JOBS_MIN and _complete_in_bulk(state, command, holders, effects):
+    if len(holders) >= BULK_JOBS_MIN and (many := bulk.complete(state, command, holders, effects)):
+        _record_completions(state, *many, effects)
         return []
     tables, timers, now_ms = state.tables, state.timers, state.now_ms
     live, workers = tables.jobs, tables.workers
@@ -320,76 +246,6 @@ def _complete(
     return refused
 
 
-def _complete_in_bulk(
-    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
-) -> bool:
-    """Complete ordinary jobs in bulk, column by column. This is the fast path of `_complete`.
-    Returns False, with nothing changed, if any job needs individual handling."""
-    tables, ids = state.tables, command.job_ids
-    if tables.jobs.apart.in_slices and ids[0] not in tables.jobs.rows:
-        if (never_rows := complete_slices(state, command, holders, effects)) is not None:
-            _count_completions(state, never_rows)
-            return True
-        tables.jobs.apart.make_rows(ids)
-    rows = tables.jobs.home_of(ids[0])
-    try:  # all rows must be in one page, or the slow path is used
-        jobs, own = [*map(rows.page_of(ids[0]).__getitem__, ids)], {*ids}
-    except KeyError:
-        return False
-    if len(own) < len(ids) or has_any(tables.spending, own):
-        return False
-    runs: Runs = []
-    places: list[tuple[int, int, int]] = []  # (start, end, worker id)
-    at = 0
-    # A comprehension reads attributes in half the time that `attrgetter` takes.
-    shared = [
-        (j.kind, j.timer, j.worker_id, j.attempt, j.state, j.extra, j.started_ms) for j in jobs
-    ]
-    for (kind, timer, worker_id, attempt, job_state, extra, _), run in groupby(shared):
-        start, at = at, at + len(list(run))
-        by, count = holders[start:at], at - start
-        if (
-            extra is not None
-            or job_state not in COMPLETE
-            or command.attempts[start:at].count(attempt) < count
-            or by.count(worker_id) + (by.count(0) if worker_id else 0) < count
-        ):
-            return False
-        runs.append((kind, timer, count))
-        places.append((start, at, worker_id))
-    for start, at, worker_id in places:
-        holder = tables.workers.get(worker_id)
-        if holder is not None:  # a zero-length deque consumes the map without a Python loop
-            deque(map(holder.running.pop, ids[start:at], repeat(None)), maxlen=0)
-    rows.drop(ids)
-    for job in jobs:
-        job.state = lifecycle.COMPLETED
-    have_needs = has_any(tables.turns.by_job, own) or has_any(tables.job_keys.jobs, own)
-    needs_of = finder(tables) if have_needs else None
-    logs, is_paid = command.logs, bool(tables.workers.rates)
-    ended = effects.jobs_finished
-    for start, at, _ in places:
-        ended.note_run(len(ended) + start, at - start)
-    has_details = command.outputs or logs or needs_of is not None or is_paid
-    if not has_details:  # the common case
-        ended += map(Finished, jobs, repeat(state.now_ms))
-    else:
-        ended += map(
-            Finished,
-            jobs,
-            repeat(state.now_ms),
-            command.outputs or repeat(None),
-            repeat(""),
-            repeat(""),
-            repeat("") if logs is None else [log or "" for log in logs],
-            repeat(None) if needs_of is None else map(needs_of, ids),
-            repeat(b""),
-            spending.of_last(tables, jobs, state.now_ms) if is_paid else repeat(None),
-        )
-    _record_completions(state, jobs, own, runs, effects)
-    return True
-
-
 def _record_completions(
     state: State, jobs: list[Job], ids: set[int], runs: Runs, effects: Effects
 ) -> None:
@@ -408,11 +264,6 @@ def _record_completions(
             breakers.succeed(state, job)
     if has_any(tables.job_keys.jobs, ids):
         tables.job_keys.complete(jobs)
-    _count_completions(state, runs)
-
-
-def _count_completions(state: State, runs: Runs) -> None:
-    tables = state.tables
     for kind, timer, count in runs:
         if timer is not None:
             state.timers.drop(timer, count)

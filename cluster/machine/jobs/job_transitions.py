@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -12,13 +11,13 @@ from cluster.machine.commands import JobGroup
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import cancel_running
-from cluster.machine.jobs.storage import blocks, slices
+from cluster.machine.jobs.storage import bulk
 from cluster.machine.jobs.storage.groups import MixedGroup
 from cluster.machine.levels import HOLDS
 from cluster.machine.model import JobSpec
 from cluster.machine.state import State
-from cluster.machine.tables import Block, Job, JobExtra, SpecRow
-from cluster.machine.time.wheel import BLOCK_DUE, DEADLINE, DUE, EXPIRE
+from cluster.machine.tables import Job, JobEntry, JobExtra, SpecRow
+from cluster.machine.time.wheel import DEADLINE, EXPIRE
 
 CANCEL = lifecycle.transitions("cancel")
 
@@ -40,19 +39,19 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
     waiting = lifecycle.READY if is_due else lifecycle.SCHEDULED
     tables.count_kind(kind, waiting, count)
     due_ms = now_ms if is_due else group.run_at_ms
-    made: list[Job | Block] = []
+    made: list[JobEntry] = []
     if count == 1:
         row = Job(first, kind, group.payloads[0], waiting, now_ms, due_ms)
         tables.jobs.add(row)
         made.append(row)
-    elif count < blocks.BLOCK_JOBS_MIN:
-        made += _add_rows(state, kind, first, group.payloads, waiting, due_ms)
     else:
-        made += _add_blocks(state, kind, first, group.payloads, waiting, due_ms)
+        made = bulk.create(
+            state, Job(first, kind, b"", waiting, now_ms, due_ms), group.payloads, effects
+        )
     if is_due:
         effects.jobs_ready += made
     else:
-        _wait(state, due_ms, made)
+        bulk.delay(state, due_ms, made)
     if group.expires_at_ms or group.deadline_ms:
         attach_time_limits(state, group.expires_at_ms, group.deadline_ms, made, ids)
     return ids
@@ -76,57 +75,15 @@ def _create_mixed(state: State, group: MixedGroup, ids: range, effects: Effects)
         Job(job_id, kinds[priority], payload, waiting, now_ms, due_ms)
         for job_id, priority, payload in zip(ids, group.priorities, group.payloads, strict=True)
     ]
-    tables.jobs.rows.put_run(ids, rows)
+    tables.jobs.add_all(ids, rows)
     if is_due:
         for kind in kinds.values():
             effects.jobs_ready += [job for job in rows if job.kind is kind]
     else:
-        _wait(state, due_ms, [*rows])
+        bulk.delay(state, due_ms, rows)
     if group.expires_at_ms or group.deadline_ms:
         attach_time_limits(state, group.expires_at_ms, group.deadline_ms, rows, ids)
     return ids
-
-
-def _add_blocks(
-    state: State, kind: SpecRow, first: int, payloads: list[bytes], waiting: int, due_ms: int
-) -> Iterator[Job | Block]:
-    """Store jobs in blocks of bounded size. A remainder, or jobs with large payloads, become
-    rows."""
-    lengths = list(map(len, payloads))
-    for start, end in pairwise(blocks.cuts(lengths)):
-        piece = payloads[start:end]
-        if len(piece) < blocks.BLOCK_JOBS_MIN:
-            yield from _add_rows(state, kind, first + start, piece, waiting, due_ms)
-            continue
-        block = Block(
-            first + start, kind, b"".join(piece), slices.ends_of(lengths[start:end]), waiting,
-            state.now_ms, due_ms, end - start, end - start,
-        )  # fmt: skip
-        state.tables.jobs.add_block(block)
-        yield block
-
-
-def _add_rows(
-    state: State, kind: SpecRow, first: int, payloads: list[bytes], waiting: int, due_ms: int
-) -> list[Job]:
-    now_ms, table = state.now_ms, state.tables.jobs
-    rows = [
-        Job(job_id, kind, payload, waiting, now_ms, due_ms)
-        for job_id, payload in enumerate(payloads, first)
-    ]
-    for row in rows:
-        table.add(row)
-    return rows
-
-
-def _wait(state: State, due_ms: int, made: list[Job | Block]) -> None:
-    """Add the due timers of new jobs: one for all rows and one for all blocks."""
-    for kind, type_ in ((DUE, Job), (BLOCK_DUE, Block)):
-        members = [entry for entry in made if isinstance(entry, type_)]
-        if members:
-            timer = state.timers.add(due_ms, kind, [entry.id for entry in members])
-            for entry in members:
-                entry.timer = timer
 
 
 def create_run(
@@ -152,10 +109,10 @@ def attach_time_limits(
     state: State,
     expires_at_ms: int,
     deadline_ms: int,
-    made: Sequence[Job | Block],
+    made: Sequence[JobEntry],
     ids: Sequence[int],
 ) -> None:
-    """Attach expiry and deadline timers to the jobs `ids`, whose rows and blocks are `made`."""
+    """Attach expiry and deadline timers to the jobs `ids`, whose entries are `made`."""
     expire = state.timers.add(expires_at_ms, EXPIRE, ids) if expires_at_ms else None
     deadline = state.timers.add(deadline_ms, DEADLINE, ids) if deadline_ms else None
     for entry in made:
@@ -164,7 +121,7 @@ def attach_time_limits(
         extra.deadline_ms, extra.deadline_timer = deadline_ms, deadline
 
 
-def extra_of(job: Job | Block) -> JobExtra:
+def extra_of(job: JobEntry) -> JobExtra:
     if job.extra is None:
         job.extra = JobExtra()
     return job.extra

@@ -17,7 +17,7 @@ from cluster.machine.jobs.lock_queues import APART, Turn
 from cluster.machine.levels import LINES
 from cluster.machine.locks import give_back, take_for_job
 from cluster.machine.state import State
-from cluster.machine.tables import Job
+from cluster.machine.tables import Job, single_jobs
 from cluster.machine.time.wheel import DUE
 
 PARK = lifecycle.transitions("postpone")
@@ -57,10 +57,10 @@ def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) ->
         for job_id in ended:
             if job_id not in state.tables.dead and job_id not in state.tables.jobs:
                 turns.forget(job_id)
-    for number, entry in enumerate(effects.jobs_ready[ready_from:], 1):
+    for number, entry in enumerate(single_jobs(effects.jobs_ready[ready_from:]), 1):
         if not number % LINED_UP_AT_ONCE:
             yield
-        if not isinstance(entry, Job) or entry.state != lifecycle.READY:
+        if entry.state != lifecycle.READY:
             continue
         row = turns.get(entry.id)
         if row is None:

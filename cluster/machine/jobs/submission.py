@@ -21,11 +21,10 @@ from cluster.machine.durable.cancel_cleanup import begin_clean_up, cleans_up
 from cluster.machine.durable.stopping_calls import ask_to_stop, must_report
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.block_cancellation import cancel_in_blocks
-from cluster.machine.jobs.ending.bulk_paths import cancel_in_bulk
 from cluster.machine.jobs.job_transitions import cancel_one, create_group, extra_of
 from cluster.machine.jobs.keys import unique
 from cluster.machine.jobs.keys.sequencing import submit_following, take_place
+from cluster.machine.jobs.storage import bulk
 from cluster.machine.results import PerJob, Rejected, Result, Submitted
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
@@ -150,7 +149,7 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
         if start:
             yield
         some = command.job_ids[start : start + CANCELLED_AT_ONCE]
-        if cancel_in_blocks(state, some, command.reason, effects):
+        if bulk.cancel(state, some, command.reason, effects):
             codes += [0] * len(some)
             continue
         rows = state.own_all(some)
@@ -161,7 +160,7 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
         if command.undo_id:  # A cancellation that runs clean-up steps cannot be undone.
             live = {row.id: row for row in rows if row is not None and row.id not in has_begun}
             yield from undo_log.keep_live(state, [live[i] for i in live if i not in cleaning])
-        if not cleaning and cancel_in_bulk(state, rows, command.reason, effects):
+        if not cleaning and bulk.cancel_rows(state, rows, command.reason, effects):
             codes += [0] * len(rows)
             continue
         for job_id, job in zip(some, rows, strict=True):

@@ -8,7 +8,7 @@ defines the records.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, cast
 
 import msgspec
@@ -17,11 +17,10 @@ from cluster.machine.base.registry import RecordTable, Table
 from cluster.machine.base.snapshot_records import lists, lists_by_weight
 from cluster.machine.durable.step_journal import encode_with_values
 from cluster.machine.durable.table import Functions
-from cluster.machine.jobs.storage.columns import job_columns, weight
+from cluster.machine.jobs.storage.snapshot import job_sections
 from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.schedules.snapshot import schedule_entry
 from cluster.machine.schedules.snapshot import weight as schedules_weight
-from cluster.machine.snapshot.blocks import block_entry
 from cluster.machine.snapshot.format import (
     BODIES,
     FORMAT,
@@ -34,7 +33,6 @@ from cluster.machine.snapshot.format import (
 )
 from cluster.machine.snapshot.loader import Loader
 from cluster.machine.state import State
-from cluster.machine.tables import Block
 
 RECORD_BYTES_MAX = 1 << 30
 _LENGTH = struct.Struct("<I")
@@ -63,20 +61,11 @@ def _sections_of(state: State) -> dict[str, Iterable[object]]:
     """Return the records of the sections that are not standalone tables."""
     tables = state.tables
     specs = {id(row): position for position, row in enumerate(tables.specs.values())}
-    rows = ((False, tables.jobs.rows), (True, tables.jobs.apart))
     return {
         "header": [_header(state)],
         "queues": lists(tables.queues),
         "specs": lists(row.spec for row in tables.specs.values()),
-        "blocks": (
-            [block_entry(block, specs[id(block.kind)]) for block in some]
-            for some in lists_by_weight(tables.jobs.blocks.values(), _block_weight)
-        ),
-        "jobs": (
-            job_columns(jobs, [specs[id(job.kind)] for job in jobs], apart)
-            for apart, some_rows in rows
-            for jobs in lists_by_weight(some_rows.values(), weight)
-        ),
+        **job_sections(tables.jobs, specs),
         "schedules": (
             [schedule_entry(row, row.id in state.astray) for row in schedules]
             for schedules in lists_by_weight(tables.schedules.values(), schedules_weight)
@@ -96,10 +85,6 @@ def _sections_of(state: State) -> dict[str, Iterable[object]]:
 def _record(section: str, body: object) -> bytes:
     encoded = encode_with_values((section, body))
     return _LENGTH.pack(len(encoded)) + encoded
-
-
-def _block_weight(some: Sequence[Block]) -> int:
-    return sum([len(block.payloads) + 5 * len(block.ends) for block in some])
 
 
 def _header(state: State) -> tuple[object, ...]:

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from cluster.machine.base.registry import RecordTable
+from cluster.machine.jobs.storage.blocks import BlockEntry
 from cluster.machine.jobs.storage.columns import JobColumns
 from cluster.machine.levels import BASE_LEVEL
 from cluster.machine.model import JobSpec
@@ -57,23 +58,6 @@ class Header(Struct, array_like=True, gc=False):
 
 
 HEADER_FIELDS_BEFORE_ISOLATION = Header.__struct_fields__.index("attempts_from")
-
-
-class BlockEntry(Struct, array_like=True, gc=False):
-    """A `Block` in a snapshot. `ends` holds the payload offsets as little-endian 32-bit integers,
-    or the common length of all payloads. `gone` has one byte per job, and is empty if no job has
-    left. A job that has left has an empty payload. Timers are rebuilt from the other fields."""
-
-    id: int
-    spec: int
-    payloads: bytes
-    ends: int | bytes
-    gone: bytes
-    state: int
-    created_ms: int
-    run_at_ms: int
-    expires_at_ms: int = 0
-    deadline_ms: int = 0
 
 
 class RequestEntry(Struct, array_like=True, gc=False):

@@ -6,43 +6,29 @@ replica that diverges is worse than a node that does not start.
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections import Counter
-from collections.abc import Callable, Iterable
-from itertools import islice
-from operator import lt
+from collections.abc import Callable
 from typing import Any
 
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique import REQUEST, UNIQUE, KeyRecord, UniqueRecord
-from cluster.machine.jobs.storage.columns import Column, JobColumns, at, job_extra, job_rows, spread
+from cluster.machine.jobs.storage.snapshot import JobLoader
 from cluster.machine.levels import REPAIRS, refusal
 from cluster.machine.model import JobSpec
 from cluster.machine.schedules.snapshot import schedule_row
 from cluster.machine.schedules.snapshot_entries import ScheduleEntry
-from cluster.machine.snapshot.blocks import block_of, bound
 from cluster.machine.snapshot.format import (
     FORMAT,
     SECTIONS,
-    BlockEntry,
     Header,
     RequestEntry,
     UniqueEntry,
 )
 from cluster.machine.state import State
-from cluster.machine.tables import Job, JobTable, QueueRow, SpecRow
+from cluster.machine.tables import QueueRow, SpecRow
 from cluster.machine.time.wheel import (
     BACKFILL,
-    BLOCK_DUE,
-    DEADLINE,
-    DUE,
-    EXPIRE,
-    OVERDUE,
     SCHEDULE,
-    STOP,
 )
-
-LIVE_STATES = frozenset(state for state in lifecycle.STATUS if not lifecycle.is_finished(state))
 
 
 class Loader:
@@ -55,17 +41,13 @@ class Loader:
         self._state = State()
         self.functions = self._state.tables.functions
         self._specs: list[SpecRow] = []
-        self._waiting: dict[int, dict[int, list[Any]]] = {
-            kind: {} for kind in (BLOCK_DUE, DUE, OVERDUE, EXPIRE, DEADLINE, STOP)
-        }
+        self._jobs = JobLoader(self._state, self._specs)
         self._section = -1
-        self._last_id = self._last_row_id = 0
         self._take: dict[str, Callable[[Any], None]] = {
             "header": self._header,
             "queues": self._queues,
             "specs": self._intern,
-            "blocks": self._blocks,
-            "jobs": self._jobs,
+            **self._jobs.sections,
             "schedules": self._schedules,
             "requests": self._requests,
             "uniques": self._uniques,
@@ -87,7 +69,7 @@ class Loader:
         """Validate the loaded state, rebuild its counts and timers, and return it."""
         if self._section != len(SECTIONS) - 1:
             raise ValueError("snapshot ends early")
-        self._check_jobs()
+        self._jobs.check()
         self._find_running()
         self._state.tables.job_keys.count(self._state.tables)
         self._state.tables.stopping.count(self._state.tables)
@@ -132,103 +114,6 @@ class Loader:
 
     def _intern(self, specs: list[JobSpec]) -> None:
         self._specs.extend(map(self._state.tables.intern, specs))
-
-    def _blocks(self, entries: list[BlockEntry]) -> None:
-        state = self._state
-        table = state.tables.jobs
-        for entry in entries:
-            block = block_of(entry, at(self._specs, entry.spec), state.next_job_id)
-            if entry.id <= self._last_id:
-                raise ValueError("it has blocks that overlap")
-            self._last_id = block.end - 1
-            table.add_block(block)
-            block.kind.jobs += block.live
-            state.tables.count_kind(block.kind, block.state, block.live)
-            bound(block, entry, state.timers)
-            if block.state == lifecycle.SCHEDULED:
-                self._wait(BLOCK_DUE, block.run_at_ms).append(block.id)
-
-    def _jobs(self, columns: JobColumns) -> None:
-        table = self._state.tables.jobs
-        expected = len(table) + len(columns.ids)
-        kinds = self._kinds(columns.specs, len(columns.ids))
-        rows = job_rows(columns, kinds)
-        self._put(columns, rows)
-        if len(table) != expected or max(columns.ids, default=0) >= self._state.next_job_id:
-            raise ValueError("it has a job twice or one that was never created")
-        self._count(columns)
-        self._wait_columns(columns)
-        self._add_extras(columns, rows)
-
-    def _kinds(self, specs: Column, count: int) -> Iterable[SpecRow]:
-        if isinstance(specs, int):
-            return [at(self._specs, specs)] * count
-        if min(specs, default=0) < 0:
-            raise ValueError("it has a job without a spec")
-        return list(map(self._specs.__getitem__, specs))
-
-    def _put(self, columns: JobColumns, rows: list[Job]) -> None:
-        """Insert job rows. Their ids must ascend, unless they belong to the unordered table
-        `apart`."""
-        ids, table = columns.ids, self._state.tables.jobs
-        if columns.apart:
-            table.apart.put_all(ids, rows)
-        elif ids[0] > self._last_row_id and all(map(lt, ids, islice(ids, 1, None))):
-            self._last_row_id = ids[-1]
-            table.rows.put_all(ids, rows)
-        else:
-            raise ValueError("it has jobs out of order")
-
-    def _count(self, columns: JobColumns) -> None:
-        """Add the rows to the counts of their specs and queues."""
-        count, specs, states = len(columns.ids), columns.specs, columns.states
-        moments: Iterable[tuple[tuple[int, int], int]]
-        if isinstance(specs, int) and isinstance(states, int):
-            moments = [((specs, states), count)]
-        else:
-            pairs = zip(spread(specs, count), spread(states, count), strict=False)
-            moments = Counter(pairs).items()
-        for (spec, state), jobs in moments:
-            if state not in LIVE_STATES:
-                raise ValueError(f"it has live jobs in state {state}")
-            kind = self._specs[spec]
-            kind.jobs += jobs
-            self._state.tables.count_kind(kind, state, jobs)
-
-    def _wait_columns(self, columns: JobColumns) -> None:
-        timers, states, ids = columns.timers, columns.states, columns.ids
-        if isinstance(timers, int) and isinstance(states, int):
-            if timers:
-                self._wait(_timer_kind(states), timers).extend(ids)
-            return
-        count = len(ids)
-        overdue, due = self._waiting[OVERDUE], self._waiting[DUE]
-        for job_id, due_ms, state in zip(
-            ids, spread(timers, count), spread(states, count), strict=False
-        ):
-            if due_ms:
-                moments = overdue if state == lifecycle.RUNNING else due
-                members = moments.get(due_ms)
-                if members is None:
-                    moments[due_ms] = [job_id]
-                else:
-                    members.append(job_id)
-
-    def _wait(self, kind: int, due_ms: int) -> list[Any]:
-        return self._waiting[kind].setdefault(due_ms, [])
-
-    def _add_extras(self, columns: JobColumns, rows: list[Job]) -> None:
-        for position, extra in zip(columns.extra_at, columns.extras, strict=True):
-            job = at(rows, position)
-            job.extra = job_extra(extra)
-            if extra.expire_timer:
-                self._wait(EXPIRE, extra.expires_at_ms).append(job.id)
-            if extra.deadline_timer:
-                self._wait(DEADLINE, extra.deadline_ms).append(job.id)
-            if extra.stop_by_ms:
-                self._wait(STOP, extra.stop_by_ms).append(job.id)
-            if extra.schedule_id:
-                self._state.tables.add_run(extra.schedule_id, job.id)
 
     def _schedules(self, entries: list[ScheduleEntry]) -> None:
         state, add = self._state, self._state.timers.add
@@ -280,48 +165,9 @@ class Loader:
         if held != sum(queue.running for queue in tables.queues.values()):
             raise ValueError("snapshot has running jobs that no worker holds")
 
-    def _check_jobs(self) -> None:
-        """Check that no job has two rows, or both a row and a place in a block."""
-        jobs = self._state.tables.jobs
-        if not jobs.rows.is_disjoint(jobs.apart):
-            raise ValueError("snapshot has a job twice")
-        for ids in (list(jobs.rows), sorted(jobs.apart)):
-            for block in jobs.blocks.values():
-                inside = ids[bisect_left(ids, block.id) : bisect_left(ids, block.end)]
-                if any(map(block.holds, inside)):
-                    raise ValueError("snapshot has a row of a job in a block")
-
     def _arm_timers(self) -> None:
         """Create all timers. Their order does not matter, because due timers are sorted before they
         fire."""
-        tables, add = self._state.tables, self._state.timers.add
-        jobs = tables.jobs
-        for key, expires_ms in tables.expiries():
+        for key, expires_ms in self._state.tables.expiries():
             self._state.timers.expire_key(key, expires_ms)
-        for kind in (DUE, OVERDUE):
-            for due_ms, members in self._waiting[kind].items():
-                timer = add(due_ms, kind, members)
-                for job_id in members:
-                    _row(jobs, job_id).timer = timer
-        for due_ms, members in self._waiting[BLOCK_DUE].items():
-            timer = add(due_ms, BLOCK_DUE, members)
-            for block_id in members:
-                jobs.blocks[block_id].timer = timer
-        for kind, field in (
-            (EXPIRE, "expire_timer"), (DEADLINE, "deadline_timer"), (STOP, "stop_timer")
-        ):  # fmt: skip
-            for due_ms, members in self._waiting[kind].items():
-                timer = add(due_ms, kind, members)
-                for job_id in members:
-                    setattr(_row(jobs, job_id).extra, field, timer)
-
-
-def _row(jobs: JobTable, job_id: int) -> Job:
-    row = jobs.row(job_id)
-    if row is None:
-        raise KeyError(job_id)
-    return row
-
-
-def _timer_kind(state: int) -> int:
-    return OVERDUE if state == lifecycle.RUNNING else DUE
+        self._jobs.arm_timers()

@@ -23,12 +23,12 @@ from cluster.machine.jobs.ending.failed_attempts import (
 )
 from cluster.machine.jobs.job_transitions import end_waiting
 from cluster.machine.jobs.keys.unique import forget_keys
+from cluster.machine.jobs.storage import bulk
 from cluster.machine.locks import PREFIX as LOCK
 from cluster.machine.mailboxes import mailbox_retention as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX
 from cluster.machine.schedules.overlap import stop_overdue, ticks_due
 from cluster.machine.state import State
-from cluster.machine.tables import Block
 from cluster.machine.time.wheel import (
     BACKFILL,
     BLOCK_DUE,
@@ -98,19 +98,6 @@ def _schedules_due(state: State, due_ms: int, members: list[str], effects: Effec
             effects.schedules_due.append((schedule_id, due_ms))
 
 
-def _blocks_due(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
-    """Make whole blocks of scheduled jobs ready, without creating rows."""
-    for block_id in members:
-        block: Block | None = state.tables.jobs.blocks.get(block_id)
-        if block is None or block.timer is None or block.timer.due_ms != due_ms:
-            continue
-        state.tables.count_kind(block.kind, block.state, -block.live)
-        block.timer = None
-        block.state = WAKE[block.state]
-        state.tables.count_kind(block.kind, block.state, block.live)
-        effects.jobs_ready.append(block)
-
-
 def _jobs_due(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
     """Make due jobs ready. This inlines `State.make_ready`, because a million jobs may be due at
     midnight and the node sends no heartbeat meanwhile."""
@@ -161,7 +148,7 @@ def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effec
         if job is None or job.extra is None or job.extra.deadline_ms != due_ms:
             continue
         if job.extra.deadline_timer is None:
-            continue  # listed twice: by its own timer and by that of its former block
+            continue  # listed twice: by its own timer and by one that it shared before
         job.extra.deadline_timer = None
         if job.state in EXPIRED:
             if not clean_up_after_deadline(state, job):
@@ -175,7 +162,7 @@ def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effec
 
 
 _TIMERS: dict[int, Callable[[State, int, list[Any], Effects], Steps[None] | None]] = {
-    BLOCK_DUE: _blocks_due,
+    BLOCK_DUE: bulk.make_ready,
     DUE: _jobs_due,
     OVERDUE: _jobs_overdue,
     EXPIRE: _jobs_expired,

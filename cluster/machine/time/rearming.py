@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique import REQUEST, UNIQUE
+from cluster.machine.jobs.storage import bulk
 from cluster.machine.state import State
-from cluster.machine.tables import Block, Job, ScheduleRow
+from cluster.machine.tables import Job, ScheduleRow
 from cluster.machine.time.wheel import (
     BACKFILL,
-    BLOCK_DUE,
     DEADLINE,
     DUE,
     EXPIRE,
@@ -27,18 +27,14 @@ FIELDS = {EXPIRE: "expire_timer", DEADLINE: "deadline_timer", STOP: "stop_timer"
 
 
 class Rearmed:
-    """Builds the new timer wheel. Pass it every corrected job, block and schedule, then call
-    `arm`."""
+    """Builds the new timer wheel. Pass it every corrected row and schedule, then call `arm`."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._timers = state.timers = Timers(state.now_ms)
         self._moments: dict[tuple[int, int], list[Job]] = {}
 
-    def wait(self, entry: Job | Block) -> None:
-        if isinstance(entry, Block):
-            self._wait_block(entry)
-            return
+    def wait(self, entry: Job) -> None:
         self._wait_extra(entry)
         entry.timer = None
         if entry.state in WAITING:
@@ -68,23 +64,6 @@ class Rearmed:
             self._add(STOP, extra.stop_by_ms, job)
         extra.expire_timer = extra.deadline_timer = extra.stop_timer = None
 
-    def _wait_block(self, block: Block) -> None:
-        block.timer = None
-        if block.state in WAITING:
-            block.timer = self._timers.add(block.run_at_ms, BLOCK_DUE, [block.id])
-        extra = block.extra
-        if extra is None:
-            return
-        if extra.expires_at_ms:
-            extra.expire_timer = self._timers.add_for_block(extra.expires_at_ms, EXPIRE, block)
-        if extra.deadline_ms:
-            extra.deadline_timer = self._timers.add_for_block(extra.deadline_ms, DEADLINE, block)
-        for row in (block.shown or {}).values():
-            assert row.extra is not None
-            row.extra.expires_at_ms, row.extra.deadline_ms = extra.expires_at_ms, extra.deadline_ms
-            row.extra.expire_timer = extra.expire_timer
-            row.extra.deadline_timer = extra.deadline_timer
-
     def wait_schedule(self, row: ScheduleRow) -> None:
         state = self._state
         row.timer = None
@@ -97,6 +76,7 @@ class Rearmed:
                 backfill.timer = self._timers.add(backfill.next_ms, BACKFILL, [row.id])
 
     def arm(self) -> None:
+        bulk.rearm(self._state)
         for (kind, due_ms), jobs in self._moments.items():
             timer = self._timers.add(due_ms, kind, [job.id for job in jobs])
             for job in jobs:

@@ -12,7 +12,6 @@ early do not run again. All timers are recreated, because the timer wheel only m
 
 from __future__ import annotations
 
-from itertools import chain
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -20,7 +19,7 @@ from msgspec.structs import replace
 from cluster.machine.base.levels import RELAYS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.tables import Block, Job
+from cluster.machine.tables import JobEntry
 from cluster.machine.time.rearming import Rearmed
 from cluster.machine.time.schedules import set_schedule_back
 from cluster.machine.time.shift import Shift, is_named, set_extra_back
@@ -40,9 +39,11 @@ def set_back(state: State, to_ms: int) -> None:
     timers = Rearmed(state)
     if state.level >= RELAYS:
         _set_links_back(state, shift)
-    for entry in chain(state.tables.jobs.all_rows(), state.tables.jobs.blocks.values()):
+    for entry in state.tables.jobs.entries():
         _set_job_back(state, entry, shift)
-        timers.wait(entry)
+    for job in state.tables.jobs.all_rows():
+        job.started_ms = shift.past(job.started_ms)
+        timers.wait(job)
     for schedule in state.tables.schedules.values():
         set_schedule_back(state, schedule, shift)
         timers.wait_schedule(schedule)
@@ -57,7 +58,7 @@ class Fate(NamedTuple):
     moves: bool  # its due time moves back, which keeps the remaining delay
 
 
-def judge(entry: Job | Block, shift: Shift) -> Fate:
+def judge(entry: JobEntry, shift: Shift) -> Fate:
     if entry.state == lifecycle.RUNNING or entry.run_at_ms <= shift.to_ms:
         return Fate(False, False)
     decided_at_wrong_time = _decided_ms(entry, shift) > shift.to_ms
@@ -67,13 +68,9 @@ def judge(entry: Job | Block, shift: Shift) -> Fate:
     return Fate(False, decided_at_wrong_time and not keeps)
 
 
-def jobs_in(entry: Job | Block) -> int:
-    return entry.live if isinstance(entry, Block) else 1
-
-
-def _decided_ms(entry: Job | Block, shift: Shift) -> int:
+def _decided_ms(entry: JobEntry, shift: Shift) -> int:
     """Return when the job's due time was decided."""
-    if isinstance(entry, Block) or not entry.attempt:
+    if not entry.attempt:
         return entry.created_ms
     attempts = entry.extra.attempts if entry.extra is not None else None
     if entry.failures and attempts and not _is_suspended(entry):
@@ -81,14 +78,14 @@ def _decided_ms(entry: Job | Block, shift: Shift) -> int:
     return shift.from_ms  # released or replayed at a time that was not recorded
 
 
-def _is_suspended(entry: Job | Block) -> bool:
+def _is_suspended(entry: JobEntry) -> bool:
     """Return whether the job is a suspended durable function. Suspending records no attempt."""
     attempts = entry.extra.attempts if entry.extra is not None else None
     number = attempts[-1].number if attempts else 0
-    return isinstance(entry, Job) and entry.state != lifecycle.RUNNING and number < entry.attempt
+    return entry.state != lifecycle.RUNNING and number < entry.attempt
 
 
-def _set_job_back(state: State, entry: Job | Block, shift: Shift) -> None:
+def _set_job_back(state: State, entry: JobEntry, shift: Shift) -> None:
     fate, decided_ms = judge(entry, shift), _decided_ms(entry, shift)
     if fate.waits_again:
         _postpone(state, entry)
@@ -103,12 +100,6 @@ def _set_job_back(state: State, entry: Job | Block, shift: Shift) -> None:
             waits_since_ms = shift.from_ms
         set_extra_back(entry.extra, entry.created_ms, waits_since_ms, shift)
     entry.created_ms = shift.past(entry.created_ms)
-    if isinstance(entry, Job):
-        entry.started_ms = shift.past(entry.started_ms)
-    else:
-        for row in (entry.shown or {}).values():
-            row.state, row.run_at_ms = entry.state, entry.run_at_ms
-            row.created_ms = entry.created_ms
 
 
 def _set_links_back(state: State, shift: Shift) -> None:
@@ -121,13 +112,11 @@ def _set_links_back(state: State, shift: Shift) -> None:
             table.put(replace(row, run_at_ms=shift.due(row.run_at_ms, job.created_ms)))
 
 
-def _postpone(state: State, entry: Job | Block) -> None:
-    failed = isinstance(entry, Job) and entry.failures > 0
-    after = (POSTPONE_RETRY if failed else POSTPONE)[entry.state]
-    count = jobs_in(entry)
-    state.tables.count_kind(entry.kind, entry.state, -count)
+def _postpone(state: State, entry: JobEntry) -> None:
+    after = (POSTPONE_RETRY if entry.failures else POSTPONE)[entry.state]
+    state.tables.count_kind(entry.kind, entry.state, -entry.live)
     entry.state = after
-    state.tables.count_kind(entry.kind, after, count)
+    state.tables.count_kind(entry.kind, after, entry.live)
 
 
 def _set_others_back(state: State, shift: Shift) -> None:

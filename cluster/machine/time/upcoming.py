@@ -57,10 +57,8 @@ def _jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[Kind
         for schedule_id in group.members:
             yield from _runs(state, str(schedule_id), until_ms)
     elif group.kind == BLOCK_DUE:
-        for block_id in group.members:
-            block = tables.jobs.blocks.get(block_id)
-            if block is not None:
-                yield Kind.of(block.kind.lane, tables.job_keys.jobs.get(block.id)), block.live
+        for entry in tables.jobs.due_in_bulk(group.members):
+            yield Kind.of(entry.kind.lane, tables.job_keys.jobs.get(entry.id)), entry.live
     elif group.kind == DUE:
         some = cast(Sequence[int], group.members)[:LOOKED_AT]
         first = next(iter(tables.jobs.rows_of(some)), None)

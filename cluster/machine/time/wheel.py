@@ -19,8 +19,7 @@ from cluster.plan import key_bucket
 from cluster.timerwheel import Timer, TimerWheel
 
 if TYPE_CHECKING:
-    from cluster.machine.jobs.storage.blocks import Block
-    from cluster.machine.jobs.storage.rows import Job, JobExtra
+    from cluster.machine.tables import JobEntry, JobExtra
 
 # Timers that are due in the same millisecond fire in this order.
 BLOCK_DUE, DUE, EXPIRE, DEADLINE, OVERDUE, SCHEDULE, KEYS, BACKFILL, STOP = range(9)
@@ -54,10 +53,9 @@ class Timers:
     def add(self, due_ms: int, kind: int, members: Sequence[int] | Sequence[str]) -> Timer:
         return self.wheel.insert(due_ms, TimerGroup(kind, members, len(members)))
 
-    def add_for_block(self, due_ms: int, kind: int, block: Block) -> Timer:
-        """Add one timer for all jobs of the block."""
-        ids = range(block.id, block.end)
-        return self.wheel.insert(due_ms, TimerGroup(kind, ids, block.live))
+    def add_for_entry(self, due_ms: int, kind: int, entry: JobEntry) -> Timer:
+        """Add one timer for all jobs of the entry."""
+        return self.wheel.insert(due_ms, TimerGroup(kind, range(entry.id, entry.end), entry.live))
 
     def add_due(self, due_ms: int, job_id: int) -> Timer:
         """Add a due timer for one job. Consecutive jobs with the same due time share it, because a
@@ -92,12 +90,17 @@ class Timers:
         if group.live == 0:
             self.wheel.cancel(timer)
 
-    def release(self, job: Job) -> None:
+    def release(self, job: JobEntry) -> None:
         """Detach a job from its due or overdue timer."""
         timer = job.timer
         if timer is not None:
             job.timer = None
             self.drop(timer)
+
+    def release_expiry(self, extra: JobExtra) -> None:
+        if extra.expire_timer is not None:
+            self.drop(extra.expire_timer)
+            extra.expire_timer = None
 
     def release_extra(self, extra: JobExtra) -> None:
         if extra.expire_timer is not None:

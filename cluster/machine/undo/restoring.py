@@ -5,8 +5,7 @@ A restored job counts as submitted again in the totals, as a clone would.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import groupby
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -22,13 +21,12 @@ from cluster.machine.jobs.ending.outcomes import status_in
 from cluster.machine.jobs.job_transitions import cancel_one
 from cluster.machine.jobs.keys.unique import hold_unique, release_unique
 from cluster.machine.jobs.links.tables import CALLBACKS
-from cluster.machine.jobs.side_tables import has_any
 from cluster.machine.jobs.spending import with_spent
+from cluster.machine.jobs.storage import bulk
 from cluster.machine.results import Numbered, Rejected, Result, Undone
 from cluster.machine.time.shift import is_named, unnamed
-from cluster.machine.time.wheel import DEADLINE, DUE, EXPIRE
+from cluster.machine.time.wheel import DEADLINE, EXPIRE
 from cluster.machine.undo.before_image import SKIPPED, due_again_ms
-from cluster.machine.undo.blocks import return_blocks
 from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog
 from cluster.machine.undo.refusals import (
     NOT_YET,
@@ -47,7 +45,6 @@ if TYPE_CHECKING:
     from cluster.machine.jobs.links.tables import Dependents
     from cluster.machine.state import State
     from cluster.machine.tables import Job, JobExtra
-    from cluster.machine.undo.before_image import Former
     from cluster.machine.undo.log import UndoPage
 
 AT_ONCE = 100  # jobs handled before yielding to the event loop
@@ -86,7 +83,7 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
     former = page.former()
     if page.kind == "cancelled":
         effects.jobs_returning = effects.jobs_returning.union(former.letters.jobs.ids)
-        if ids := return_blocks(state, former, effects):
+        if ids := bulk.restore(state, former, effects):
             log.count_undone(page.undo_id, len(ids))
             return Undone(ids, [0] * len(ids))
     beside = Beside.of(state, page, former, command.completed)
@@ -100,7 +97,7 @@ def _one_by_one(state: State, page: UndoPage, beside: Beside, effects: Effects) 
         gone = {letter.job.id for letter in letters if letter.job.id not in state.tables.jobs}
         if gone:
             beside.cancelled.update((yield from log.cancelled(gone)))
-    if restorer is _restore_cancelled and _restore_in_bulk(state, former, letters, effects):
+    if restorer is _restore_cancelled and bulk.restore_rows(state, former, letters, effects):
         codes, letters = {letter.job.id: 0 for letter in letters}, []
     for letter in letters:
         codes[letter.job.id] = int(restorer(state, letter, beside, effects) or 0)
@@ -167,50 +164,6 @@ def _forget_callbacks(state: State, job_id: int) -> None:
 # -- cancelled jobs --------------------------------------------------------------------------------
 
 
-def _restore_in_bulk(
-    state: State, former: Former, letters: Sequence[DeadJob], effects: Effects
-) -> bool:
-    """Fast path for cancelled jobs without side-table data, which must be sorted by id. Return
-    False, with nothing changed, if any job needs the general path."""
-    tables, jobs = state.tables, [letter.job for letter in letters]
-    ids = [job.id for job in jobs]
-    own = {*ids}
-    if (
-        former.has_more
-        or former.needs
-        or any(
-            job.extra is not None
-            or job.state not in lifecycle.REASON
-            or job.run_at_ms == lifecycle.FOR_JOBS_MS
-            for job in jobs
-        )
-        or any(tables.jobs.row_of_each(ids))
-        or has_any(tables.dead, own)
-        or has_any(tables.stopping.by_job, own)
-    ):
-        return False
-    now_ms, at = state.now_ms, 0
-    for _, run in groupby([(id(job.kind), job.run_at_ms) for job in jobs]):
-        some = jobs[at : at + len(list(run))]
-        at += len(some)
-        kind, due_ms = tables.intern(some[0].kind.spec), due_again_ms(state, some[0].run_at_ms)
-        kind.jobs += len(some)
-        timer, after = None, lifecycle.READY
-        if due_ms > now_ms:
-            timer = state.timers.add(due_ms, DUE, [job.id for job in some])
-            after = lifecycle.SCHEDULED
-        for job in some:
-            job.kind, job.state, job.timer = kind, after, timer
-            job.run_at_ms, job.worker_id, job.started_ms = due_ms, 0, 0
-        tables.count_kind(kind, after, len(some))
-        if timer is None:
-            effects.jobs_ready += some
-    tables.jobs.apart.put_run(ids, jobs)
-    state.totals.submitted += len(jobs)
-    state.totals.uncancelled += len(jobs)
-    return True
-
-
 def _restore_cancelled(
     state: State, letter: DeadJob, beside: Beside, effects: Effects
 ) -> Rejected | None:
@@ -239,7 +192,7 @@ def _restore_cancelled(
     if job.extra is not None:
         _restore_timers(state, job, job.extra, gone_ms)
     job.state = lifecycle.CANCELLED
-    tables.jobs.put_apart(job)
+    tables.jobs.add_restored(job)
     _restore_side_tables(state, job.id, beside)
     if wait is not None or due_ms > state.now_ms:
         job.state = RETURN_LATER[job.state]

@@ -14,7 +14,7 @@ from cluster.actors.dispatch.queues.arrivals import (
 )
 from cluster.actors.dispatch.queues.headroom import Room
 from cluster.actors.dispatch.queues.lane_heaps import LaneHeaps
-from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Span
+from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN
 from cluster.actors.dispatch.queues.ready import KEPT_MIN, Entry, Lane, ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
@@ -22,6 +22,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.table import JobKeys, KeyJobs, KeySet, KeyUsage
 from cluster.machine.jobs.storage import blocks
+from cluster.machine.jobs.storage.spans import Span
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import SetControl

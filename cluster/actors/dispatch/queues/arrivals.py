@@ -7,49 +7,27 @@ responsive.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate, islice, takewhile
 from operator import attrgetter, is_not
 from typing import TypeGuard
 
-from cluster.actors.dispatch.queues.lanes import Span
 from cluster.machine.durable.table import Functions
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.table import JobKeys, KeyRow
-from cluster.machine.jobs.storage.rows import SpecRow
-from cluster.machine.tables import Block, Job
+from cluster.machine.jobs.storage.spans import Span
+from cluster.machine.tables import Job, JobEntry
 
 KINDS_AT_ONCE = 1_000  # The batch size for jobs with keys or with many different specs.
 PLAIN_AT_ONCE = 10_000  # The batch size for all other jobs.
-LOOKS = 10  # Without requirements, this many jobs in a block cost as much as one row.
+LOOKS = 10  # Without requirements, this many jobs of one entry cost as much as one row.
 
 PLACED_AT_ONCE = 300  # The batch size for jobs with requirements, which may each need a lane.
 
 kind_of, _id_of = attrgetter("kind"), attrgetter("id")
 
 
-class Part(Span):
-    """A part of a block that is too large for one batch. It has the same interface as a block."""
-
-    __slots__ = ()
-
-    @property
-    def kind(self) -> SpecRow:
-        return self.block.kind
-
-    @property
-    def state(self) -> int:
-        return self.block.state
-
-    @property
-    def live(self) -> int:
-        return self.left
-
-    def ids(self) -> Iterator[int]:
-        return self.block.ids_between(self.at, self.end)
-
-
-Arrival = Job | Block | Part
+Arrival = JobEntry | Span
 
 
 def has_left(entry: Arrival, functions: Functions) -> TypeGuard[Job]:
@@ -67,7 +45,7 @@ class Arrivals:
     def clear(self) -> None:
         self._waiting.clear()
 
-    def pass_on(self, entries: Sequence[Job | Block], keys: JobKeys) -> Sequence[Arrival]:
+    def pass_on(self, entries: Sequence[JobEntry], keys: JobKeys) -> Sequence[Arrival]:
         """Return the entries to add to lanes now, and buffer the rest. Arrival order is
         preserved."""
         is_short = not self._waiting and len(entries) <= PLAIN_AT_ONCE
@@ -81,7 +59,7 @@ class Arrivals:
     def next(self, keys: JobKeys) -> list[Arrival]:
         """Return the next batch, without jobs that are no longer ready."""
         waiting = self._waiting
-        if waiting and not isinstance(waiting[0], Job) and _is_long(waiting[0], keys):
+        if waiting and _is_long(waiting[0], keys):
             first, *rest = _cut(waiting.popleft())
             waiting.extendleft(rest)
             return [first]
@@ -92,17 +70,17 @@ class Arrivals:
 
 
 def _is_long(entry: Arrival, keys: JobKeys) -> bool:
-    if not keys.placed or isinstance(entry, Job) or entry.live <= PLACED_AT_ONCE:
+    if not keys.placed or entry.live <= PLACED_AT_ONCE:
         return False
     return not keys.jobs.keys().isdisjoint(entry.ids())
 
 
-def _cut(entry: Arrival) -> list[Part]:
-    """Split a block into the next batch and the remainder."""
+def _cut(entry: Arrival) -> list[Span]:
+    """Split an entry into the next batch and the remainder."""
     assert not isinstance(entry, Job)
-    block, ids = entry.block if isinstance(entry, Part) else entry, [*entry.ids()]
+    span, ids = Span.of(entry), [*entry.ids()]
     parts = [ids[:PLACED_AT_ONCE], ids[PLACED_AT_ONCE:]]
-    return [Part(block, range(part[0], part[-1] + 1), len(part)) for part in parts if part]
+    return [span.part(range(part[0], part[-1] + 1), len(part)) for part in parts if part]
 
 
 def have_none(keyed: Mapping[int, KeyRow], entries: Sequence[Arrival]) -> bool:

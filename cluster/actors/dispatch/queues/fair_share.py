@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from cluster.actors.dispatch.queues.headroom import Room
 from cluster.actors.dispatch.queues.lanes import HeadKey
-from cluster.actors.dispatch.queues.taken import ids_of, joined
 from cluster.machine.effects import Finished
+from cluster.machine.jobs.storage.spans import ids_of, joined
 from cluster.machine.tables import Job
 from cluster.policy.dispatch.fair_sharing import Shares
 

@@ -12,9 +12,9 @@ from operator import is_
 from typing import cast
 
 from cluster.actors.dispatch.queues.ranked import Order
-from cluster.actors.dispatch.queues.taken import ids_of
 from cluster.machine.jobs.admission import Demand, demands, key_demands
 from cluster.machine.jobs.keys.table import Asks, KeyRow, KeyUsage, Places
+from cluster.machine.jobs.storage.spans import ids_of
 from cluster.machine.limits.table import MS_NS, Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Job

@@ -13,11 +13,11 @@ from itertools import chain
 
 from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes, Line, Standing, turns
 from cluster.actors.dispatch.queues.headroom import Room
-from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, Span, due_ms
+from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, due_ms
 from cluster.actors.dispatch.queues.position import jobs_before, stands_in
 from cluster.actors.dispatch.queues.ranked import Order, new_lane, ordered_anew
-from cluster.actors.dispatch.queues.taken import ids_of
 from cluster.machine.jobs.keys.table import KeyRow
+from cluster.machine.jobs.storage.spans import Span, ids_of
 from cluster.machine.tables import Job
 from cluster.machine.workers.placement import Wants
 from cluster.plan import COUNT_MAX
@@ -122,7 +122,7 @@ class KeyedLane:
             self._join(self._held.keyed.get(entry.id), entry)
             return
         for row, span in entry.parts(self._held.keyed.get):
-            self._held.looks_left -= span.left
+            self._held.looks_left -= span.live
             self._join(row, span)
 
     def insert(self, priority: int, returning: Sequence[Entry]) -> None:
@@ -260,9 +260,7 @@ class KeyedLane:
         lane = self._new if lined_up is None or is_new else lined_up[2]
         for _, entries in lane.levels:
             if entries:
-                first = entries[0]
-                kind = first.kind if isinstance(first, Job) else first.block.kind
-                return kind.spec.timeout_ms
+                return entries[0].kind.spec.timeout_ms
         return 0
 
     def take(self, priority: float, bound: HeadKey | None, count: int) -> list[Job]:
@@ -399,8 +397,7 @@ class KeyedLane:
 
 
 def entry_priority(entry: Job | Span) -> int:
-    kind = entry.kind if isinstance(entry, Job) else entry.block.kind
-    return kind.spec.priority
+    return entry.kind.spec.priority
 
 
 def oldest_by_queue(lanes: Iterable[Lane], keyed: Iterable[KeyedLane]) -> dict[str, int]:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from cluster.actors.dispatch.queues.fair_share import Group
 from cluster.actors.dispatch.queues.keyed import KeyedLane
 from cluster.actors.dispatch.queues.lanes import HeadKey, Lane
-from cluster.actors.dispatch.queues.taken import joined
+from cluster.machine.jobs.storage.spans import joined
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:

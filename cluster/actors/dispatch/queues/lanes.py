@@ -1,4 +1,4 @@
-"""One lane of the ready queues, with a FIFO of rows and block spans for each priority.
+"""One lane of the ready queues, with a FIFO of jobs and spans of jobs for each priority.
 
 A row that is no longer READY, or a span whose jobs are gone, is stale. It is dropped when it
 reaches the head.
@@ -8,66 +8,19 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from itertools import groupby
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
-from cluster.actors.dispatch.queues.taken import Run, Taken, joined, taken_of
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.slices import EDGES_FACTOR, SLICE_JOBS_MIN
-from cluster.machine.tables import Block, Job
+from cluster.machine.jobs.storage.spans import MANY, Span, joined
+from cluster.machine.tables import Job, JobEntry
 
-T = TypeVar("T")
 READY = lifecycle.READY
 STALE_ROWS_MIN = 1_024  # below this a compaction is not worth it
 
 HeadKey = tuple[float, int, int]  # priority, when it was due, id
-MANY = EDGES_FACTOR * SLICE_JOBS_MIN
 AHEAD = 0.5  # Subtracted from the priority of a resuming function, so that it goes before new jobs.
-
-
-class Span:
-    """The untaken jobs of a block with ids from `at` up to `end`. `left` counts them, and may
-    include jobs that are gone."""
-
-    __slots__ = ("at", "block", "end", "left")
-
-    def __init__(self, block: Block, part: range | None = None, live: int = 0) -> None:
-        self.block = block
-        self.at = part.start if part is not None else block.id
-        self.end = part.stop if part is not None else block.end
-        self.left = live if part is not None else block.live
-
-    def head(self) -> int:
-        """The next job's id, 0 if there is none."""
-        first = self.block.next_live(self.at)
-        return first if first < self.end else 0
-
-    def take(self, count: int, below: int, *, is_of_many: bool = False) -> Sequence[Job]:
-        """Remove up to `count` jobs with ids below `below`."""
-        runs: list[Run] = []
-        block, end, left = self.block, min(below, self.end), count
-        while left and 0 < (first := self.head()) < end:
-            until = block.next_gone(first, min(first + left, end))
-            runs.append(Run(block, range(first, until)))
-            left -= until - first
-            self.at = until
-        self.left -= count - left
-        return taken_of(runs, is_of_many) if block.extra is None else [*Taken(runs)]
-
-    def parts(self, key: Callable[[int], T]) -> Iterator[tuple[T, Span]]:
-        """Split the span into runs of jobs with the same `key`. Yield each value with its run."""
-        for value, run in groupby([*self.block.ids_between(self.at, self.end)], key):
-            ids = [*run]
-            yield value, Span(self.block, range(ids[0], ids[-1] + 1), len(ids))
-
-    def cut(self, job_id: int) -> Span | None:
-        """Shorten the span to end before `job_id`. Return the remainder, or None if it has no
-        job."""
-        block, first, end = self.block, self.block.next_live(job_id), self.end
-        self.end, self.left = job_id, block.count(self.at, job_id)
-        return Span(block, range(first, end), block.count(first, end)) if 0 < first < end else None
 
 
 Entry = Job | Span
@@ -75,9 +28,7 @@ Entry = Job | Span
 
 def moment_of(entry: Entry) -> tuple[int, int]:
     """Return the entry's sort key within a level: (due time, job id)."""
-    if isinstance(entry, Job):
-        return entry.run_at_ms, entry.id
-    return entry.block.run_at_ms, entry.at
+    return entry.run_at_ms, entry.id if isinstance(entry, Job) else entry.at
 
 
 class Lane:
@@ -104,14 +55,10 @@ class Lane:
         self.levels.sort(key=lambda entry: entry[0])
         return entries
 
-    def add(self, entry: Job | Block | Span) -> None:
-        if isinstance(entry, Job):
-            self._ending(entry.kind.spec.priority).append(entry)
-            self._jobs += 1
-        else:
-            span = entry if isinstance(entry, Span) else Span(entry)
-            self._ending(span.block.kind.spec.priority).append(span)
-            self._jobs += span.left
+    def add(self, entry: JobEntry | Span) -> None:
+        some = entry if isinstance(entry, Job) else Span.of(entry)
+        self._ending(some.kind.spec.priority).append(some)
+        self._jobs += some.live
 
     def enter(self, job: Job) -> bool:
         """Add a resuming durable function ahead of new jobs. Return False if the lane cannot do
@@ -133,7 +80,7 @@ class Lane:
             self.news.append(self)
         return entries
 
-    def add_all(self, priority: int, entries: Sequence[Job | Block | Span]) -> None:
+    def add_all(self, priority: int, entries: Sequence[JobEntry | Span]) -> None:
         """Append many entries of one priority. Rows are added in bulk."""
         if set(map(type, entries)) == {Job}:
             self._ending(priority).extend(cast(Sequence[Job], entries))
@@ -151,11 +98,11 @@ class Lane:
             before = _count_before(entries, len(entries) - passed, moment)
             entries.rotate(-before)
             last = entries[-1] if before else None
-            if isinstance(last, Span) and last.block.run_at_ms == due_ms and job_id < last.end:
-                self._jobs -= last.left
+            if isinstance(last, Span) and last.run_at_ms == due_ms and job_id < last.end:
+                self._jobs -= last.live
                 if (rest := last.cut(job_id)) is not None:
                     entries.appendleft(rest)
-                self._jobs += last.left + (rest.left if rest is not None else 0)
+                self._jobs += last.live + (rest.live if rest is not None else 0)
             passed += before
             end = (due_ms, entry.end) if isinstance(entry, Span) else moment
             while (
@@ -164,7 +111,7 @@ class Lane:
                 self._drop_first(entries)  # Stale entries for the same jobs would be out of order.
             entries.append(entry)
             passed += 1
-            self._jobs += 1 if isinstance(entry, Job) else entry.left
+            self._jobs += entry.live
         entries.rotate(passed)
         if self.news is not None:
             self.news.append(self)
@@ -174,7 +121,7 @@ class Lane:
         if not (entries := self.level(priority)):
             return False
         last = entries[-1]
-        latest = (last.block.run_at_ms, last.end - 1) if isinstance(last, Span) else moment_of(last)
+        latest = (last.run_at_ms, last.end - 1) if isinstance(last, Span) else moment_of(last)
         return latest > moment_of(entry)
 
     def put_back(self, priority: float, jobs: Sequence[Job]) -> None:
@@ -210,13 +157,13 @@ class Lane:
                     if entry.state == READY:
                         return priority, entry.run_at_ms, entry.id
                 elif first := entry.head():
-                    return priority, entry.block.run_at_ms, first
+                    return priority, entry.run_at_ms, first
                 self._drop_first(entries)
         return None
 
     def _drop_first(self, entries: deque[Entry]) -> None:
         entry = entries.popleft()
-        self._jobs -= 1 if isinstance(entry, Job) else entry.left
+        self._jobs -= entry.live
         if self._back and isinstance(entry, Job):
             self._back.discard(entry.id)
 
@@ -234,9 +181,7 @@ class Lane:
                     rows.append(entry)
                     left -= 1
             else:
-                some = entry.take(
-                    left, _below(priority, entry.block, bound), is_of_many=count >= MANY
-                )
+                some = entry.take(left, _below(priority, entry, bound), is_of_many=count >= MANY)
                 taken += rows, some
                 rows, left = [], left - len(some)
                 self._jobs -= len(some)
@@ -250,13 +195,12 @@ class Lane:
         return self.level(priority)
 
     def next_ids(self, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[int]:
-        """Return the ids of the first job, `head`, and of the jobs in its block that `take` would
+        """Return the ids of the first job, `head`, and of the jobs in its span that `take` would
         take with it."""
         entry = self.first_level(head[0])[0]
         if isinstance(entry, Job):
             return (entry.id,)
-        end = min(head[2] + count, entry.end, _below(head[0], entry.block, bound))
-        return range(head[2], entry.block.next_gone(head[2], end))
+        return entry.next_ids(head[2], min(head[2] + count, _below(head[0], entry, bound)))
 
     def move_first(self, priority: float, end: int) -> Entry:
         """Remove and return a level's first entry. From a span, remove only the ids below `end`."""
@@ -265,12 +209,12 @@ class Lane:
         if isinstance(first, Job) or end >= first.end:
             self._drop_first(entries)
             return first
-        part = Span(first.block, range(first.at, end), min(end - first.at, first.left))
+        part = first.part(range(first.at, end), min(end - first.at, first.live))
         # It is unknown which jobs are gone, so both parts may overcount. An undercount would make
         # the lane look empty.
-        rest = min(first.end - end, first.left)
-        self._jobs -= first.left - rest
-        first.at, first.left = end, rest
+        rest = min(first.end - end, first.live)
+        self._jobs -= first.live - rest
+        first.at, first.live = end, rest
         return part
 
     def take_any(self, count: int) -> Sequence[Job]:
@@ -308,10 +252,7 @@ class Lane:
                 self._back.update(e.id for e in ready if isinstance(e, Job) and e.id in back)
             entries.clear()
             entries.extend(ready)
-            if is_plain:
-                self._jobs += len(ready)
-            else:
-                self._jobs += sum(1 if isinstance(e, Job) else e.left for e in ready)
+            self._jobs += len(ready) if is_plain else sum(e.live for e in ready)
 
     def __len__(self) -> int:
         """How many jobs wait, stale ones included."""
@@ -323,8 +264,7 @@ def due_ms(lane: Lane) -> int | None:
     found: int | None = None
     for _, entries in list(lane.levels):
         with suppress(IndexError):  # The level is empty, or has just become empty.
-            entry = entries[0]
-            job = entry if isinstance(entry, Job) else entry.block
+            job = entries[0]
             if job.state == READY and (found is None or job.run_at_ms < found):
                 found = job.run_at_ms
     return found
@@ -343,8 +283,8 @@ def _is_ready(entry: Entry) -> bool:
     return entry.state == READY if isinstance(entry, Job) else entry.head() > 0
 
 
-def _below(priority: float, block: Block, bound: HeadKey | None) -> int:
-    """Return the exclusive upper bound of the block's job ids that sort before `bound`."""
-    if bound is None or (priority, block.run_at_ms) < bound[:2]:
-        return block.end
-    return bound[2] if (priority, block.run_at_ms) == bound[:2] else 0
+def _below(priority: float, span: Span, bound: HeadKey | None) -> int:
+    """Return the exclusive upper bound of the span's job ids that sort before `bound`."""
+    if bound is None or (priority, span.run_at_ms) < bound[:2]:
+        return span.end
+    return bound[2] if (priority, span.run_at_ms) == bound[:2] else 0

@@ -7,8 +7,9 @@ from collections import deque
 from itertools import islice
 from math import sqrt
 
-from cluster.actors.dispatch.queues.lanes import READY, Entry, Lane, Span, moment_of
+from cluster.actors.dispatch.queues.lanes import READY, Entry, Lane, moment_of
 from cluster.actors.dispatch.queues.ranked import RankedLane
+from cluster.machine.jobs.storage.spans import Span
 from cluster.machine.tables import Job
 
 LOOKED_AT_MAX = 2_000  # Entries examined per level. The rest is extrapolated.
@@ -29,7 +30,7 @@ def jobs_before(lane: Lane, job: Job) -> int:
         at = _index(lane, priority, entries, job)
         last = entries[at - 1] if at else None
         if isinstance(last, Span) and last.at <= job.id < last.end:
-            count += last.block.count(last.at, job.id)  # The job is inside this span.
+            count += last.count(job.id)  # The job is inside this span.
             at -= 1
         count += _jobs(entries, at, most)
     return count
@@ -55,12 +56,7 @@ def _jobs(entries: deque[Entry], before: int, most: int) -> int:
     looked_at = min(before, most)
     seen = 0
     for entry in islice(entries, looked_at):
-        if isinstance(entry, Job):
-            seen += entry.state == READY
-        else:
-            block, at = entry.block, entry.at
-            is_whole = at == block.id and entry.end - at == len(block.ends) - 1
-            seen += block.live if is_whole else block.count(at, entry.end)
+        seen += entry.state == READY if isinstance(entry, Job) else entry.count()
     return seen * before // looked_at if looked_at else 0
 
 

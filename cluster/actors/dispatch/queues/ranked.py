@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from sortedcontainers import SortedKeyList
 
-from cluster.actors.dispatch.queues.lanes import READY, Entry, HeadKey, Lane, Span
-from cluster.machine.tables import Block, Job
+from cluster.actors.dispatch.queues.lanes import READY, Entry, HeadKey, Lane
+from cluster.machine.jobs.storage.spans import Span
+from cluster.machine.tables import Job, JobEntry
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes
@@ -30,7 +31,7 @@ class Order(NamedTuple):
 
 def deadline_ms(entry: Entry) -> int:
     """Return the earlier of the job's expiry time and its deadline, or 0 if it has neither."""
-    extra = entry.extra if isinstance(entry, Job) else entry.block.extra
+    extra = entry.extra
     if extra is None:
         return 0
     return min(extra.expires_at_ms or extra.deadline_ms, extra.deadline_ms or extra.expires_at_ms)
@@ -68,11 +69,9 @@ class Dated:
 
 
 def _by_deadline(entry: Entry) -> tuple[int, bool, int]:
-    """Return the sort key. A block's remainder keeps its position, behind its jobs that were put
+    """Return the sort key. A span's remainder keeps its position, behind its jobs that were put
     back."""
-    if isinstance(entry, Job):
-        return deadline_ms(entry), False, entry.id
-    return deadline_ms(entry), True, entry.block.id
+    return deadline_ms(entry), isinstance(entry, Span), entry.id
 
 
 class RankedLane(Lane):
@@ -108,15 +107,14 @@ class RankedLane(Lane):
                 return entries
         return self._new_level(priority, cast("deque[Entry]", Dated()))
 
-    def add(self, entry: Job | Block | Span) -> None:
-        some = Span(entry) if isinstance(entry, Block) else entry
-        kind = some.kind if isinstance(some, Job) else some.block.kind
+    def add(self, entry: JobEntry | Span) -> None:
+        some = entry if isinstance(entry, Job) else Span.of(entry)
         if self.news is not None and not self._jobs:
             self.news.append(self)
-        self._place_of(kind.spec.priority, some).append(some)
-        self._jobs += 1 if isinstance(some, Job) else some.left
+        self._place_of(some.kind.spec.priority, some).append(some)
+        self._jobs += some.live
 
-    def add_all(self, priority: float, entries: Sequence[Job | Block | Span]) -> None:
+    def add_all(self, priority: float, entries: Sequence[JobEntry | Span]) -> None:
         for entry in entries:
             self.add(entry)
 
@@ -142,7 +140,7 @@ class RankedLane(Lane):
     # -- whose turn it is ------------------------------------------------------------------------
 
     def _rank(self, priority: float, entry: Entry, job_id: int) -> HeadKey:
-        due_ms = entry.run_at_ms if isinstance(entry, Job) else entry.block.run_at_ms
+        due_ms = entry.run_at_ms
         if self.order.aging_ms:
             waited_ms = max(self._held.now_ms - due_ms, 0)
             priority = max(priority - waited_ms // self.order.aging_ms, min(priority, 1))
@@ -186,7 +184,7 @@ class RankedLane(Lane):
                 taken.append(entry)
                 self._drop_first(entries)
                 continue
-            # The jobs of a block differ in rank only by id.
+            # The jobs of a span differ in rank only by id.
             below = min([rank[2] for rank in rivals if rank[:2] == head[:2]], default=entry.end)
             run = entry.take(count - len(taken), max(below, head[2] + 1))
             taken += run

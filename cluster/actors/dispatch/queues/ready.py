@@ -28,7 +28,7 @@ from cluster.actors.dispatch.queues.lane_heaps import (
     is_empty,
     room_of,
 )
-from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Entry, HeadKey, Lane, Span
+from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Entry, HeadKey, Lane
 from cluster.actors.dispatch.queues.position import Paces, jobs_before
 from cluster.actors.dispatch.queues.ranked import Order, new_lane, ordered_anew
 from cluster.machine.access.tenant_task_names import OF_TENANT
@@ -36,10 +36,11 @@ from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.table import JobKeys, KeyRow
+from cluster.machine.jobs.storage.spans import Span
 from cluster.machine.limits.table import Limit
 from cluster.machine.queues import EVERY, Control, Controls
 from cluster.machine.state import State
-from cluster.machine.tables import Block, Job
+from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.placement import Wants
 from cluster.policy.dispatch import Facts, may_start
 
@@ -55,7 +56,7 @@ LOOKS_AT_ONCE = 3_000  # The budget of one call for finding stale jobs.
 LaneKey = tuple[str, str]
 T = TypeVar("T")
 
-__all__ = ["Entry", "HeadKey", "Lane", "ReadyQueues", "Span"]
+__all__ = ["Entry", "HeadKey", "Lane", "ReadyQueues"]
 
 READY = lifecycle.READY
 Names = Sequence[str]
@@ -71,14 +72,12 @@ def needs_of(keyed: Mapping[int, KeyRow], job_id: int) -> Needs:
     return (False, None) if row is None else (True, row.wants)
 
 
-def by_level(
-    entries: Sequence[Job | Block], keyed: Mapping[int, KeyRow]
-) -> dict[Level, list[Entry]]:
+def by_level(entries: Sequence[JobEntry], keyed: Mapping[int, KeyRow]) -> dict[Level, list[Entry]]:
     """Group the entries that are still ready by lane and priority."""
     found, needs = defaultdict[Level, list[Entry]](list), partial(needs_of, keyed)
     for entry in entries:
         lane, priority = entry.kind.lane, entry.kind.spec.priority
-        if isinstance(entry, Block):
+        if not isinstance(entry, Job):
             for job_needs, part in Span(entry).parts(needs):
                 found[lane, job_needs, priority].append(part)
         elif entry.state == lifecycle.READY:
@@ -86,11 +85,11 @@ def by_level(
     return found
 
 
-def all_by_moment(state: State) -> Iterator[list[Job | Block]]:
+def all_by_moment(state: State) -> Iterator[list[JobEntry]]:
     """Yield all ready entries by due time and id. Many small sorts replace one large sort, which
     would hold the GIL for too long."""
-    by_moment, jobs = defaultdict[int, list[Job | Block]](list), state.tables.jobs
-    for entry in chain(jobs.all_rows(), jobs.blocks.values()):
+    by_moment, jobs = defaultdict[int, list[JobEntry]](list), state.tables.jobs
+    for entry in jobs.entries():
         if entry.state == lifecycle.READY:
             by_moment[entry.run_at_ms].append(entry)
     for moment in sorted(by_moment):
@@ -377,10 +376,9 @@ class ReadyQueues:
         if keyed.keys().isdisjoint(entry.ids()):
             return False
         if not self._keys.placed and all(map(keyed.__contains__, entry.ids())):
-            self._keyed_lane(lane, None).add(Span(entry) if isinstance(entry, Block) else entry)
+            self._keyed_lane(lane, None).add(Span.of(entry))
             return True
-        span = Span(entry) if isinstance(entry, Block) else entry
-        for needs, part in span.parts(partial(needs_of, keyed)):
+        for needs, part in Span.of(entry).parts(partial(needs_of, keyed)):
             self._lane_for(lane, needs).add(part)
         return True
 
@@ -389,7 +387,7 @@ class ReadyQueues:
         has_keys, wants = needs
         return self._keyed_lane(key, wants) if has_keys else self._lane(key)
 
-    def _return(self, entries: Sequence[Job | Block], ids: frozenset[int]) -> list[Job | Block]:
+    def _return(self, entries: Sequence[JobEntry], ids: frozenset[int]) -> list[JobEntry]:
         """Insert the jobs that an undo has restored at their old positions. Return the other
         entries."""
         returning = [each for each in entries if each.id in ids and not self._enter(each)]

@@ -324,7 +324,7 @@ def revive(
             hold_again(state, job.extra.unique_key, job.id)
         if job.extra.schedule_id:
             tables.add_run(job.extra.schedule_id, job.id)
-    tables.jobs.put_apart(job)
+    tables.jobs.add_restored(job)
     key = job.extra.unique_key if job.extra is not None and state.level >= RELAYS else ""
     stopping = tables.stopping.last_of_key(key, state.next_job_id) if key else 0
     if tables.dependents.wait_again(job.id, command.run_at_ms, stopping):

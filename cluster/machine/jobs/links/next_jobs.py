@@ -8,18 +8,15 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.assignments import assign_jobs
 from cluster.machine.jobs.links.requests import AssignNext
+from cluster.machine.jobs.storage import bulk
 from cluster.machine.results import Given, Rejected, Result, Settled
 from cluster.machine.state import State
-from cluster.machine.tables import Job
 
 
 def note(state: State, effects: Effects, ready_from: int) -> None:
-    """Record the jobs that became ready because others ended. Blocks are left to the dispatcher."""
-    state.next_jobs += [
-        entry.id
-        for entry in effects.jobs_ready[ready_from:]
-        if isinstance(entry, Job) and not entry.attempt
-    ]
+    """Record the jobs that became ready because others ended.
+    Jobs that were created in bulk are left to the dispatcher."""
+    state.next_jobs += bulk.ready_alone(state, effects, ready_from)
 
 
 @reduces(AssignNext)

@@ -4,4 +4,13 @@
 jobs from one submission, or in a `Slice` of jobs that started together on one worker. Blocks and
 slices store columns to save memory and time. A job gets its own row when something happens to it
 alone.
+
+The modules `blocks`, `slices` and `pages` are private to this package. Other code uses:
+
+* `table` to read jobs: `jobs[id]`, or `find` and `entries`, which return a `JobEntry` for one or
+  more similar jobs. To change a job, get its row from `State.own`.
+* `bulk` to create, start, complete, cancel or restore many jobs at once.
+* `spans` to queue and take waiting jobs, `listing` to search them, and `snapshot` to store them.
+
+Invariant: the form of a job never changes the result of a command.
 """

@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, compress, repeat
-from typing import cast
+from typing import ClassVar, cast
 
 from msgspec import Struct
 
@@ -51,9 +51,11 @@ class Block(Struct, gc=False):
     extra: JobExtra | None = None
     shown: dict[int, Job] | None = None
     lent: int = 0  # the dispatcher may have reserved jobs with lower ids, without rows
-    left: dict[int, Job] | None = (
-        None  # rows of reserved jobs that left the block before they started
-    )
+    left: dict[int, Job] | None = None  # rows of reserved jobs that left before they started
+
+    # Invariant: a job in a block has never started.
+    attempt: ClassVar[int] = 0
+    failures: ClassVar[int] = 0
 
     @property
     def end(self) -> int:
@@ -280,3 +282,20 @@ def cuts(lengths: Sequence[int]) -> list[int]:
         fitting = bisect_right(ends, ends[at] + BLOCK_BYTES_MAX) - 1
         found.append(max(min(fitting, at + BLOCK_JOBS_MAX, count), at + 1))
     return found
+
+
+class BlockEntry(Struct, array_like=True, gc=False):
+    """A `Block` in a snapshot. `ends` holds the payload offsets as little-endian 32-bit integers,
+    or the common length of all payloads. `gone` has one byte per job, and is empty if no job has
+    left. A job that has left has an empty payload. Timers are rebuilt from the other fields."""
+
+    id: int
+    spec: int
+    payloads: bytes
+    ends: int | bytes
+    gone: bytes
+    state: int
+    created_ms: int
+    run_at_ms: int
+    expires_at_ms: int = 0
+    deadline_ms: int = 0

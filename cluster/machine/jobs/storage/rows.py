@@ -7,6 +7,9 @@ timers hold job ids instead of rows.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import ClassVar
+
 from msgspec import Struct, field
 
 from cluster.machine.model import Attempt, JobSpec
@@ -82,6 +85,16 @@ class Job(Struct, gc=False):
     started_ms: int = 0
     timer: Timer | None = None
     extra: JobExtra | None = None
+
+    # As a `JobEntry`, a row stands for one job.
+    live: ClassVar[int] = 1
+
+    @property
+    def end(self) -> int:
+        return self.id + 1
+
+    def ids(self) -> Iterator[int]:
+        return iter((self.id,))
 
 
 def new_row(job: Job) -> Job:

@@ -10,11 +10,17 @@ from itertools import chain
 
 from sortedcontainers import SortedDict
 
-from cluster.machine.jobs.lifecycle import RUNNING
+from cluster.machine.jobs.lifecycle import RUNNING, SCHEDULED
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.pages import PAGE_BITS, Apart, Pages
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.slices import Slice
+from cluster.machine.time.wheel import DUE, Timers
+
+# One or more live jobs that differ only in id and payload. Code outside this package may use `id`,
+# `end`, `ids()`, `live` (the number of jobs), `kind`, `state`, `attempt`, `failures`, `created_ms`,
+# `run_at_ms` and `extra`.
+JobEntry = Job | Block
 
 
 class JobTable(Mapping[int, Job]):
@@ -58,7 +64,8 @@ class JobTable(Mapping[int, Job]):
         return block.look(job_id)
 
     def row(self, job_id: int) -> Job | None:
-        """Return a job's own row, or None if the job is in a block or is not live."""
+        """Return a job's own row, or None. Every live job that has ever started or was returned by
+        `own_all` has a row. For other jobs, the answer depends on the fast paths: use `find`."""
         page = self.apart.pages.get(job_id >> PAGE_BITS)
         if page is not None and job_id in page:
             job = page[job_id]
@@ -68,8 +75,8 @@ class JobTable(Mapping[int, Job]):
             return self.apart.get(job_id)
         return row
 
-    def find(self, job_id: int) -> Job | Block | None:
-        """Return a job's row or the block that contains it, or None."""
+    def find(self, job_id: int) -> JobEntry | None:
+        """Return the entry that contains a job, or None if the job is not live."""
         row = self.rows.page_of(job_id).get(job_id)
         return row or self.block_of(job_id) or self.row(job_id)
 
@@ -106,6 +113,18 @@ class JobTable(Mapping[int, Job]):
     def all_rows(self) -> Iterator[Job]:
         return chain(self.rows.values(), self.apart.values())
 
+    def entries(self) -> Iterator[JobEntry]:
+        """Iterate over all live jobs, without creating a row for each waiting job."""
+        return chain(self.all_rows(), self.blocks.values())
+
+    def due_in_bulk(self, members: Iterable[object]) -> Iterator[Block]:
+        """Iterate over the members of a `BLOCK_DUE` timer that still have jobs."""
+        return filter(None, map(self.blocks.get, members))
+
+    def started_together(self, runs: Iterable[range], worker_id: int) -> list[Slice] | None:
+        """Return these jobs as columns, if they are all still running unchanged on this worker."""
+        return self.apart.together(runs, worker_id)
+
     def oldest_id(self) -> int | None:
         """The lowest id of a live job."""
         homes = (self.rows.by_number, self.apart.by_number)
@@ -123,8 +142,7 @@ class JobTable(Mapping[int, Job]):
         return block if block.holds(job_id) else None
 
     def holds_all(self, job_ids: range) -> bool:
-        """Whether all of these jobs are in blocks. May be False although they are, if a block has
-        lost some of its jobs."""
+        """Return True if a quick check shows that all these jobs are live. False means unknown."""
         at = job_ids.start
         while at < job_ids.stop:
             block = self.block_of(at)
@@ -147,11 +165,14 @@ class JobTable(Mapping[int, Job]):
         """Add a new job, whose id must be higher than all others."""
         self.rows.put(job)
 
+    def add_all(self, ids: range, rows: list[Job]) -> None:
+        self.rows.put_run(ids, rows)
+
     def add_block(self, block: Block) -> None:
         self.blocks[block.id] = block
         self.in_blocks += block.live
 
-    def put_apart(self, job: Job) -> None:
+    def add_restored(self, job: Job) -> None:
         """Add the row of a replayed or restored job."""
         self.apart.put(job)
 
@@ -159,16 +180,41 @@ class JobTable(Mapping[int, Job]):
         """Replace a job's row with a new one."""
         self.home_of(job.id).put(job)
 
-    def take_out(self, block: Block, ids: Sequence[int], rows: list[Job] | Slice | None) -> None:
+    def take_out(
+        self, block: Block, ids: Sequence[int], rows: list[Job] | Slice | None, timers: Timers
+    ) -> None:
         """Move jobs that have left a block into `apart`, or out of the table if `rows` is None. An
-        empty block is removed, and the caller must release its timer."""
+        empty block is removed, and releases its timer."""
         self.in_blocks -= len(ids)
         if not block.live:
             del self.blocks[block.id]
+            timers.release(block)
         if isinstance(rows, Slice):
             self.apart.put_slice(rows)
         elif rows is not None:
             self.apart.put_run(ids, rows)
+
+    def own_all(self, job_ids: Sequence[int], timers: Timers) -> list[Job | None]:
+        """Return the rows of these jobs for modification, with None for a job that is not live. A
+        job in a block gets its own row first."""
+        if job_ids and job_ids[0] > job_ids[-1]:  # jobs leave a block in runs of ascending ids
+            return self.own_all(job_ids[::-1], timers)[::-1]
+        rows: list[Job | None] = []
+        while (at := len(rows)) < len(job_ids):
+            job = self.row(job_ids[at])
+            block = self.block_of(job_ids[at]) if job is None else None
+            if block is None:
+                rows.append(job)
+                continue
+            ids = block.run(job_ids, at)
+            own = block.leave(ids)
+            self.take_out(block, ids, own, timers)
+            if block.state == SCHEDULED:
+                timer = timers.add(block.run_at_ms, DUE, ids)
+                for row in own:
+                    row.timer = timer
+            rows += own
+        return rows
 
     def remove(self, job_id: int) -> None:
         if not self.apart.take(job_id):
@@ -181,3 +227,8 @@ class JobTable(Mapping[int, Job]):
         self.apart.clear_slowly()
         while self.blocks:
             self.blocks.popitem()
+
+
+def single_jobs(entries: Iterable[JobEntry]) -> list[Job]:
+    """Return the entries that are rows. Only such a job can have earlier attempts or locks."""
+    return [entry for entry in entries if isinstance(entry, Job)]

@@ -1,0 +1,274 @@
+"""Writes the live jobs to the snapshot sections `blocks` and `jobs`, and loads them again."""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
+from operator import le, lt
+from typing import Any
+
+from cluster.machine.base.snapshot_records import lists_by_weight
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.blocks import Block, BlockEntry
+from cluster.machine.jobs.storage.columns import (
+    Column,
+    JobColumns,
+    at,
+    job_columns,
+    job_extra,
+    job_rows,
+    spread,
+    weight,
+)
+from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
+from cluster.machine.jobs.storage.slices import Ends
+from cluster.machine.jobs.storage.table import JobTable
+from cluster.machine.state import State
+from cluster.machine.time.wheel import BLOCK_DUE, DEADLINE, DUE, EXPIRE, OVERDUE, STOP, Timers
+
+LIVE_STATES = frozenset(state for state in lifecycle.STATUS if not lifecycle.is_finished(state))
+IS_NATIVE = struct.pack("=I", 1) == struct.pack("<I", 1) and array("I").itemsize == 4
+
+
+def job_sections(jobs: JobTable, specs: dict[int, int]) -> dict[str, Iterable[object]]:
+    """Return the records of both sections. `specs` maps the `id()` of a spec to its position."""
+    return {
+        "blocks": (
+            [block_entry(block, specs[id(block.kind)]) for block in some]
+            for some in lists_by_weight(jobs.blocks.values(), _block_weight)
+        ),
+        "jobs": (
+            job_columns(some, [specs[id(job.kind)] for job in some], rows is jobs.apart)
+            for rows in (jobs.rows, jobs.apart)
+            for some in lists_by_weight(rows.values(), weight)
+        ),
+    }
+
+
+def _block_weight(some: Sequence[Block]) -> int:
+    return sum([len(block.payloads) + 5 * len(block.ends) for block in some])
+
+
+def block_entry(block: Block, spec: int) -> BlockEntry:
+    blob, ends = block.packed_columns()
+    extra = block.extra if block.extra is not None else NO_EXTRA
+    return BlockEntry(
+        block.id, spec, blob, _ends_entry(ends), bytes(block.gone or b""), block.state,
+        block.created_ms, block.run_at_ms, extra.expires_at_ms, extra.deadline_ms,
+    )  # fmt: skip
+
+
+NO_EXTRA = JobExtra()
+
+
+def _ends_entry(ends: Ends) -> int | bytes:
+    if isinstance(ends, range):
+        return ends.step
+    return ends.tobytes() if IS_NATIVE else struct.pack(f"<{len(ends)}I", *ends)
+
+
+def _ends_of(entry: BlockEntry) -> Ends:
+    data, size = entry.ends, len(entry.payloads)
+    if isinstance(data, int):
+        if data <= 0:
+            raise ValueError("it has a block whose payloads do not fit their offsets")
+        return range(0, size + 1, data)
+    if len(data) % 4:
+        raise ValueError("it has a block whose payloads do not fit their offsets")
+    return array("I", data if IS_NATIVE else struct.unpack(f"<{len(data) // 4}I", data))
+
+
+def block_of(entry: BlockEntry, kind: SpecRow, next_id: int) -> Block:
+    """Rebuild a block from its snapshot entry. Raises ValueError if the entry is inconsistent."""
+    if entry.state not in (lifecycle.READY, lifecycle.SCHEDULED):
+        raise ValueError(f"it has a block in state {entry.state}")
+    ends = _ends_of(entry)
+    count, live = len(ends) - 1, len(ends) - 1
+    if entry.gone:
+        live = entry.gone.count(0)
+        if len(entry.gone) != count or live + entry.gone.count(1) != count:
+            raise ValueError("it has a block with an invalid map of removed jobs")
+    if live <= 0 or ends[0] or ends[-1] != len(entry.payloads) or not _grows(ends):
+        raise ValueError("it has a block whose payloads do not fit their offsets")
+    if entry.id <= 0 or entry.id + count > next_id:
+        raise ValueError("it has a block of jobs that were never created")
+    gone = bytearray(entry.gone) if entry.gone else None
+    return Block(
+        entry.id, kind, entry.payloads, ends, entry.state, entry.created_ms, entry.run_at_ms,
+        live, live, gone,
+    )  # fmt: skip
+
+
+def bound(block: Block, entry: BlockEntry, timers: Timers) -> None:
+    """Restore the expiry and deadline timers of a block's jobs."""
+    if not entry.expires_at_ms and not entry.deadline_ms:
+        return
+    extra = block.extra = JobExtra()
+    extra.expires_at_ms, extra.deadline_ms = entry.expires_at_ms, entry.deadline_ms
+    if entry.expires_at_ms:
+        extra.expire_timer = timers.add_for_entry(entry.expires_at_ms, EXPIRE, block)
+    if entry.deadline_ms:
+        extra.deadline_timer = timers.add_for_entry(entry.deadline_ms, DEADLINE, block)
+
+
+def _grows(ends: Ends) -> bool:
+    return isinstance(ends, range) or all(map(le, ends, ends[1:]))
+
+
+class JobLoader:
+    """Loads the live jobs. Pass it the records of its `sections`, then call `check` and
+    `arm_timers`. `specs` must be complete before the first record."""
+
+    def __init__(self, state: State, specs: list[SpecRow]) -> None:
+        self._state = state
+        self._specs = specs
+        self._waiting: dict[int, dict[int, list[Any]]] = {
+            kind: {} for kind in (BLOCK_DUE, DUE, OVERDUE, EXPIRE, DEADLINE, STOP)
+        }
+        self._last_id = self._last_row_id = 0
+        self.sections: dict[str, Callable[[Any], None]] = {
+            "blocks": self._blocks,
+            "jobs": self._jobs,
+        }
+
+    def _blocks(self, entries: list[BlockEntry]) -> None:
+        state = self._state
+        table = state.tables.jobs
+        for entry in entries:
+            block = block_of(entry, at(self._specs, entry.spec), state.next_job_id)
+            if entry.id <= self._last_id:
+                raise ValueError("it has blocks that overlap")
+            self._last_id = block.end - 1
+            table.add_block(block)
+            block.kind.jobs += block.live
+            state.tables.count_kind(block.kind, block.state, block.live)
+            bound(block, entry, state.timers)
+            if block.state == lifecycle.SCHEDULED:
+                self._wait(BLOCK_DUE, block.run_at_ms).append(block.id)
+
+    def _jobs(self, columns: JobColumns) -> None:
+        table = self._state.tables.jobs
+        expected = len(table) + len(columns.ids)
+        kinds = self._kinds(columns.specs, len(columns.ids))
+        rows = job_rows(columns, kinds)
+        self._put(columns, rows)
+        if len(table) != expected or max(columns.ids, default=0) >= self._state.next_job_id:
+            raise ValueError("it has a job twice or one that was never created")
+        self._count(columns)
+        self._wait_columns(columns)
+        self._add_extras(columns, rows)
+
+    def _kinds(self, specs: Column, count: int) -> Iterable[SpecRow]:
+        if isinstance(specs, int):
+            return [at(self._specs, specs)] * count
+        if min(specs, default=0) < 0:
+            raise ValueError("it has a job without a spec")
+        return list(map(self._specs.__getitem__, specs))
+
+    def _put(self, columns: JobColumns, rows: list[Job]) -> None:
+        """Insert job rows. Their ids must ascend, unless they belong to the unordered table
+        `apart`."""
+        ids, table = columns.ids, self._state.tables.jobs
+        if columns.apart:
+            table.apart.put_all(ids, rows)
+        elif ids[0] > self._last_row_id and all(map(lt, ids, islice(ids, 1, None))):
+            self._last_row_id = ids[-1]
+            table.rows.put_all(ids, rows)
+        else:
+            raise ValueError("it has jobs out of order")
+
+    def _count(self, columns: JobColumns) -> None:
+        """Add the rows to the counts of their specs and queues."""
+        count, specs, states = len(columns.ids), columns.specs, columns.states
+        moments: Iterable[tuple[tuple[int, int], int]]
+        if isinstance(specs, int) and isinstance(states, int):
+            moments = [((specs, states), count)]
+        else:
+            pairs = zip(spread(specs, count), spread(states, count), strict=False)
+            moments = Counter(pairs).items()
+        for (spec, state), jobs in moments:
+            if state not in LIVE_STATES:
+                raise ValueError(f"it has live jobs in state {state}")
+            kind = self._specs[spec]
+            kind.jobs += jobs
+            self._state.tables.count_kind(kind, state, jobs)
+
+    def _wait_columns(self, columns: JobColumns) -> None:
+        timers, states, ids = columns.timers, columns.states, columns.ids
+        if isinstance(timers, int) and isinstance(states, int):
+            if timers:
+                self._wait(_timer_kind(states), timers).extend(ids)
+            return
+        count = len(ids)
+        overdue, due = self._waiting[OVERDUE], self._waiting[DUE]
+        for job_id, due_ms, state in zip(
+            ids, spread(timers, count), spread(states, count), strict=False
+        ):
+            if due_ms:
+                moments = overdue if state == lifecycle.RUNNING else due
+                members = moments.get(due_ms)
+                if members is None:
+                    moments[due_ms] = [job_id]
+                else:
+                    members.append(job_id)
+
+    def _wait(self, kind: int, due_ms: int) -> list[Any]:
+        return self._waiting[kind].setdefault(due_ms, [])
+
+    def _add_extras(self, columns: JobColumns, rows: list[Job]) -> None:
+        for position, extra in zip(columns.extra_at, columns.extras, strict=True):
+            job = at(rows, position)
+            job.extra = job_extra(extra)
+            if extra.expire_timer:
+                self._wait(EXPIRE, extra.expires_at_ms).append(job.id)
+            if extra.deadline_timer:
+                self._wait(DEADLINE, extra.deadline_ms).append(job.id)
+            if extra.stop_by_ms:
+                self._wait(STOP, extra.stop_by_ms).append(job.id)
+            if extra.schedule_id:
+                self._state.tables.add_run(extra.schedule_id, job.id)
+
+    def check(self) -> None:
+        """Check that no job has two rows, or both a row and a place in a block."""
+        jobs = self._state.tables.jobs
+        if not jobs.rows.is_disjoint(jobs.apart):
+            raise ValueError("snapshot has a job twice")
+        for ids in (list(jobs.rows), sorted(jobs.apart)):
+            for block in jobs.blocks.values():
+                inside = ids[bisect_left(ids, block.id) : bisect_left(ids, block.end)]
+                if any(map(block.holds, inside)):
+                    raise ValueError("snapshot has a row of a job in a block")
+
+    def arm_timers(self) -> None:
+        jobs, add = self._state.tables.jobs, self._state.timers.add
+        for kind in (DUE, OVERDUE):
+            for due_ms, members in self._waiting[kind].items():
+                timer = add(due_ms, kind, members)
+                for job_id in members:
+                    _row(jobs, job_id).timer = timer
+        for due_ms, members in self._waiting[BLOCK_DUE].items():
+            timer = add(due_ms, BLOCK_DUE, members)
+            for block_id in members:
+                jobs.blocks[block_id].timer = timer
+        for kind, field in (
+            (EXPIRE, "expire_timer"), (DEADLINE, "deadline_timer"), (STOP, "stop_timer")
+        ):  # fmt: skip
+            for due_ms, members in self._waiting[kind].items():
+                timer = add(due_ms, kind, members)
+                for job_id in members:
+                    setattr(_row(jobs, job_id).extra, field, timer)
+
+
+def _row(jobs: JobTable, job_id: int) -> Job:
+    row = jobs.row(job_id)
+    if row is None:
+        raise KeyError(job_id)
+    return row
+
+
+def _timer_kind(state: int) -> int:
+    return OVERDUE if state == lifecycle.RUNNING else DUE
