@@ -384,6 +384,7 @@ ROWS: Rows = {
     ),
     "DELETE /v1/alerts/{name}": PLAIN,
     "GET /v1/incidents": _gets("limit=500"),
+    "POST /v1/incidents/{incident_id}/acknowledge": PLAIN,
     "GET /v1/channels": PLAIN,
     "PUT /v1/channels/{name}": _bodies(
         Body("a long address", {"kind": "slack", "url": "http://127.0.0.1:9/" + "x" * 1_900})

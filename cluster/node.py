@@ -256,7 +256,9 @@ class Node:
                 self.step_pruner,
                 ReleaseWatch(raft, proposer, clock, ready, settings.release_wait_seconds),
                 self.upgrades,
-                *alert_duties(settings, raft, proposer, clock, registry, self.polls, ready),
+                *alert_duties(
+                    settings, raft, proposer, clock, registry, self.polls, ready, self.history
+                ),
             ],
             self._on_give_up,
         )

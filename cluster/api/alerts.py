@@ -1,4 +1,4 @@
-"""/v1/alerts and /v1/incidents: the routes that manage alert rules and list when they fired."""
+"""/v1/alerts and /v1/incidents: the routes that manage alert rules and acknowledge incidents."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.actors.alerts.incident_commands import ends
+from cluster.actors.alerts.incident_commands import acknowledgement, ends
 from cluster.actors.alerts.measures import RUN_FAILED
 from cluster.actors.alerts.rules import EACH, SCOPES, WATCHES, Watch, told_scope
 from cluster.actors.services import Services
@@ -17,22 +17,31 @@ from cluster.api.access.tenants import own, shown
 from cluster.api.access.usage import require_below_count_limit
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.intake import ms
-from cluster.api.jobs.lookup import cursor_of, place_in
+from cluster.api.jobs.lookup import cursor_of, job_id_of, place_in
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.models import PageQuery
 from cluster.api.pagination import in_slices
 from cluster.api.render import seconds_or_none, time_field
-from cluster.api.routing import Call, Query, Routes
+from cluster.api.routing import Call, Empty, Query, Routes
 from cluster.machine import views
 from cluster.machine.alerts.channels import channels
-from cluster.machine.alerts.table import Alert, Incident, SetAlert, alerts, incidents
+from cluster.machine.alerts.table import (
+    Alert,
+    Incident,
+    SetAlert,
+    SetEscalatingAlert,
+    alerts,
+    escalations,
+    incidents,
+    responses,
+)
 from cluster.machine.checkins import NOUN as CHECKIN
 from cluster.machine.checkins import checkins
-from cluster.machine.levels import HOLDS
+from cluster.machine.levels import HOLDS, ISOLATION
 from cluster.projections.outcomes import TENANT_TASK
 from quorate.wire import alerts as wire
-from quorate.wire.alerts import AlertView, IncidentView
+from quorate.wire.alerts import AlertView, EscalationView, IncidentView
 from quorate.wire.base import Items, Page
 from quorate.wire.cross_field_rules import GIVEN, NULL, Rule, Rules, Schema, with_fields
 from quorate.wire.parsing.job_fields import Label
@@ -68,7 +77,8 @@ class AlertRequest(wire.AlertRequest, forbid_unknown_fields=True):
     RULES = Rules(Rule(lambda _: None, lambda _: {"anyOf": WATCHED}))
 
 
-def _incident(row: Incident) -> IncidentView:
+def _incident(services: Services, row: Incident) -> IncidentView:
+    response = responses(services.raft.state).of(row.id)
     # The notification jobs belong to the cluster.
     job_ids = () if WHO.get().tenant else row.job_ids
     quotes_output = row.text.startswith(f"{RUN_FAILED}: ")  # the message of a check-in
@@ -76,7 +86,8 @@ def _incident(row: Incident) -> IncidentView:
     return IncidentView(
         str(row.id), shown(row.alert), shown(row.subject) or None, text,
         time_field(row.began_ms), time_field(row.fired_ms), time_field(row.told_ms),
-        time_field(row.over_ms), list(map(str, job_ids)),
+        time_field(row.over_ms), list(map(str, job_ids)), time_field(response.acknowledged_ms),
+        response.acknowledged_by or None, time_field(response.escalated_ms),
     )  # fmt: skip
 
 
@@ -89,7 +100,11 @@ def _open(services: Services) -> dict[str, list[Incident]]:
     return found
 
 
-def _answer(row: Alert, open_incidents: Sequence[Incident]) -> AlertView:
+def _answer(services: Services, row: Alert, open_incidents: Sequence[Incident]) -> AlertView:
+    found = escalations(services.raft.state).find(row.name)
+    escalation = None
+    if found is not None:
+        escalation = EscalationView(found.after_ms / 1000, list(map(shown, found.notify)))
     subject = shown(row.subject) or None
     queue, task, schedule, checkin = (
         subject if told_scope(row.scope) == each else None for each in SCOPES
@@ -99,7 +114,7 @@ def _answer(row: Alert, open_incidents: Sequence[Incident]) -> AlertView:
         seconds_or_none(row.window_ms), row.for_ms / 1000, row.quiet_ms / 1000,
         list(map(shown, row.notify)), row.note,
         time_field(row.changed_ms), len(open_incidents),
-        list(map(_incident, open_incidents[:OPEN_SHOWN])), checkin,
+        [_incident(services, each) for each in open_incidents[:OPEN_SHOWN]], checkin, escalation,
     )  # fmt: skip
 
 
@@ -116,7 +131,7 @@ async def list_alerts(call: Call[None, Query]) -> Items[AlertView]:
     rows, prefix = list(alerts(call.services.raft.state).rows()), WHO.get().prefix
     open_incidents = _open(call.services)
     own_rows = (row for row in rows if row.name.startswith(prefix))
-    answers = (_answer(row, open_incidents.get(row.name, ())) for row in own_rows)
+    answers = (_answer(call.services, row, open_incidents.get(row.name, ())) for row in own_rows)
     return Items[AlertView](await in_slices(call.services, answers))
 
 
@@ -125,7 +140,7 @@ async def list_alerts(call: Call[None, Query]) -> Items[AlertView]:
 )
 async def get_alert(call: Call[None, Query]) -> AlertView:
     row = _find(call)
-    return _answer(row, _open(call.services).get(row.name, ()))
+    return _answer(call.services, row, _open(call.services).get(row.name, ()))
 
 
 @routes.add(
@@ -137,15 +152,17 @@ async def get_alert(call: Call[None, Query]) -> AlertView:
     problems=("feature_level", "quota_exceeded"),
 )
 async def put_alert(call: Call[AlertRequest, Query]) -> AlertView:
-    """An alert notifies its channels when it fires, once a day while it lasts, and when it ends."""
+    """An alert notifies its channels when it fires, once a day while it lasts, and when it ends.
+    With `escalation`, it notifies further channels if nobody acknowledges an incident in time."""
     state, name = call.services.raft.state, own(call.path("name"))
     row = _row(call.services, name, call.body)
     require_below_count_limit("alerts", name, alerts(state).by_name)
     old: Alert | None = alerts(state).by_name.get(name)
     if old is not None and (old.scope, old.subject) == (row.scope, row.subject):
         row = replace(row, succeeded_ms=old.succeeded_ms)
-    await propose(call.services, SetAlert(name, row))
-    return _answer(alerts(state).by_name.get(name) or row, _open(call.services).get(name, ()))
+    await propose(call.services, _command(call.services, row, call.body.escalation))
+    stored = alerts(state).by_name.get(name) or row
+    return _answer(call.services, stored, _open(call.services).get(name, ()))
 
 
 @routes.add(
@@ -173,7 +190,45 @@ async def list_incidents(call: Call[None, PageQuery]) -> Page[IncidentView]:
         if (before is None or row.id < before) and row.alert.startswith(prefix)
     ]
     more = cursor_of(b"i%d" % rows[limit - 1].id) if len(rows) > limit else None
-    return Page[IncidentView](list(map(_incident, rows[:limit])), more)
+    return Page[IncidentView]([_incident(call.services, row) for row in rows[:limit]], more)
+
+
+@routes.add(
+    "POST",
+    "/v1/incidents/{incident_id}/acknowledge",
+    "Acknowledge an incident, which stops its reminders and its escalation",
+    need=OPERATE_TENANT,
+    problems=("unknown_incident", "conflict", "feature_level"),
+)
+async def acknowledge_incident(call: Call[Empty, Query]) -> IncidentView:
+    """Incidents that were announced in the same message are acknowledged together. Repeating the
+    request changes nothing, and the response names who acknowledged first."""
+    services = call.services
+    require_level(services.raft.feature_level, ISOLATION, "acknowledging an incident needs")
+    row = _find_incident(call)
+    if row.fired_ms and not row.over_ms and not _is_acknowledged(services, row):
+        by = WHO.get().label or "somebody without a key"
+        await services.proposer.propose(acknowledgement(services.raft.state, row, by))
+        row = _find_incident(call)
+    if not _is_acknowledged(services, row):
+        why = "is already resolved" if row.over_ms else "has not fired yet"
+        raise ProblemError("conflict", f"incident {row.id} {why}, so it cannot be acknowledged")
+    return _incident(services, row)
+
+
+def _is_acknowledged(services: Services, row: Incident) -> bool:
+    return bool(responses(services.raft.state).of(row.id).acknowledged_ms)
+
+
+def _find_incident(call: Call[Any, Any]) -> Incident:
+    text = call.path("incident_id")
+    row = incidents(call.services.raft.state).by_id.get(job_id_of(text) or 0)
+    if row is None or not row.alert.startswith(WHO.get().prefix):
+        raise ProblemError(
+            "unknown_incident",
+            f"no incident has the id {text:.40}; `quorate alerts incidents` lists the ids",
+        )
+    return row
 
 
 # -- what a request says -------------------------------------------------------------------------
@@ -184,24 +239,43 @@ def _row(services: Services, name: str, request: AlertRequest) -> Alert:
     watch = WATCHES[request.watch]
     if request.watch == "checkins":
         require_level(services.raft.feature_level, CHECKIN.level, "alerts on check-ins need")
+    require_level(services.raft.feature_level, watch.level, f"alerts on {request.watch} need")
     if not watch.least <= request.limit <= watch.most:
         raise refuse(
             "/limit", f"the limit for {request.watch} must be {watch.least:g} to {watch.most:g}"
         )
     if request.window_seconds is not None and not watch.window_ms:
+        names = ", ".join(name for name, each in WATCHES.items() if each.window_ms)
         raise refuse(
-            "/window_seconds", f"this field applies only to failure_rate, not to {request.watch}"
+            "/window_seconds", f"this field applies only to {names}, not to {request.watch}"
         )
     scope, subject = _subject(services, watch, request)
-    known = channels(services.raft.state).by_name
-    for place, channel in enumerate(request.notify):
-        if own(channel) not in known:
-            raise refuse(f"/notify/{place}", f"there is no channel {channel!r}: create it first")
+    notify = _channels(services, request.notify, "/notify")
     window_ms = watch.window_ms if request.window_seconds is None else ms(request.window_seconds)
     return Alert(
         name, request.watch, request.limit, scope, subject, window_ms, ms(request.for_seconds),
-        ms(request.quiet_seconds), tuple(dict.fromkeys(map(own, request.notify))), request.note,
+        ms(request.quiet_seconds), notify, request.note,
     )  # fmt: skip
+
+
+def _command(
+    services: Services, row: Alert, escalation: wire.EscalationRequest | None
+) -> SetAlert | SetEscalatingAlert:
+    """Validates the escalation and builds the command that stores the alert."""
+    if escalation is None:
+        return SetAlert(row.name, row)
+    require_level(services.raft.feature_level, ISOLATION, "alerts with an escalation need")
+    notify = _channels(services, escalation.notify, "/escalation/notify")
+    return SetEscalatingAlert(row.name, row, ms(escalation.after_seconds), notify)
+
+
+def _channels(services: Services, names: Sequence[str], pointer: str) -> tuple[str, ...]:
+    """Returns the stored names of these channels. Raises ProblemError if one does not exist."""
+    known = channels(services.raft.state).by_name
+    for place, channel in enumerate(names):
+        if own(channel) not in known:
+            raise refuse(f"{pointer}/{place}", f"there is no channel {channel!r}: create it first")
+    return tuple(dict.fromkeys(map(own, names)))
 
 
 def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[str, str]:
@@ -236,7 +310,7 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
     elif scope == "checkin" and checkins(services.raft.state).find(own(subject)) is None:
         raise refuse("/checkin", f"there is no check-in {subject!r}")
     if scope == "task" and WHO.get().tenant:
-        if request.watch == "workers":
+        if request.watch in ("workers", "workers_lost"):
             raise refuse("/task", "workers are counted for all tenants together: watch a queue")
         require_level(services.raft.feature_level, HOLDS, "alerts on tasks of one tenant need")
         scope = TENANT_TASK

@@ -24,9 +24,10 @@ from cluster.api.render import time_field, time_text
 from cluster.api.routing import Call, Empty, Query, Routes
 from cluster.machine import views
 from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
-from cluster.machine.alerts.table import Alert, Incident, alerts
+from cluster.machine.alerts.table import Alert, Escalation, Incident, alerts, escalations
 from cluster.machine.levels import HOLDS
 from cluster.machine.queues import MESSAGES, Kind
+from cluster.machine.state import State
 from quorate.wire.base import Items
 from quorate.wire.channels import HTTP, SMTP, ChannelRequest, ChannelView, DeliveryView
 from quorate.wire.parsing.job_fields import Label
@@ -83,7 +84,7 @@ def channel_warnings(services: Services) -> list[str]:
     if len(broken) > WARNINGS_MAX:
         warnings.append(f"alerts have also not reached {len(broken) - WARNINGS_MAX} other channels")
     if services.raft.feature_level >= HOLDS:  # Lower levels do not record deliveries.
-        used = {name for alert in alerts(state).rows() for name in alert.notify}
+        used = {name for user in _users(state) for name in user.notify}
         new = [shown(row.name) for row in rows if not row.tried_ms and row.name in used]
         if new:
             more = f", and {len(new) - WARNINGS_MAX} others" if len(new) > WARNINGS_MAX else ""
@@ -174,7 +175,7 @@ def _check_secret(request: ChannelRequest) -> None:
 )
 async def delete_channel(call: Call[None, Query]) -> None:
     name = _find(call).name
-    users = [row.name for row in alerts(call.services.raft.state).rows() if name in row.notify]
+    users = [row.name for row in _users(call.services.raft.state) if name in row.notify]
     if users:
         raise ProblemError(
             "in_use", f"the alert {shown(users[0])!r} uses this channel: change that alert first"
@@ -211,3 +212,8 @@ async def test_channel(call: Call[Empty, Query]) -> DeliveryView:
     if services.raft.feature_level >= HOLDS:
         await propose(services, delivery_note(row, "" if answer.delivered else answer.detail))
     return answer
+
+
+def _users(state: State) -> list[Alert | Escalation]:
+    """Returns everything that names channels. An escalation has the name of its alert."""
+    return [*alerts(state).rows(), *escalations(state).rows()]

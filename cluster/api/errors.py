@@ -84,6 +84,7 @@ KINDS: dict[str, Kind] = {
     "unknown_member": Kind(404, "No such member"),
     "unknown_sign_on": Kind(404, "No such sign-on provider"),
     "unknown_alert": Kind(404, "No such alert"),
+    "unknown_incident": Kind(404, "No such incident"),
     "unknown_channel": Kind(404, "No such channel"),
     "unknown_rule": Kind(404, "No such rule"),
     "unknown_hook": Kind(404, "No such hook"),

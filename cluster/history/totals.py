@@ -377,14 +377,16 @@ class Stored(NamedTuple):
         return zip(_decode_names(self.names), _decode_all(head + self.numbers), strict=True)
 
 
-def stored(db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str) -> list[Stored]:
-    """Returns the buckets that overlap the time since `since_ms`. The query returns one row per
-    bucket, because sqlite3 releases the GIL for each row and is slow to regain it."""
+def stored(
+    db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str, before_ms: int = 1 << 62
+) -> list[Stored]:
+    """Returns the buckets that overlap the time from `since_ms` to `before_ms`. The query returns
+    one row per bucket, because sqlite3 releases the GIL for each row and is slow to regain it."""
     steps = db.execute(
         "SELECT start_ms, count(*), json_group_array(json_array(queue, name, status)),"
         " CAST(group_concat(numbers, '') AS BLOB) FROM total"
-        " WHERE span_ms = ? AND start_ms > ? AND kind = ? GROUP BY start_ms",
-        (span_ms, since_ms - span_ms, kind),
+        " WHERE span_ms = ? AND start_ms > ? AND start_ms < ? AND kind = ? GROUP BY start_ms",
+        (span_ms, since_ms - span_ms, before_ms, kind),
     )
     return [Stored(*step) for step in steps]
 

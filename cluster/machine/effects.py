@@ -22,7 +22,7 @@ from cluster.machine.jobs.lifecycle import COMPLETED
 from cluster.machine.jobs.links.requests import Needs
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.limits.table import Limit, Subject
-from cluster.machine.model import ScheduleEvent
+from cluster.machine.model import ScheduleEvent, WorkerSpec
 from cluster.machine.queues import Control
 from cluster.machine.tables import Job, JobEntry, SpecRow
 from cluster.machine.workers.prices import Spent, Use
@@ -45,6 +45,14 @@ class Finished(Struct, frozen=True, gc=False):
     spent: Spent | None = None  # None: the workers have no price
     uses: tuple[Use, ...] = ()
     is_repeat: bool = False  # this end was reported before, so totals must not count it again
+
+
+class Departure(NamedTuple):
+    """Reports that a worker has left. `is_lost` is False after a clean shutdown."""
+
+    spec: WorkerSpec
+    registered_ms: int
+    is_lost: bool
 
 
 class Began(RunList[Job]):
@@ -140,6 +148,7 @@ class Effects(Struct, gc=False):
     has_replays: bool = False  # a dead letter was replayed, so a job may end twice in this entry
     # Dead letters whose replay was undone, each with the length of `jobs_finished` at that time.
     jobs_dead_again: Sequence[tuple[int, Finished]] = ()
+    workers_departed: list[Departure] | None = None  # the details of `workers_left`
 
 
 KINDS = Effects.__struct_fields__

@@ -1,4 +1,4 @@
-"""Counts recent job successes and failures by queue and task, while any alert is defined.
+"""Counts recent job outcomes by queue and task, and lost workers, while any alert is defined.
 
 Every node counts, so a new leader already has the data.
 """
@@ -7,14 +7,16 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator
+from operator import add
 
-from cluster.machine.effects import Effects
+from cluster.machine.effects import Departure, Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 
 MINUTE_MS = 60_000
 MINUTES = 60  # the longest window of an alert
 STREAKS_KEPT = 8  # past failure streaks kept per subject; a streak replaces earlier shorter ones
+DEPARTURES_MAX = 20_000  # of workers; the oldest are evicted
 SUBJECTS_MAX = 10_000  # the least recently updated subjects are evicted
 
 Subject = tuple[str, str]  # "queue" or "task" and its name; ("", "") means all jobs
@@ -29,6 +31,13 @@ def ended_by_task(effects: Effects) -> Counter[tuple[tuple[str, str], int]]:
     return counted
 
 
+def subjects_of(queue: str, task: str) -> list[Subject]:
+    """Returns the subjects towards which a job of this queue and task counts."""
+    subjects = [("", ""), ("queue", queue), ("task", task)]
+    tenant, dot, _ = queue.partition(".")
+    return [*subjects, (TENANT_TASK, f"{tenant}.{task}")] if dot else subjects
+
+
 class Record:
     """Recent outcomes for one queue or task. `row` is the current streak of failures.
     `succeeded_ms` is the time of the last success, or 0 if none was seen."""
@@ -38,10 +47,11 @@ class Record:
     def __init__(self) -> None:
         self.row = self.succeeded_ms = 0
         self._rows: deque[tuple[int, int]] = deque(maxlen=STREAKS_KEPT)
-        self._minutes: deque[tuple[int, int, int]] = deque(maxlen=MINUTES)
+        self._minutes: deque[tuple[int, int, int, int]] = deque(maxlen=MINUTES)
 
-    def add(self, now_ms: int, completed: int, failed: int) -> None:
-        """Adds the outcomes of one log entry, ignoring their order within the entry."""
+    def add(self, now_ms: int, completed: int, failed: int, busy_ms: int = 0) -> None:
+        """Adds the outcomes of one log entry, ignoring their order within the entry. `busy_ms` is
+        the total run time of the completed jobs."""
         if completed:
             self._end_streak(now_ms, max(self.row, min(failed, 1)))
             self.row, self.succeeded_ms = 0, now_ms
@@ -49,9 +59,10 @@ class Record:
             self.row += failed
         minute = now_ms // MINUTE_MS
         if self._minutes and self._minutes[-1][0] == minute:
-            _, before, failed_before = self._minutes.pop()
+            _, before, failed_before, busy_before_ms = self._minutes.pop()
+            busy_ms += busy_before_ms
             completed, failed = completed + before, failed + failed_before
-        self._minutes.append((minute, completed, failed))
+        self._minutes.append((minute, completed, failed, busy_ms))
 
     def _end_streak(self, now_ms: int, row: int) -> None:
         if row:
@@ -70,37 +81,56 @@ class Record:
         counted = [each for each in self._minutes if each[0] > first]
         return sum(each[1] for each in counted), sum(each[2] for each in counted)
 
+    def busy_ms_since(self, from_ms: int) -> int:
+        """Returns the total run time of the completed jobs that `since` counts."""
+        first = from_ms // MINUTE_MS
+        return sum(each[3] for each in self._minutes if each[0] > first)
+
 
 class Outcomes:
-    """Maintains a `Record` for each queue and task from the effects of log entries."""
+    """Maintains a `Record` for each queue and task from the effects of log entries. `departures`
+    lists the workers that left within the longest window, each with the time at which it left."""
 
-    feeds_on = ("jobs_finished",)
+    feeds_on = ("jobs_finished", "workers_departed")
 
     def __init__(self, state: Callable[[], State]) -> None:
         self._state = state
         self._records: OrderedDict[Subject, Record] = OrderedDict()
+        self.departures: deque[tuple[int, Departure]] = deque(maxlen=DEPARTURES_MAX)
 
     def feed(self, effects: Effects) -> None:
         state = self._state()
         if not len(state.tables.alerts):
             self._records.clear()
             return
+        if effects.workers_departed:
+            self._add_departures(effects.workers_departed, state.now_ms)
+        lanes: dict[tuple[str, str], list[int]] = {}  # completed, failed, busy_ms
+        for first, count in effects.jobs_finished.alike():
+            job = first.job
+            if job.state == lifecycle.COMPLETED:
+                sums = lanes.setdefault(job.kind.lane, [0, 0, 0])
+                sums[0] += count
+                if 0 < job.started_ms < first.finished_ms:
+                    sums[2] += count * (first.finished_ms - job.started_ms)
+            elif job.state == lifecycle.FAILED:
+                lanes.setdefault(job.kind.lane, [0, 0, 0])[1] += count
         counts: dict[Subject, list[int]] = {}
-        for ((queue, task), ended), count in ended_by_task(effects).items():
-            if ended not in (lifecycle.COMPLETED, lifecycle.FAILED):
-                continue
-            subjects = [("", ""), ("queue", queue), ("task", task)]
-            tenant, dot, _ = queue.partition(".")
-            if dot:
-                subjects.append((TENANT_TASK, f"{tenant}.{task}"))
-            for subject in subjects:
-                counts.setdefault(subject, [0, 0])[ended == lifecycle.FAILED] += count
-        for subject, (completed, failed) in counts.items():
+        for lane, sums in lanes.items():
+            for subject in subjects_of(*lane):
+                counts[subject] = [*map(add, counts[subject], sums)] if subject in counts else sums
+        for subject, (completed, failed, busy_ms) in counts.items():
             record = self._records.setdefault(subject, Record())
-            record.add(state.now_ms, completed, failed)
+            record.add(state.now_ms, completed, failed, busy_ms)
             self._records.move_to_end(subject)
         while len(self._records) > SUBJECTS_MAX:
             self._records.popitem(last=False)
+
+    def _add_departures(self, departed: list[Departure], now_ms: int) -> None:
+        kept = self.departures
+        while kept and not 0 <= now_ms - kept[0][0] <= MINUTES * MINUTE_MS:
+            kept.popleft()
+        kept.extend((now_ms, each) for each in departed)
 
     def find(self, subject: Subject) -> Record:
         """Returns the subject's record, or an empty record if the subject is unknown."""

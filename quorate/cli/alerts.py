@@ -17,7 +17,10 @@ if TYPE_CHECKING:
     from ..clients.client import Client
 
 COLUMNS = ("name", "watch", "limit", "queue", "task", "schedule", "checkin", "notify", "open")
-INCIDENT_COLUMNS = ("alert", "subject", "text", "began_at", "fired_at", "over_at")
+INCIDENT_COLUMNS = (
+    *("id", "alert", "subject", "text", "began_at", "fired_at"),
+    *("acknowledged_by", "escalated_at", "over_at"),
+)
 CHANNEL_COLUMNS = ("name", "kind", "server", "signed", "receivers", "state", "error")
 
 
@@ -25,13 +28,16 @@ def add(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "alerts", COLUMNS, "list the alerts and the number of open incidents of each")
     ask(verbs, "incidents", run_incidents, "list incidents, newest first")
+    description = "acknowledge an incident, which stops its reminders and its escalation"
+    acknowledge = ask(verbs, "acknowledge", run_acknowledge, description)
+    acknowledge.add_argument("id", help="the incident's id, as `quorate alerts incidents` shows it")
     store = ask(verbs, "set", run_set, "create or replace an alert")
     store.add_argument("name")
     store.add_argument("watch", choices=WATCHED)
     store.add_argument(
         "limit",
         type=_limit,
-        help="the threshold at which the alert fires, e.g. 3, 0.05, 5%%, 10min",
+        help="the threshold at which the alert fires, e.g. 3, 0.05, 5%%, 10min, 3x",
     )
     for scope in ("queue", "task", "schedule", "checkin"):
         option(
@@ -52,7 +58,21 @@ def add(verbs: Commands) -> None:
         "--window",
         scope="alert",
         type=seconds,
-        help="the period over which failure_rate is measured (10min)",
+        help="the period for failure_rate, slowdown, failure_spike and workers_lost (10min)",
+    )
+    option(
+        store,
+        "--escalate-to",
+        scope="alert",
+        action="append",
+        help="a channel to notify if nobody acknowledges an incident in time; may be repeated",
+    )
+    option(
+        store,
+        "--escalate-after",
+        scope="alert",
+        type=seconds,
+        help="how long an incident may stay unacknowledged before it escalates, e.g. 15min",
     )
     option(
         store,
@@ -106,8 +126,10 @@ def add_channels(verbs: Commands) -> None:
 
 
 def _limit(text: str) -> float:
-    """Parses a threshold: a number, a percentage or a duration."""
+    """Parses a threshold: a number, a factor, a percentage or a duration."""
     try:
+        if text.endswith("x"):
+            return float(text.removesuffix("x"))
         return float(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
     except ValueError:
         return seconds(text)
@@ -118,14 +140,28 @@ async def run_incidents(client: Client, args: Namespace) -> Shown:
     return rows([view async for view in client.alerts.incidents()], INCIDENT_COLUMNS)
 
 
+async def run_acknowledge(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate alerts acknowledge`."""
+    view = await client.alerts.acknowledge(args.id)
+    return done(
+        f"incident {view.id} of alert {view.alert} is acknowledged by {view.acknowledged_by}",
+        {"id": view.id, "acknowledged_by": view.acknowledged_by},
+    )
+
+
 async def run_set(client: Client, args: Namespace) -> Shown:
     """Runs `quorate alerts set`."""
+    if bool(args.escalate_to) != (args.escalate_after is not None):
+        raise UsageError("give --escalate-to and --escalate-after together")
     view = await client.alerts.set(
         args.name, args.watch, args.limit, queue=args.queue, task=args.task,
         schedule=args.schedule, notify=args.notify or (), window=args.window,
         lasting=getattr(args, "for"), quiet=args.quiet, note=args.note, checkin=args.checkin,
+        escalate_to=args.escalate_to or (), escalate_after=args.escalate_after,
     )  # fmt: skip
     recipients = ", ".join(view.notify) or "nobody, because no --notify was given"
+    if view.escalation is not None:
+        recipients += f"; it escalates to {', '.join(view.escalation.notify)}"
     return done(f"alert {view.name} is stored and notifies {recipients}", {"name": view.name})
 
 

@@ -16,6 +16,9 @@ QUIET_SECONDS = 300.0
 WATCHED = {
     "failures": "the number of most recent jobs that failed in a row",
     "failure_rate": "the fraction of the jobs finished in the window that failed, 0.05 is 5 %",
+    "slowdown": "how many times longer than usual the jobs completed in the window ran",
+    "failure_spike": "how many times more often than usual jobs failed in the window",
+    "workers_lost": "the fraction of the workers that was lost in the window, 0.3 is 30 %",
     "waiting": "jobs that are due and wait",
     "oldest": "seconds for which the oldest due job has waited",
     "workers": "workers that can take such jobs; fires when there are fewer than the limit",
@@ -34,10 +37,31 @@ Watch = Literal[
     "undos",
     "silence",
     "checkins",
+    "slowdown",
+    "failure_spike",
+    "workers_lost",
 ]
 
 Of = Annotated[str, Meta(min_length=1, max_length=200)]
 Pause = Annotated[float, Meta(ge=0, le=30 * 86_400)]
+
+
+class EscalationRequest(Request):
+    """Notifies further channels, once, if nobody acknowledges an incident in time."""
+
+    after_seconds: Annotated[
+        float, Meta(ge=1, le=30 * 86_400, description="The time from firing to escalation.")
+    ]
+    notify: Annotated[
+        list[Label], Meta(min_length=1, max_length=20, description="Names of channels.")
+    ]
+
+
+class EscalationView(Answer):
+    """The channels that are notified if nobody acknowledges an incident within `after_seconds`."""
+
+    after_seconds: float = 0
+    notify: list[str] = []
 
 
 class AlertRequest(Request):
@@ -57,7 +81,10 @@ class AlertRequest(Request):
             Meta(
                 ge=60,
                 le=WINDOW_SECONDS_MAX,
-                description="The window of failure_rate. Default: 600.",
+                description=(
+                    "The window of failure_rate, slowdown, failure_spike and workers_lost. "
+                    "Default: 600."
+                ),
             ),
         ]
         | None
@@ -73,6 +100,7 @@ class AlertRequest(Request):
         str, Meta(max_length=2_000, description="Included in every notification, e.g. what to do.")
     ] = ""
     checkin: Of | None = None
+    escalation: EscalationRequest | None = None
 
 
 class IncidentView(Answer):
@@ -89,6 +117,9 @@ class IncidentView(Answer):
     told_at: Time | None = None
     over_at: Time | None = None
     job_ids: list[str] = []
+    acknowledged_at: Time | None = None
+    acknowledged_by: str | None = None
+    escalated_at: Time | None = None
 
 
 class AlertView(Answer):
@@ -109,3 +140,4 @@ class AlertView(Answer):
     open: int = 0
     incidents: list[IncidentView] = []
     checkin: str | None = None
+    escalation: EscalationView | None = None

@@ -10,7 +10,7 @@ import msgspec
 from cluster.actors.payloads.envelopes import Envelopes, opened
 from cluster.actors.payloads.sealing import _SEALS
 from cluster.machine.alerts.channels import SetChannel
-from cluster.machine.alerts.table import MoveIncident
+from cluster.machine.alerts.table import AcknowledgeIncident, EscalateIncident, MoveIncident
 from cluster.machine.checkins import HearCheckin, PutCheckin
 from cluster.machine.commands import Command
 from cluster.machine.declarations import PutDeclaration
@@ -25,7 +25,8 @@ SAYING = {
     "payload", "payloads", "output", "outputs", "log", "logs", "error_message", "states", "texts",
     "items", "opening",
 }  # fmt: skip
-OF_THE_CLUSTER = {MoveIncident, TellQuestion}  # messages to people
+# Messages to people.
+OF_THE_CLUSTER = {MoveIncident, AcknowledgeIncident, EscalateIncident, TellQuestion}
 SEARCHED = {NoteJobs}  # lists find jobs by these texts
 # Their results are called values, and what templates say content.
 OTHERS = {AdvanceFunctions, AnswerQuestion, StoreTemplate}

@@ -59,6 +59,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/tasks/{name}/breaker": {"open": True},
     "POST /v1/limits/{key}/{value}/breaker": {"open": True},
     "PUT /v1/alerts/{name}": {"watch": "waiting", "limit": 1},
+    "POST /v1/incidents/{incident_id}/acknowledge": {},
     "PUT /v1/channels/{name}": {"kind": "pagerduty", "secret": "x"},
     "POST /v1/channels/{name}/test": {},
     "PUT /v1/secrets/{name}": {"value": "x" * 8},

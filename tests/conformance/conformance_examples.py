@@ -18,6 +18,7 @@ from cluster.api.access.principals import Principal
 from cluster.api.access.rights import ROLES
 from cluster.api.openapi import build_document
 from cluster.api.route_table import TABLE
+from cluster.machine.alerts.table import MoveIncident
 
 Names = dict[str, Any]  # values for the `{placeholders}` of a path and of a body
 Subject = Callable[[Caller], Awaitable[Names]]
@@ -124,6 +125,15 @@ async def question(caller: Caller) -> Names:
     return names | {"question_id": asked["id"], "link": f"{row.id}-{secret}"}
 
 
+async def incident(caller: Caller) -> Names:
+    """A firing incident. The leader would take seconds to open one."""
+    name = (await stored("/v1/alerts/{name}")(caller))["name"]
+    node, alert = caller.site.node, f"{caller.tenant}.{name}".lstrip(".")
+    subject = node.raft.state.tables.alerts.find(alert).subject
+    await node.proposer.propose(MoveIncident(alert, subject, "firing", 0, "it is full"))
+    return {"incident_id": str(node.raft.state.tables.incidents.find(alert, subject).id)}
+
+
 async def job_with_key(caller: Caller) -> Names:
     key = caller.new_name()
     return await pending_job(caller, unique_key=key) | {"unique_key": key}
@@ -213,7 +223,7 @@ def stored(path: str) -> Subject:
 BY_PLACEHOLDER: dict[str, Subject] = {
     "backfill_id": backfill, "job_id": pending_job, "worker_id": worker, "workflow_id": workflow,
     "question_id": question, "link": question, "undo_id": undo_entry, "key_id": access_key,
-    "secret": checkin,
+    "secret": checkin, "incident_id": incident,
 }  # fmt: skip
 
 

@@ -17,6 +17,7 @@ from input_node import Node, Reply, Request
 from input_values import REPEATS
 
 from cluster.api.access.sign_on import COOKIE, _Attempt
+from cluster.machine.alerts.table import MoveIncident
 from cluster.machine.durable.questions import questions
 
 P = {"$param": "p"}
@@ -446,6 +447,13 @@ class Things:
 
     async def alert(self) -> str:
         return await self._put("alerts", EXAMPLES["AlertRequest"][1])
+
+    async def incident(self) -> str:
+        await self._get("alert")
+        fake = self._node.fake
+        *_, alert = fake.raft.state.tables.alerts.rows()
+        await fake.services.proposer.propose(MoveIncident(alert.name, "", "firing", 0, "full"))
+        return str(fake.raft.state.tables.incidents.find(alert.name, "").id)
 
     async def declared_task(self) -> str:
         declared = {"queues": ["default"], "tasks": {"declared": {"max_retries": 9}}}

@@ -258,6 +258,8 @@ UNUSED: dict[str, str] = {
     **dict.fromkeys(("audit_shares", "audit_definitions", "sign_ons", "spending"), NO_WORK),
     "calendars": "Only keys of no tenant write it; test_api_calendars plans schedules by it.",
     "incidents": "Only the leader opens incidents; see test_restored and test_alerts_failover.",
+    "incident_responses": "A row belongs to an incident; see test_escalation.",
+    "alert_escalations": "A row belongs to an alert; see test_escalation.",
     "past_events": "From feature level 12 on it is empty, and `backlogs` has its rows.",
     "relays": "It needs a database; see test_outbox_kills.",
     "stopping": "A row lasts only until a worker has stopped a cancelled job; see test_holding.",

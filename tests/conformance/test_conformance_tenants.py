@@ -116,6 +116,8 @@ NOT_FILLED: dict[str, str] = {
     "relays": "Its limit counts for each tenant by itself.",
     "dead": "The leader prunes it, tenant by tenant; see test_dead_letter_pruner.",
     "incidents": "Only the leader opens incidents; see test_many_alerts.",
+    "incident_responses": "It has no limit of its own: a row belongs to an incident.",
+    "alert_escalations": "It has no limit of its own: a row belongs to an alert.",
     "audit": "Entries that leave it move to `audit_shares`; see test_audit.",
     "audit_shares": "It is the share of each tenant in the audit trail; see test_audit.",
     "audit_definitions": "It annotates the newest entries of the audit trail, and is no record.",

@@ -36,7 +36,15 @@ from cluster.machine.access.secrets import BindSecret, SetSecret
 from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn
 from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
 from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
-from cluster.machine.alerts.table import Alert, MoveIncident, NoteSuccess, SetAlert
+from cluster.machine.alerts.table import (
+    AcknowledgeIncident,
+    Alert,
+    EscalateIncident,
+    MoveIncident,
+    NoteSuccess,
+    SetAlert,
+    SetEscalatingAlert,
+)
 from cluster.machine.audit import trail
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin, Signal
@@ -411,6 +419,11 @@ def _alert(state: State, m: Move) -> c.Command:
     name, subject = "ab"[m.a % 2], "xy"[m.b % 2]
     if m.c > 3:
         row = state.tables.incidents.find(name, subject)
+        if row is not None and row.fired_ms and m.c % 2:
+            group = _group(state, m) if m.d % 3 else None
+            if m.d % 2:
+                return AcknowledgeIncident(name, row.id, "ann", group)
+            return EscalateIncident(row.id, ("b",), group)
         moves = (row.moves if row is not None else 0) + (m.d == 1)
         to = ("firing", "over", "pending", "reminder", "firing", "over")[(m.c + m.d) % 6]
         messages = _group(state, m) if m.d % 2 else None
@@ -423,6 +436,8 @@ def _alert(state: State, m: Move) -> c.Command:
         return NoteSuccess(name, later(state, m.d))
     if m.c == 2:
         return SetChannel(name, Channel(name, "slack", "http://a") if m.d else None)
+    if m.d % 2:
+        return SetEscalatingAlert(name, Alert(name, "waiting", m.d), m.d, ("ab"[m.b % 2],))
     return SetAlert(name, Alert(name, "waiting", m.d, notify=(subject,)) if m.d else None)
 
 

@@ -24,7 +24,15 @@ from cluster.machine.access.secrets import BindSecret, SetSecret
 from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn
 from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
 from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
-from cluster.machine.alerts.table import Alert, MoveIncident, NoteSuccess, SetAlert
+from cluster.machine.alerts.table import (
+    AcknowledgeIncident,
+    Alert,
+    EscalateIncident,
+    MoveIncident,
+    NoteSuccess,
+    SetAlert,
+    SetEscalatingAlert,
+)
 from cluster.machine.audit import trail
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin
 from cluster.machine.cluster_commands import BeginFencedLife
@@ -292,6 +300,9 @@ SAMPLES: list[Command] = [
     ),
     SetChannel("ops", Channel("ops", "email", "smtp://a", "b", "c", ("d",), 5)),
     MoveIncident("night", "report", "firing", 1, "it broke", c.JobGroup(SPEC, [b"x"])),
+    SetEscalatingAlert("night", Alert("night", "waiting", 2.5), 5, ("pager",)),
+    AcknowledgeIncident("night", 2, "ann (k1)", c.JobGroup(SPEC, [b"x"])),
+    EscalateIncident(2, ("pager",), c.JobGroup(SPEC, [b"x"])),
     NoteSuccess("night", 5),
     NoteDelivery("ops", 5, "it was answered 404"),
     PutCheckin(Checkin("backup", "x", PLAN, 1, 2, "why", 3, 4, 5, 6, 7, 8, True, "full")),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cluster.actors.actor import Actor
+from cluster.actors.alerts.baselines import Baselines
 from cluster.actors.alerts.notifier import Notifier
 from cluster.actors.alerts.question_reminders import QuestionNotifier
 from cluster.actors.alerts.sender import MAIL_SECONDS, Sender
@@ -14,6 +15,7 @@ from cluster.actors.workers.polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock
 from cluster.encryption import Encryption
+from cluster.history.archive import History
 from cluster.projections.outcomes import Outcomes
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
@@ -39,13 +41,14 @@ def alert_duties(
     registry: WorkerRegistry,
     polls: PollingWorkers,
     ready: ReadyQueues,
+    history: History,
 ) -> list[Actor]:
     """Return the leader's alert actors, and start counting job outcomes on this node."""
     ended = Outcomes(lambda: raft.state)
     raft.on_effects(lambda effects, _: ended.feed(effects), *ended.feeds_on)
     sender = sender_of(settings, raft, clock, proposer.sealer.data_keys)
     return [
-        AlertWatch(raft, proposer, clock, ready, ended),
+        AlertWatch(raft, proposer, clock, ready, ended, Baselines(history)),
         QuestionNotifier(raft, proposer, clock),
         Notifier(raft, proposer, registry, polls, sender, settings.dashboard_url),
     ]

@@ -13,7 +13,15 @@ from typing import NamedTuple
 import msgspec
 
 from cluster.actors.alerts.measures import NOTIFY, QUEUE
-from cluster.machine.alerts.table import Alert, Incident, Move, MoveIncident
+from cluster.machine.alerts.table import (
+    AcknowledgeIncident,
+    Alert,
+    EscalateIncident,
+    Escalation,
+    Incident,
+    Move,
+    MoveIncident,
+)
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.levels import HOLDS
 from cluster.machine.model import PRIORITY_MIN, JobSpec, RetrySpec
@@ -82,6 +90,25 @@ def ends(state: State, alert: Alert) -> list[MoveIncident]:
         state, [turn for turn in turns if turn.incident and not turn.incident.over_ms]
     )
     return [_move(state, alert, turn, PAGING, "") for turn in told]
+
+
+def acknowledgement(state: State, row: Incident, by: str) -> AcknowledgeIncident:
+    """Build the command that acknowledges an incident and reports that to its channels."""
+    return AcknowledgeIncident(row.alert, row.id, by, _about(state, row, "acknowledged", row.told))
+
+
+def escalation_of(state: State, row: Incident, escalation: Escalation) -> EscalateIncident:
+    """Build the command that escalates an incident."""
+    messages = _about(state, row, "escalated", escalation.notify)
+    return EscalateIncident(row.id, escalation.notify, messages)
+
+
+def _about(state: State, row: Incident, event: str, channels: Sequence[str]) -> JobGroup | None:
+    """Build one notification job for each of these channels that still exists."""
+    about = {"alert": row.alert, "subject": row.subject, "event": event, "text": row.text}
+    names = [name for name in channels if name in state.tables.channels.by_name]
+    payloads = [_encode({"channel": name, **about}) for name in names]
+    return JobGroup(MESSAGE, payloads) if payloads else None
 
 
 def new_key() -> str:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
+from collections.abc import Mapping
 from functools import cached_property
 
+from cluster.actors.alerts.baselines import USUAL_ENDED_MIN, USUAL_RUNS_MIN, Baseline
 from cluster.actors.alerts.rules import Reading
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.payloads.envelopes import MARK
@@ -15,7 +18,7 @@ from cluster.machine.queues import MESSAGES
 from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow
-from cluster.projections.outcomes import Outcomes
+from cluster.projections.outcomes import Outcomes, Subject
 
 QUEUE, NOTIFY = MESSAGES  # The queue and task of notification jobs. See `notifier`.
 RATED_MIN = 10  # With fewer finished jobs, the failure rate is reported as 0.
@@ -40,6 +43,7 @@ class Measures:
         self._now_ms = now_ms
         self._before_ms = before_ms
         self.led_since_ms = -TELL_MS
+        self.baselines: Mapping[Subject, Baseline] | None = None  # None while they are unknown.
 
     def names(self, alert: Alert) -> list[str]:
         """Return the names of all subjects that a wildcard alert could match."""
@@ -111,6 +115,81 @@ class Measures:
         ended = completed + failed
         rate = failed / ended if ended >= RATED_MIN else 0.0
         return Reading(rate, f"{failed} of {ended} jobs failed in {span(alert.window_ms / 1000)}")
+
+    def _slowdown(self, alert: Alert, subject: str) -> Reading | None:
+        if self.baselines is None:
+            return None
+        usual = self.baselines.get((alert.scope, subject), Baseline())
+        if usual.completed < USUAL_RUNS_MIN:
+            return Reading(0, "too few jobs have completed to know the usual run time")
+        record, from_ms = self._ended.find((alert.scope, subject)), self._now_ms - alert.window_ms
+        (completed, _), busy_ms = record.since(from_ms), record.busy_ms_since(from_ms)
+        window = span(alert.window_ms / 1000)
+        if not completed:
+            return Reading(0, f"no job has completed in the last {window}")
+        return Reading(
+            usual.slowdown(completed, busy_ms),
+            f"{_jobs(completed)} in the last {window} ran for {_run_time(busy_ms / completed)} on "
+            f"average; the usual run time is {_run_time(usual.mean_ms)}",
+        )
+
+    def _failure_spike(self, alert: Alert, subject: str) -> Reading | None:
+        if self.baselines is None:
+            return None
+        usual = self.baselines.get((alert.scope, subject), Baseline())
+        if usual.completed + usual.failed < USUAL_ENDED_MIN:
+            return Reading(0, "too few jobs have finished to know the usual failure rate")
+        record = self._ended.find((alert.scope, subject))
+        completed, failed = record.since(self._now_ms - alert.window_ms)
+        return Reading(
+            usual.failure_spike(completed, failed),
+            f"{failed} of {completed + failed} jobs failed in {span(alert.window_ms / 1000)}; "
+            f"usually {usual.failure_rate * 100:.1f} % fail",
+        )
+
+    def _workers_lost(self, alert: Alert, subject: str) -> Reading:
+        """Measure the largest share of the workers of one moment in the window that has been lost
+        since. Replacements therefore do not hide a loss, and a worker that crashes again and again
+        counts once."""
+
+        def is_watched(queues: tuple[str, ...], tasks: tuple[str, ...]) -> bool:
+            if alert.scope == "queue":
+                return (subject in queues or "*" in queues) and tasks != (NOTIFY,)
+            return subject in tasks if alert.scope else tasks != (NOTIFY,)
+
+        from_ms, window = self._now_ms - alert.window_ms, span(alert.window_ms / 1000)
+        gone = [
+            (left_ms, each)
+            for left_ms, each in self._ended.departures
+            if left_ms > from_ms and is_watched(each.spec.queues, each.spec.tasks)
+        ]
+        lost_ms = sorted(left_ms for left_ms, each in gone if each.is_lost)
+        if not lost_ms:
+            return Reading(0, f"no worker was lost in the last {window}")
+        left_ms = sorted(at_ms for at_ms, _ in gone)
+        lost_joined_ms = sorted(each.registered_ms for _, each in gone if each.is_lost)
+        joined_ms = [each.registered_ms for _, each in gone]
+        for offer, times_ms in self._registered_ms.items():
+            joined_ms += times_ms if is_watched(*offer) else ()
+        joined_ms.sort()
+
+        def present(joined: list[int], left: list[int], at_ms: int) -> int:
+            return max(bisect_right(joined, at_ms) - bisect_left(left, at_ms), 1)
+
+        counts = (
+            (present(lost_joined_ms, lost_ms, at_ms), present(joined_ms, left_ms, at_ms))
+            for at_ms in dict.fromkeys(lost_ms)
+        )
+        lost, workers = max(counts, key=lambda count: count[0] / count[1])
+        return Reading(lost / workers, f"lost {lost} of {workers} workers in the last {window}")
+
+    @cached_property
+    def _registered_ms(self) -> dict[tuple[tuple[str, ...], tuple[str, ...]], list[int]]:
+        """The registration times of the current workers, by their queues and tasks."""
+        found: dict[tuple[tuple[str, ...], tuple[str, ...]], list[int]] = {}
+        for row in self._state.tables.workers.values():
+            found.setdefault((row.spec.queues, row.spec.tasks), []).append(row.registered_ms)
+        return found
 
     def _waiting(self, alert: Alert, subject: str) -> Reading:
         if subject:
@@ -232,6 +311,10 @@ def told_of(row: Checkin, now_ms: int) -> str:
 
 def _jobs(count: int) -> str:
     return "1 job" if count == 1 else f"{count} jobs"
+
+
+def _run_time(duration_ms: float) -> str:
+    return f"{duration_ms:.0f} ms" if duration_ms < 10_000 else span(duration_ms / 1000)
 
 
 def span(seconds: float) -> str:

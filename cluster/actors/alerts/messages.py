@@ -14,14 +14,22 @@ from urllib.parse import urlencode
 import msgspec
 
 from cluster.machine.alerts.channels import Channel
-from cluster.machine.alerts.table import Alert, Incident
+from cluster.machine.alerts.table import Alert, Incident, IncidentResponse
 
 PAGERDUTY = "https://events.pagerduty.com/v2/enqueue"
 SECRET_PREFIX = "whsec_"
 BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
 UNREADABLE = "libraries of Standard Webhooks read a secret as base64, and this is none"
 SUMMARY_CHARACTERS_MAX = 1_000
-HEADS = {"firing": "Alert", "reminder": "Still", "over": "Over", "test": "Test"}
+HEADS = {
+    "firing": "Alert",
+    "reminder": "Still",
+    "escalated": "Escalated",
+    "acknowledged": "Acknowledged",
+    "over": "Over",
+    "test": "Test",
+}
+PAGERDUTY_ACTIONS = {"acknowledged": "acknowledge", "over": "resolve"}  # Other events trigger.
 
 _encode = msgspec.json.encode
 
@@ -31,10 +39,11 @@ class Message(NamedTuple):
     duplicates."""
 
     id: str
-    event: str  # firing, reminder, over or test
+    event: str  # a key of HEADS
     alert: Alert
     incident: Incident
     cluster: str  # The base URL of the dashboard or the leader.
+    response: IncidentResponse = IncidentResponse(0)
 
     @property
     def key(self) -> str:
@@ -48,6 +57,8 @@ class Message(NamedTuple):
         times = {
             "firing": incident.fired_ms,
             "reminder": incident.told_ms,
+            "escalated": self.response.escalated_ms,
+            "acknowledged": self.response.acknowledged_ms,
             "over": incident.over_ms,
         }
         return times.get(self.event, 0)
@@ -69,7 +80,8 @@ class Message(NamedTuple):
     @property
     def title(self) -> str:
         about = f" ({self.subject})" if self.subject else ""
-        return f"{HEADS[self.event]}: {self.alert.name}{about}: {self.incident.text}"
+        by = f" by {self.response.acknowledged_by}" if self.event == "acknowledged" else ""
+        return f"{HEADS[self.event]}{by}: {self.alert.name}{about}: {self.incident.text}"
 
     @property
     def kind(self) -> str:
@@ -91,6 +103,7 @@ class Message(NamedTuple):
             "note": alert.note or None,
             "began_at": iso(incident.began_ms),
             "over_at": iso(incident.over_ms) if incident.over_ms else None,
+            "acknowledged_by": self.response.acknowledged_by or None,
             "cluster": self.cluster,
         }
 
@@ -98,6 +111,8 @@ class Message(NamedTuple):
     def text(self) -> str:
         """The message body for people, in several lines."""
         lines = [self.title]
+        if self.event == "escalated":
+            lines.append(f"Nobody has acknowledged incident {self.incident.id}.")
         if self.alert.note:
             lines.append(self.alert.note)
         lines.append(f"since {iso(self.incident.began_ms)}, {self.page}")
@@ -191,7 +206,7 @@ def _slack(channel: Channel, message: Told) -> tuple[str, Any]:
 def _pagerduty(channel: Channel, message: Message) -> tuple[str, Any]:
     event: dict[str, Any] = {
         "routing_key": channel.secret,
-        "event_action": "resolve" if message.event == "over" else "trigger",
+        "event_action": PAGERDUTY_ACTIONS.get(message.event, "trigger"),
         "dedup_key": message.key,
         "client": "Quorate",
         "client_url": message.page,

@@ -30,7 +30,7 @@ from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Ove
 from cluster.actors.workers.polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine.alerts.channels import Channel, NoteDelivery
-from cluster.machine.alerts.table import Alert
+from cluster.machine.alerts.table import Alert, responses
 from cluster.machine.durable.questions import questions
 from cluster.machine.effects import Effects
 from cluster.machine.levels import HOLDS
@@ -271,16 +271,23 @@ class Notifier(Actor):
         prefix = self._tenant_of(channel)
         scope = told_scope(alert.scope)
         alert = replace(alert, name=alert.name.removeprefix(prefix), scope=scope)
+        response = responses(self._raft.state).of(incident.id)
         notification = Message(
             f"msg_{incident.key}_{job.job_id}" if incident.key else f"msg_{job.job_id}",
             payload.event,
             alert,
             replace(incident, subject=incident.subject.removeprefix(prefix)),
             self._page,
+            response,
         )
+        if payload.event == "escalated" and response.acknowledged_ms:
+            return _Delivery(channel, notification, "it was acknowledged before it could be sent")
         # Skip the message if the incident is over, or the receiver would wait for a resolution that
         # was already sent.
         is_late = bool(incident.over_ms) and payload.event != "over"
+        if is_late and payload.event == "escalated" and incident.key:
+            # The message also stands for the incidents that were announced with this one.
+            is_late = not tables.incidents.announced_with(incident)
         return _Delivery(
             channel, notification, "it was over before it could be told" if is_late else ""
         )

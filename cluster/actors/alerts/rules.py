@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from cluster.machine.alerts.table import Alert, Incident, Move
+from cluster.machine.levels import ISOLATION
 from cluster.projections.outcomes import TENANT_TASK
 
 REMINDER_MS = 86_400_000
@@ -22,7 +23,7 @@ class Watch(NamedTuple):
 
     `least` and `most` bound the valid thresholds. If `floor` is set, the alert fires below the
     threshold instead of at or above it. `window_ms` is the default measuring window, or 0 for
-    none.
+    none. `level` is the feature level from which every member can evaluate the metric.
     """
 
     scopes: tuple[str, ...]
@@ -32,12 +33,23 @@ class Watch(NamedTuple):
     window_ms: int = 0
     each: bool = True  # Whether the subject may be the wildcard `*`.
     whole: bool = True  # Whether the subject may be omitted, to watch the whole cluster.
+    level: int = 0
+    needs_baseline: bool = False  # Whether the metric is compared with the history.
 
 
 WATCHES: dict[str, Watch] = {
     "failures": Watch(("schedule", "task", "queue"), 1, 1_000_000, whole=False,
     ),
     "failure_rate": Watch(("task", "queue"), 0.000_001, 1, window_ms=600_000,
+    ),
+    "slowdown": Watch(("task",), 1.1, 1_000_000, window_ms=600_000, whole=False,
+        level=ISOLATION, needs_baseline=True,
+    ),
+    "failure_spike": Watch(("task", "queue"), 1.1, 1_000, window_ms=600_000,
+        level=ISOLATION, needs_baseline=True,
+    ),
+    "workers_lost": Watch(("task", "queue"), 0.000_001, 1, window_ms=600_000, each=False,
+        level=ISOLATION,
     ),
     "waiting": Watch(("queue",), 1),
     "oldest": Watch(("queue",), 1),

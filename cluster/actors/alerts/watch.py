@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import time
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, takewhile
 from typing import Any
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.incident_commands import Turn, moves
+from cluster.actors.alerts.baselines import Baselines
+from cluster.actors.alerts.incident_commands import Turn, escalation_of, moves
 from cluster.actors.alerts.measures import Measures, note_step_ms
 from cluster.actors.alerts.rules import EACH, WATCHES, is_about, is_for_each, is_reached, next_move
 from cluster.actors.dispatch.queues.ready import ReadyQueues
@@ -23,7 +24,7 @@ from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine import views
-from cluster.machine.alerts.table import Alert, NoteSuccess
+from cluster.machine.alerts.table import Alert, Incident, NoteSuccess, escalations, responses
 from cluster.machine.base.tenant_quotas import prefix_owner
 from cluster.machine.checkins import HearCheckin, checkins
 from cluster.machine.levels import ISOLATION
@@ -113,6 +114,7 @@ class AlertWatch(Actor):
         clock: Clock,
         ready: ReadyQueues,
         ended: Outcomes,
+        baselines: Baselines | None = None,
     ) -> None:
         super().__init__()
         self._raft = raft
@@ -120,6 +122,7 @@ class AlertWatch(Actor):
         self._clock = clock
         self._ready = ready
         self._ended = ended
+        self._baselines = baselines
         self._calm: dict[int, int] = {}  # By incident id, since when the threshold is not reached.
         self._evaluated_ms = self._led_since_ms = 0
 
@@ -157,6 +160,9 @@ class AlertWatch(Actor):
         alerts = list(self._raft.state.tables.alerts.rows())
         if any(alert.watch == "oldest" for alert in alerts):
             measures.due_ms = await asyncio.to_thread(self._ready.oldest())
+        watches = (WATCHES[alert.watch] for alert in alerts if alert.watch in WATCHES)
+        if self._baselines is not None and any(each.needs_baseline for each in watches):
+            measures.baselines = await self._baselines.get(now_ms)
         for alert in alerts:
             await slices.step()
             if alert.watch not in WATCHES:
@@ -176,6 +182,28 @@ class AlertWatch(Actor):
             is_held = any(self._raft.state.tables.controls.pauses(*MESSAGES))
             for to in ("pending", "firing", *(() if is_held else ("reminder",)), "over"):
                 await self._turn(alert, [turn for turn in turns if turn.to == to])
+            if known and not is_held:
+                await self._escalate(alert, known)
+
+    async def _escalate(self, alert: Alert, subjects: Iterable[str]) -> None:
+        """Escalate the incidents that nobody has acknowledged in time. An incident whose condition
+        has gone, and which only waits to be resolved, does not wake anybody else."""
+        state, now_ms = self._raft.state, self._now_ms()
+        escalation = escalations(state).find(alert.name)
+        if escalation is None:
+            return
+        due: dict[str | int, Incident] = {}  # One incident for each message that was sent.
+        for subject in subjects:
+            row = state.tables.incidents.find(alert.name, subject)
+            if row is None or not row.fired_ms or row.id in self._calm:
+                continue
+            response = responses(state).of(row.id)
+            is_unanswered = not (response.acknowledged_ms or response.escalated_ms)
+            if is_unanswered and now_ms - row.fired_ms >= escalation.after_ms:
+                due.setdefault(row.key or row.id, row)
+        if due:
+            commands = [escalation_of(state, row, escalation) for row in due.values()]
+            await self._proposer.propose_all(commands)
 
     def _room(self, alert: Alert) -> int:
         """Return how many more incidents a wildcard alert may open without crowding out other
@@ -207,6 +235,9 @@ class AlertWatch(Actor):
             else:
                 calm_ms = now_ms - self._calm.setdefault(incident.id, now_ms)
         move = next_move(alert, incident, reached=reached, calm_ms=calm_ms, now_ms=now_ms)
+        table = responses(self._raft.state)
+        if move == "reminder" and incident is not None and table.of(incident.id).acknowledged_ms:
+            return []
         return [] if move is None else [Turn(subject, incident, move, reading.text)]
 
     async def _turn(self, alert: Alert, turns: Sequence[Turn]) -> None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from cluster.machine.alerts.table import escalations
 from cluster.machine.base.levels import HOLDS, ISOLATION, SHARING
 from cluster.machine.base.named import Name, NamedRows, forget_named
 from cluster.machine.base.noun import SEALED_GROWTH, Noun
@@ -77,6 +78,8 @@ def set_channel(state: State, command: SetChannel, effects: Effects) -> Result:
         table.put(replace(command.channel, name=name, changed_ms=state.now_ms))
         return DONE
     if any(name in alert.notify for alert in state.tables.alerts.rows()):
+        return Rejected.IN_USE
+    if any(name in escalation.notify for escalation in escalations(state).rows()):
         return Rejected.IN_USE
     if table.find(name) is not None:
         table.drop(name)

@@ -8,14 +8,19 @@ from cluster.machine.alerts.table import (
     JOBS_KEPT,
     OPEN_MAX,
     OPEN_SHARE,
+    AcknowledgeIncident,
+    EscalateIncident,
     Incident,
     Move,
     MoveIncident,
+    responses,
+    store_incident,
 )
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.tenant_quotas import prefix_owner
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.job_transitions import create_group
+from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.machine.state import State
 
@@ -54,5 +59,43 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
         row = replace(row, over_ms=now_ms)
     elif command.to != "pending":
         row = replace(row, fired_ms=row.fired_ms or now_ms, told_ms=now_ms)
-    table.put(row)
+    store_incident(state, row)
     return DONE
+
+
+@reduces(AcknowledgeIncident)
+def acknowledge_incident(state: State, command: AcknowledgeIncident, effects: Effects) -> Result:
+    row, table = _firing(state, command.incident_id), responses(state)
+    if row is None or row.alert != command.alert or table.of(row.id).acknowledged_ms:
+        return Rejected.STALE_VERSION
+    now_ms = max(state.now_ms, 1)
+    for each in state.tables.incidents.announced_with(row):
+        table.put(replace(table.of(each.id), acknowledged_ms=now_ms, acknowledged_by=command.by))
+    _notify(state, row.id, command.messages, effects)
+    return DONE
+
+
+@reduces(EscalateIncident)
+def escalate_incident(state: State, command: EscalateIncident, effects: Effects) -> Result:
+    row, table = _firing(state, command.incident_id), responses(state)
+    if row is None or table.of(row.id).acknowledged_ms or table.of(row.id).escalated_ms:
+        return Rejected.STALE_VERSION
+    for each in state.tables.incidents.announced_with(row):
+        table.put(replace(table.of(each.id), escalated_ms=max(state.now_ms, 1)))
+        told = tuple(dict.fromkeys((*each.told, *command.channels)))
+        store_incident(state, replace(each, told=told))
+    _notify(state, row.id, command.messages, effects)
+    return DONE
+
+
+def _firing(state: State, incident_id: int) -> Incident | None:
+    """Return the incident if it has fired and is still open."""
+    row = state.tables.incidents.by_id.get(incident_id)
+    return row if row is not None and row.fired_ms and not row.over_ms else None
+
+
+def _notify(state: State, incident_id: int, messages: JobGroup | None, effects: Effects) -> None:
+    if messages is not None:
+        row = state.tables.incidents.by_id[incident_id]
+        job_ids = (*row.job_ids, *create_group(state, messages, effects))[-JOBS_KEPT:]
+        store_incident(state, replace(row, job_ids=job_ids))

@@ -7,14 +7,14 @@ from them and nobody is notified twice. Running a job never reads these tables.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import HOLDS, ISOLATION, SHARING
 from cluster.machine.base.named import Name, NamedRows
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.noun import Noun, all_but_name
 from cluster.machine.base.registry import Rows, reduces
 from cluster.machine.base.tenant_quotas import Usage, full_text, prefix_owner
 from cluster.machine.jobs.storage.groups import JobGroup
@@ -81,12 +81,62 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     told: tuple[Name, ...] = ()
 
 
+class Escalation(Struct, array_like=True, frozen=True, gc=False):
+    """The channels that are notified if nobody acknowledges an incident of the alert `name` within
+    `after_ms` of its firing."""
+
+    name: Name
+    after_ms: Ms
+    notify: tuple[Name, ...]
+
+
+class IncidentResponse(Struct, array_like=True, frozen=True, gc=False):
+    """When the incident `id` was acknowledged and when it was escalated. 0 means that it was
+    not."""
+
+    id: int
+    acknowledged_ms: Ms = 0
+    acknowledged_by: str = ""
+    escalated_ms: Ms = 0
+
+
 class SetAlert(Struct, array_like=True, frozen=True, gc=False, tag=100):
     """Create or change an alert. Without `alert`, the alert of this name is deleted, and its
     incidents end."""
 
     name: Name
     alert: Alert | None = None
+
+
+class SetEscalatingAlert(Struct, array_like=True, frozen=True, gc=False, tag=280):
+    """Create or change an alert that escalates. A later `SetAlert` removes the escalation."""
+
+    name: Name
+    alert: Alert
+    after_ms: Ms
+    escalate_to: tuple[Name, ...]
+
+
+class AcknowledgeIncident(Struct, array_like=True, frozen=True, gc=False, tag=281):
+    """Record that somebody is working on a firing incident, and on the incidents that were
+    announced in the same message. The first acknowledgement wins."""
+
+    alert: Name
+    incident_id: int
+    by: Text
+    messages: JobGroup | None = None
+
+
+class EscalateIncident(Struct, array_like=True, frozen=True, gc=False, tag=282):
+    """Escalate a firing incident, and the incidents that were announced in the same message.
+
+    The command is rejected if the incident was already acknowledged or escalated, so no leader can
+    create the `messages` a second time. `channels` are added to each incident's `told`.
+    """
+
+    incident_id: int
+    channels: tuple[Name, ...]
+    messages: JobGroup | None = None
 
 
 class MoveIncident(Struct, array_like=True, frozen=True, gc=False, tag=102):
@@ -122,6 +172,40 @@ class Alerts(NamedRows[Alert]):
     moments = ("changed_ms", "succeeded_ms")
 
 
+class Escalations(Rows[str, Escalation]):
+    """The escalations by alert name. A row lives only as long as its alert."""
+
+    section = "alert_escalations"
+    row = Escalation
+
+    def find(self, name: str) -> Escalation | None:
+        return self._rows.get(name)
+
+    def put(self, row: Escalation) -> None:
+        self._rows[row.name] = row
+
+    def discard(self, name: str) -> None:
+        self._rows.pop(name, None)
+
+
+class IncidentResponses(Rows[int, IncidentResponse]):
+    """Acknowledgements and escalations by incident id. A row lives only as long as its incident."""
+
+    section = "incident_responses"
+    row = IncidentResponse
+    moments = ("acknowledged_ms", "escalated_ms")
+
+    def of(self, incident_id: int) -> IncidentResponse:
+        """Return the incident's row, or an empty row if nothing has happened yet."""
+        return self._rows.get(incident_id) or IncidentResponse(incident_id)
+
+    def put(self, row: IncidentResponse) -> None:
+        self._rows[row.id] = row
+
+    def discard(self, incident_id: int) -> None:
+        self._rows.pop(incident_id, None)
+
+
 class Incidents(Rows[int, Incident]):
     """Open incidents and the last closed ones, in the order in which they began."""
 
@@ -140,30 +224,49 @@ class Incidents(Rows[int, Incident]):
         incident_id = self.open.get((alert, subject))
         return None if incident_id is None else self.by_id[incident_id]
 
+    def announced_with(self, row: Incident) -> list[Incident]:
+        """Return the open incidents that were announced in the same message as this one."""
+        rows = map(self.by_id.__getitem__, self.open.values())
+        return [each for each in rows if each.key == row.key] if row.key else [row]
+
     def put(self, row: Incident) -> None:
+        self.store(row)
+
+    def store(self, row: Incident) -> int | None:
+        """Insert or replace a row. Return the id of the closed incident that it evicts, if any."""
         self.by_id[row.id] = row
         was_open = (row.alert, row.subject) in self.open
         self.usage.add(prefix_owner(row.alert), (not row.over_ms) - was_open)
         if not row.over_ms:
             self.open[row.alert, row.subject] = row.id
-            return
+            return None
         self.open.pop((row.alert, row.subject), None)
-        if len(self.by_id) - len(self.open) > OVER_MAX:
-            del self.by_id[next(each.id for each in self.by_id.values() if each.over_ms)]
+        if len(self.by_id) - len(self.open) <= OVER_MAX:
+            return None
+        return self.by_id.pop(next(each.id for each in self.by_id.values() if each.over_ms)).id
 
     def drop(self, row: Incident) -> None:
         del self.by_id[row.id], self.open[row.alert, row.subject]
         self.usage.add(prefix_owner(row.alert), -1)
 
-    def forget_closed(self, prefix: str) -> None:
-        """Drop the closed incidents of the alerts whose names have this prefix."""
-        for row in [row for row in self.rows() if row.over_ms and row.alert.startswith(prefix)]:
-            del self.by_id[row.id]
+    def forget_closed(self, prefix: str) -> list[int]:
+        """Drop the closed incidents of the alerts whose names have this prefix, and return their
+        ids."""
+        ids = [row.id for row in self.rows() if row.over_ms and row.alert.startswith(prefix)]
+        for incident_id in ids:
+            del self.by_id[incident_id]
+        return ids
 
     def check(self) -> None:
         still_open = {(row.alert, row.subject): row.id for row in self.rows() if not row.over_ms}
         assert still_open == self.open, "the index of open incidents is wrong"
         assert len(self.by_id) - len(self.open) <= OVER_MAX, "too many incidents are remembered"
+
+
+def store_incident(state: State, row: Incident) -> None:
+    """Store an incident, and drop the response to any closed incident that it evicts."""
+    if (evicted := state.tables.incidents.store(row)) is not None:
+        responses(state).discard(evicted)
 
 
 @reduces(SetAlert)
@@ -173,16 +276,26 @@ def set_alert(state: State, command: SetAlert, effects: Effects) -> Result:
         if not table.has_room(state, name):
             return Rejected.FULL
         table.put(replace(command.alert, name=name, changed_ms=state.now_ms))
+        escalations(state).discard(name)
         return DONE
     if table.find(name) is not None:
         table.drop(name)
+        escalations(state).discard(name)
     incidents = state.tables.incidents
     for row in [each for each in incidents.rows() if each.alert == name and not each.over_ms]:
         if row.fired_ms:
-            incidents.put(replace(row, over_ms=max(state.now_ms, 1), moves=row.moves + 1))
+            store_incident(state, replace(row, over_ms=max(state.now_ms, 1), moves=row.moves + 1))
         else:
             incidents.drop(row)
     return DONE
+
+
+@reduces(SetEscalatingAlert)
+def set_escalating_alert(state: State, command: SetEscalatingAlert, effects: Effects) -> Result:
+    result = set_alert(state, SetAlert(command.name, command.alert), effects)
+    if not isinstance(result, Rejected):
+        escalations(state).put(Escalation(command.name, command.after_ms, command.escalate_to))
+    return result
 
 
 @reduces(NoteSuccess)
@@ -205,27 +318,66 @@ def incidents(state: State) -> Incidents:
     return state.tables.incidents
 
 
+def escalations(state: State) -> Escalations:
+    return state.tables[Escalations]
+
+
+def responses(state: State) -> IncidentResponses:
+    return state.tables[IncidentResponses]
+
+
+def _audit_view(
+    state: State, command: SetAlert | SetEscalatingAlert | AcknowledgeIncident
+) -> tuple[str, Any]:
+    if isinstance(command, AcknowledgeIncident):
+        is_acknowledged = bool(responses(state).of(command.incident_id).acknowledged_ms)
+        shown = {"incident": str(command.incident_id), "acknowledged": is_acknowledged}
+        return f"alert {command.alert}", shown
+    row, escalation = alerts(state).find(command.name), escalations(state).find(command.name)
+    more: dict[str, Any] = {}
+    if escalation is not None:
+        more = {"escalate_after_ms": escalation.after_ms, "escalate_to": escalation.notify}
+    return f"alert {command.name}", None if row is None else all_but_name(row) | more
+
+
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a tenant's alerts, and remove its channels from all other alerts."""
     prefix = f"{tenant}."
     for row in [*state.tables.alerts.rows()]:
         others = tuple(name for name in row.notify if not name.startswith(prefix))
+        escalation = escalations(state).find(row.name)
         if row.name.startswith(prefix):
             set_alert(state, SetAlert(row.name), effects)
         elif others != row.notify:
             set_alert(state, SetAlert(row.name, replace(row, notify=others)), effects)
+        if escalation is not None and not row.name.startswith(prefix):
+            left = tuple(name for name in escalation.notify if not name.startswith(prefix))
+            escalations(state).discard(row.name)
+            if left:
+                escalations(state).put(replace(escalation, notify=left))
         yield
     if state.level >= ISOLATION:
-        state.tables.incidents.forget_closed(prefix)
+        for incident_id in state.tables.incidents.forget_closed(prefix):
+            responses(state).discard(incident_id)
 
 
 NOUN = Noun(
     name="alert",
     level=SHARING,
-    later={HOLDS: ("MoveIncident.key", "MoveIncident.told")},
-    tables=(Alerts, Incidents),
-    commands=(MoveIncident, NoteSuccess),
-    audited={SetAlert: "change"},
+    later={
+        HOLDS: ("MoveIncident.key", "MoveIncident.told"),
+        ISOLATION: (
+            Escalations,
+            IncidentResponses,
+            SetEscalatingAlert,
+            AcknowledgeIncident,
+            EscalateIncident,
+        ),
+    },
+    tables=(Alerts, Incidents, Escalations, IncidentResponses),
+    commands=(MoveIncident, NoteSuccess, EscalateIncident),
+    audited={SetAlert: "change", SetEscalatingAlert: "change", AcknowledgeIncident: "acknowledge"},
+    look=_audit_view,
     reducers=("alerts.incident_transitions",),
     of_tenants=("alert",),
     forget=_forget,

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 
-from ...wire.alerts import AlertRequest, AlertView, IncidentView
+from ...wire.alerts import AlertRequest, AlertView, EscalationRequest, IncidentView
 from ...wire.channels import ChannelRequest, ChannelView, DeliveryView
+from ..connection.url_paths import path_of
 from ..durations import Duration, to_seconds
 from ..pagination import items_of
 from ..views import Page
@@ -35,13 +36,28 @@ class Alerts(Listed[AlertView], Readable[AlertView], Deletable[AlertView]):
         quiet: Duration = 300,
         note: str = "",
         checkin: str | None = None,
+        escalate_to: Sequence[str] = (),
+        escalate_after: Duration | None = None,
     ) -> AlertView:
         """Creates or replaces an alert. It fires after the value `watch` has reached `limit` for
-        `lasting`, and resolves after it has not for `quiet`. `notify` lists channel names."""
+        `lasting`, and resolves after it has not for `quiet`. `notify` lists channel names.
+
+        If nobody acknowledges an incident within `escalate_after`, the channels in `escalate_to`
+        are notified too. Give both arguments or neither.
+        """
+        if bool(escalate_to) != (escalate_after is not None):
+            raise ValueError(
+                "an escalation needs both its channels and its delay: give escalate_to together "
+                "with escalate_after"
+            )
+        escalation = None
+        if escalate_after is not None:
+            names = [escalate_to] if isinstance(escalate_to, str) else [*escalate_to]
+            escalation = EscalationRequest(to_seconds(escalate_after), names)
         asked = AlertRequest(
             watch, limit, queue, task, schedule,  # type: ignore[arg-type]  # the server judges
             None if window is None else to_seconds(window), to_seconds(lasting), to_seconds(quiet),
-            [*notify], note, checkin,
+            [*notify], note, checkin, escalation,
         )  # fmt: skip
         return await self._put(name, asked)
 
@@ -50,6 +66,12 @@ class Alerts(Listed[AlertView], Readable[AlertView], Deletable[AlertView]):
         pages = Page[IncidentView]
         async for view in items_of(self._transport, "/v1/incidents", pages, limit=500):
             yield view
+
+    async def acknowledge(self, incident_id: str) -> IncidentView:
+        """Acknowledges a firing incident, which stops its reminders and its escalation. Raises
+        Conflict if the incident has not fired yet, or was resolved without an acknowledgement."""
+        path = path_of("incidents", incident_id, "acknowledge")
+        return await self._ask(IncidentView, "POST", path, {})
 
 
 class Channels(Listed[ChannelView], Deletable[ChannelView]):

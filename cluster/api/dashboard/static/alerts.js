@@ -12,6 +12,9 @@ const part = (limit) => `${Number((limit * 100).toPrecision(3))} %`;
 const WATCHES = {
   failures: ["failed in a row", SCOPES, (limit) => `${limit} failed in a row`],
   failure_rate: ["of all jobs failed (0.05: 5 %)", ["task", "queue", ""], (limit) => `${part(limit)} of all jobs failed`],
+  slowdown: ["times slower than usual", ["task"], (limit) => `${limit} times slower than usual`],
+  failure_spike: ["times more failures than usual", ["task", "queue", ""], (limit) => `${limit} times more failures than usual`],
+  workers_lost: ["of the workers were lost (0.3: 30 %)", ["", "queue", "task"], (limit) => `${part(limit)} of the workers were lost`],
   waiting: ["jobs wait", ["queue", ""], (limit) => `${count(limit)} jobs wait`],
   oldest: ["seconds since the oldest job was due", ["queue", ""], (limit) => `the oldest job has been due for ${duration(limit)}`],
   workers: ["workers are the minimum", ["", "queue", "task"], (limit) => `fewer than ${limit} ${limit === 1 ? "worker" : "workers"}`],
@@ -47,7 +50,7 @@ function EditAlert({ close, channels, alert }) {
   const act = () => {
     const [, ...others] = alert?.notify || [];
     // Settings that this form does not show are kept.
-    const kept = alert && { for_seconds: alert.for_seconds, quiet_seconds: alert.quiet_seconds,
+    const kept = alert && { for_seconds: alert.for_seconds, quiet_seconds: alert.quiet_seconds, escalation: alert.escalation,
       window_seconds: fields.watch === alert.watch ? alert.window_seconds : null };
     return change("PUT", `/v1/alerts/${encodeURIComponent(fields.name)}`, {
       ...kept, watch: fields.watch, limit: Number(fields.limit), note: fields.note,
@@ -96,13 +99,31 @@ function Delete({ noun, name, close }) {
   return html`<${Dialog} title=${`Delete the ${noun} ${name}?`} verb="Delete" isBad act=${act} close=${close}><p></p><//>`;
 }
 
+/** Shows who has acknowledged an incident, or a button to do so while it is firing. */
+function Acknowledge({ incident }) {
+  const [error, setError] = useState("");
+  const send = async () => {
+    try {
+      await change("POST", `/v1/incidents/${incident.id}/acknowledge`, {});
+    } catch (failure) {
+      setError(failure.message);
+    }
+    document.dispatchEvent(new Event("look")); // Refresh the incidents.
+  };
+  if (incident.acknowledged_by) return html`<span class="soft">acknowledged by ${incident.acknowledged_by}</span>`;
+  if (!incident.fired_at || incident.over_at) return null;
+  return html`${error && html`<span class="status failed" role="status">${error}</span> `}<button onClick=${send}>Acknowledge</button>`;
+}
+
 function Incidents() {
   const poll = usePoll("/v1/incidents?limit=20", 5000);
   return html`<section class="block"><header><h2>Recent incidents</h2></header>
     <${Given} poll=${poll} empty="No alert has fired yet.">
       <table class="plain">${poll.data?.items.map((each) => html`<tr key=${each.id}>
         <td><${Time} at=${each.began_at} /></td>
-        <td class="text">${each.alert}${each.subject && html` <b>${each.subject}</b>`} <span class="soft">${each.text}</span></td>
+        <td class="text">${each.alert}${each.subject && html` <b>${each.subject}</b>`} <span class="soft">${each.text}</span>
+          ${each.escalated_at && html` <span class=${each.over_at ? "soft" : "status failed"}>escalated</span>`}</td>
+        <td class="text right"><${Acknowledge} incident=${each} /></td>
         <td class="soft right">${each.over_at ? `resolved after ${duration((Date.parse(each.over_at) - Date.parse(each.began_at)) / 1000)}`
           : each.job_ids.length > 0 && html`<a href=${link("jobs", { job: each.job_ids.at(-1) })}>last message</a>`}</td></tr>`)}</table><//>
   </section>`;
@@ -123,7 +144,8 @@ export function Alerts() {
             <td class="text name">${each.name} ${each.open > 0 && html`<span class="status failed">${each.open > 1 ? `${each.open} firing` : "firing"}</span>`}</td>
             <td class="text name">${WATCHES[each.watch]?.[2](each.limit) || `${each.watch} ${each.limit}`}
               <span class="soft"> ${scope ? `${each[scope] === "*" ? "each" : ""} ${scope} ${each[scope] === "*" ? "" : each[scope]}` : ""}</span></td>
-            <td class="text wide">${each.notify.join(", ") || html`<span class="soft">nobody</span>`}</td>
+            <td class="text wide">${each.notify.join(", ") || html`<span class="soft">nobody</span>`}
+              ${each.escalation && html` <span class="soft">then ${each.escalation.notify.join(", ")} after ${duration(each.escalation.after_seconds)}</span>`}</td>
             <td class="right buttons"><button class="wide" onClick=${() => open({ what: EditAlert, channels: known, alert: each })}>Edit…</button>
               <button onClick=${() => open({ what: Delete, noun: "alert", name: each.name })}>Delete…</button></td></tr>`;
         })}</tbody>

@@ -12,7 +12,7 @@ from itertools import islice
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
 from cluster.machine.commands import JobFailure
-from cluster.machine.effects import Effects
+from cluster.machine.effects import Departure, Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import release_stopping_jobs
 from cluster.machine.jobs.ending.failed_attempts import (
@@ -41,6 +41,8 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Step
         return Rejected.UNKNOWN_WORKER
     state.tables.workers.drop(worker)
     pools.remember(state, worker.spec)
+    departed = effects.workers_departed = effects.workers_departed or []
+    departed.append(Departure(worker.spec, worker.registered_ms, command.lost))
     slotless_ms = slots_shared(state, worker)
     for count, job_id in enumerate(sorted(worker.running), 1):
         if count % ENDED_AT_ONCE == 0:
