@@ -46,12 +46,20 @@ class Baseline(NamedTuple):
     p99_ms: float = 0.0
 
     @property
+    def knows_run_time(self) -> bool:
+        return self.completed >= USUAL_RUNS_MIN
+
+    @property
+    def knows_failure_rate(self) -> bool:
+        return self.completed + self.failed >= USUAL_ENDED_MIN
+
+    @property
     def failure_rate(self) -> float:
         return self.failed / max(self.completed + self.failed, 1)
 
     def slowdown(self, completed: int, busy_ms: int) -> float:
         """Return how many times longer than usual these jobs ran, or 0 if that is not certain."""
-        if not completed or self.completed < USUAL_RUNS_MIN:
+        if not completed or not self.knows_run_time:
             return 0.0
         mean_ms = busy_ms / completed
         if completed < RUNS_MIN and mean_ms <= self.p99_ms:
@@ -61,7 +69,7 @@ class Baseline(NamedTuple):
     def failure_spike(self, completed: int, failed: int) -> float:
         """Return how many times more often than usual these jobs failed, or 0 if that is not
         certain."""
-        if failed < FAILED_MIN or self.completed + self.failed < USUAL_ENDED_MIN:
+        if failed < FAILED_MIN or not self.knows_failure_rate:
             return 0.0
         expected = (completed + failed) * max(self.failure_rate, USUAL_RATE_MIN)
         return failed / expected if failed > expected + DEVIATIONS * math.sqrt(expected) else 0.0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.baselines import Baselines
 from cluster.actors.alerts.notifier import Notifier
 from cluster.actors.alerts.question_reminders import QuestionNotifier
 from cluster.actors.alerts.sender import MAIL_SECONDS, Sender
@@ -48,7 +47,7 @@ def alert_duties(
     raft.on_effects(lambda effects, _: ended.feed(effects), *ended.feeds_on)
     sender = sender_of(settings, raft, clock, proposer.sealer.data_keys)
     return [
-        AlertWatch(raft, proposer, clock, ready, ended, Baselines(history)),
+        AlertWatch(raft, proposer, clock, ready, ended, history),
         QuestionNotifier(raft, proposer, clock),
         Notifier(raft, proposer, registry, polls, sender, settings.dashboard_url),
     ]

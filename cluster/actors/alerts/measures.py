@@ -5,8 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping
 from functools import cached_property
+from typing import TYPE_CHECKING
 
-from cluster.actors.alerts.baselines import USUAL_ENDED_MIN, USUAL_RUNS_MIN, Baseline
 from cluster.actors.alerts.rules import Reading
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.payloads.envelopes import MARK
@@ -19,6 +19,9 @@ from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow
 from cluster.projections.outcomes import Outcomes, Subject
+
+if TYPE_CHECKING:
+    from cluster.actors.alerts.baselines import Baseline
 
 QUEUE, NOTIFY = MESSAGES  # The queue and task of notification jobs. See `notifier`.
 RATED_MIN = 10  # With fewer finished jobs, the failure rate is reported as 0.
@@ -119,8 +122,8 @@ class Measures:
     def _slowdown(self, alert: Alert, subject: str) -> Reading | None:
         if self.baselines is None:
             return None
-        usual = self.baselines.get((alert.scope, subject), Baseline())
-        if usual.completed < USUAL_RUNS_MIN:
+        usual = self.baselines.get((alert.scope, subject))
+        if usual is None or not usual.knows_run_time:
             return Reading(0, "too few jobs have completed to know the usual run time")
         record, from_ms = self._ended.find((alert.scope, subject)), self._now_ms - alert.window_ms
         (completed, _), busy_ms = record.since(from_ms), record.busy_ms_since(from_ms)
@@ -136,8 +139,8 @@ class Measures:
     def _failure_spike(self, alert: Alert, subject: str) -> Reading | None:
         if self.baselines is None:
             return None
-        usual = self.baselines.get((alert.scope, subject), Baseline())
-        if usual.completed + usual.failed < USUAL_ENDED_MIN:
+        usual = self.baselines.get((alert.scope, subject))
+        if usual is None or not usual.knows_failure_rate:
             return Reading(0, "too few jobs have finished to know the usual failure rate")
         record = self._ended.find((alert.scope, subject))
         completed, failed = record.since(self._now_ms - alert.window_ms)

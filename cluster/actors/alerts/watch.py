@@ -11,10 +11,9 @@ import time
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, takewhile
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.baselines import Baselines
 from cluster.actors.alerts.incident_commands import Turn, escalation_of, moves
 from cluster.actors.alerts.measures import Measures, note_step_ms
 from cluster.actors.alerts.rules import EACH, WATCHES, is_about, is_for_each, is_reached, next_move
@@ -32,6 +31,10 @@ from cluster.machine.queues import MESSAGES
 from cluster.policy.checkin_times import expected_ms
 from cluster.projections.outcomes import Outcomes
 from cluster.raft_state import RaftState
+
+if TYPE_CHECKING:
+    from cluster.actors.alerts.baselines import Baselines
+    from cluster.history.archive import History
 
 AT_ONCE = 500
 
@@ -114,7 +117,7 @@ class AlertWatch(Actor):
         clock: Clock,
         ready: ReadyQueues,
         ended: Outcomes,
-        baselines: Baselines | None = None,
+        history: History | None = None,
     ) -> None:
         super().__init__()
         self._raft = raft
@@ -122,7 +125,8 @@ class AlertWatch(Actor):
         self._clock = clock
         self._ready = ready
         self._ended = ended
-        self._baselines = baselines
+        self._history = history
+        self._baselines: Baselines | None = None  # Created when an alert first needs them.
         self._calm: dict[int, int] = {}  # By incident id, since when the threshold is not reached.
         self._evaluated_ms = self._led_since_ms = 0
 
@@ -161,7 +165,10 @@ class AlertWatch(Actor):
         if any(alert.watch == "oldest" for alert in alerts):
             measures.due_ms = await asyncio.to_thread(self._ready.oldest())
         watches = (WATCHES[alert.watch] for alert in alerts if alert.watch in WATCHES)
-        if self._baselines is not None and any(each.needs_baseline for each in watches):
+        if self._history is not None and any(each.needs_baseline for each in watches):
+            from cluster.actors.alerts.baselines import Baselines
+
+            self._baselines = self._baselines or Baselines(self._history)
             measures.baselines = await self._baselines.get(now_ms)
         for alert in alerts:
             await slices.step()
