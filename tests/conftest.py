@@ -7,17 +7,20 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 from aiohttp import web_app
 
+from chaos.live import processes
 from tests.clock_jumps import pytest_runtest_protocol
 from tests.databases import mariadb, mariadb_server, postgresql, postgresql_server
+from tests.e2e.forked_programs import forked
 
 # A hook of pytest's, and fixtures for all tests, which it finds here.
 __all__ = [
-    "mariadb", "mariadb_server", "postgresql", "postgresql_server", "pytest_runtest_protocol"
+    "forked", "mariadb", "mariadb_server", "postgresql", "postgresql_server",
+    "pytest_runtest_protocol",
 ]  # fmt: skip
 
 # Compiling all tests takes longer than running most rooms, so what was compiled is kept, even
@@ -25,9 +28,17 @@ __all__ = [
 sys.dont_write_bytecode = False
 
 
-def pytest_collection_finish() -> None:
-    """What was collected stays, and looking through it again and again costs every test."""
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keeps the garbage collector away from the collected tests, which live until the end. With
+    Python's default thresholds, collections would also take a tenth of the time of all tests."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(50_000, 10, 10)
+        gc.enable()
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -51,6 +62,17 @@ def quick_starts() -> Iterator[None]:
         patch.setenv("SSL_CERT_FILE", os.devnull)
         patch.setenv("SSL_CERT_DIR", os.devnull)
         yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def own_ports(worker_id: str) -> None:
+    """Gives this process its own share of ports, so that no other test takes the port of a node
+    that is down for a moment. `quorate.testing.free_port` uses the ports from 16,000 on."""
+    processes.taken.update(range(16_000, 65_536))
+    if worker_id != "master":
+        shares = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
+        own = int(worker_id.removeprefix("gw")) % shares
+        processes.taken.update(port for port in range(16_000) if port % shares != own)
 
 
 @pytest.fixture

@@ -243,7 +243,10 @@ FORBIDDEN_IMPORTS = {
 
 def test_forbidden_imports_are_found(tmp_path: Path) -> None:
     for package in ("quorate", "cluster", "chaos", "bench"):
-        shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("*.pyc"))
+        ignore = shutil.ignore_patterns(
+            "__pycache__"
+        )  # Tests that run beside this one write there.
+        shutil.copytree(ROOT / package, tmp_path / package, ignore=ignore)
     shutil.copy(ROOT / ".importlinter", tmp_path)
     for module, imported in FORBIDDEN_IMPORTS.items():
         path = tmp_path / module.replace(".", "/")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from asyncio.subprocess import PIPE
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -17,10 +17,8 @@ from typing import Any
 import aiohttp
 import pytest
 
-from chaos.live import processes
-from chaos.live.processes import ROOT, Child, LocalCluster, NodeChild
+from chaos.live.processes import ROOT, LocalCluster, NodeChild
 from quorate import Client
-from tests.e2e.forked_programs import forked_programs
 
 # A leader that is late is given more time than by default; one that died is noticed as fast.
 FLAGS = ["--worker-reconnect-grace-seconds", "0.5"]
@@ -31,18 +29,8 @@ TASKS = "tests.e2e.tasks:app"
 
 
 @pytest.fixture(autouse=True, scope="session")
-def forked(quick_starts: None) -> Iterator[None]:
-    """What is left of the cost of a process is importing."""
-    with pytest.MonkeyPatch.context() as patch, forked_programs() as programs:
-        patch.setattr(Child, "launch", staticmethod(programs.launch))
-        yield
-
-
-@pytest.fixture(autouse=True, scope="session")
-def own_ports(worker_id: str) -> None:
-    """Tests that run side by side never give away the port of a node that is down for a moment."""
-    if worker_id != "master":
-        processes.taken |= {port for port in range(65_536) if port % 8 != int(worker_id[2:]) % 8}
+def quick_processes(forked: None) -> None:
+    """All tests of this folder start their nodes and workers as forks."""
 
 
 @pytest.fixture
@@ -75,10 +63,10 @@ async def submitting(
             ids.append((await client.submit(name, f"{len(ids)}", **options)).id)
             await asyncio.sleep(pause_s)
 
-    task = asyncio.create_task(go_on())
-    yield ids
-    assert not task.done(), task
-    task.cancel()
+    async with asyncio.TaskGroup() as group:  # A failed submission ends the test at once.
+        task = group.create_task(go_on())
+        yield ids
+        task.cancel()
 
 
 async def go_into(cluster: LocalCluster, folder: Path, part: int, steps: int) -> None:

@@ -1,6 +1,8 @@
-"""Nodes and workers of tests begin as forks of a process that has imported everything: half of what
-a short life costs is importing. What else there is, such as a program behind a prefix, starts as it
-always did."""
+"""Starts the nodes and workers of tests as forks of a process that has imported everything.
+
+Imports are most of the cost of a short-lived process. Programs that are not listed in `FORKED`, and
+programs behind a prefix such as `ip netns exec`, start as ordinary subprocesses.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +15,18 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
+import pytest
+
 from chaos.live.power.fork_server import Forked, ForkServer
-from chaos.live.processes import NODE, WORKER, Process, execute
+from chaos.live.processes import NODE, ROOT, WORKER, Child, Process, execute
+
+# The beginnings of the command lines that are started as forks.
+FORKED = (
+    WORKER,
+    (sys.executable, str(NODE)),
+    (sys.executable, str(ROOT / "chaos" / "live" / "programs" / "faulty_node.py")),
+    (sys.executable, "-m", "chaos.live.outbox.faulty_quorate"),
+)
 
 T = TypeVar("T")
 Run = Callable[[Coroutine[Any, Any, T]], "asyncio.Future[T]"]
@@ -54,7 +66,7 @@ class ForkedPrograms:
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 
     async def launch(self, argv: Sequence[str], log: Path, env: Mapping[str, str]) -> Process:
-        is_known = (*argv[:2],) == (sys.executable, str(NODE)) or (*argv[:4],) == WORKER
+        is_known = any(tuple(argv[: len(start)]) == start for start in FORKED)
         if not is_known or "LD_PRELOAD" in env:
             return await execute(argv, log, env)
         start = self._server.start(argv, log, env, whole=False)
@@ -79,3 +91,11 @@ def forked_programs() -> Iterator[ForkedPrograms]:
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
+
+
+@pytest.fixture(scope="session")
+def forked(quick_starts: None) -> Iterator[None]:
+    """Makes every `LocalCluster` start its processes as forks."""
+    with pytest.MonkeyPatch.context() as patch, forked_programs() as programs:
+        patch.setattr(Child, "launch", staticmethod(programs.launch))
+        yield

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
+import gc
 import importlib
 import os
+import pkgutil
 import runpy
 import selectors
 import signal
@@ -24,9 +26,11 @@ import msgspec
 from chaos.live.processes import ROOT
 
 IMPORTED = (
-    *("cluster.main", "cluster.backup.restore", "quorate.cli", "quorate.cli.command_line"),
-    *("quorate.client", "quorate.worker", "chaos.live.programs.tasks"),
+    *("cluster.main", "cluster.backup.restore", "quorate.cli.command_line"),
+    *("quorate.cli.processes.worker", "quorate.worker", "chaos.live.programs.tasks"),
 )
+# Nodes and workers import most modules of these packages on first use.
+IMPORTED_PACKAGES = ("cluster.api", "quorate.application", "quorate.clients", "quorate.wire")
 
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 
@@ -126,8 +130,15 @@ class ForkServer:
 
 def _serve() -> None:
     """Takes orders from the standard input until that ends."""
+    gc.disable()
     for name in IMPORTED:
         importlib.import_module(name)
+    for name in IMPORTED_PACKAGES:
+        for module in pkgutil.walk_packages(importlib.import_module(name).__path__, f"{name}."):
+            with contextlib.suppress(ImportError):  # It needs an optional package.
+                importlib.import_module(module.name)
+    gc.freeze()  # A collection in a fork would copy every page that holds these objects.
+    gc.enable()
     # Orphans become children of this process, so that it learns of their end.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     reader, writer = os.pipe()

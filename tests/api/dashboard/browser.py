@@ -8,7 +8,7 @@ import os
 import shutil
 from base64 import b64decode
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,7 @@ NAMES = ("chromium", "chromium-browser", "google-chrome")
 CHROMIUM = next(filter(None, map(shutil.which, NAMES)), None)
 SETTLES_MS = 2_000  # until rates are known
 FOLDER = os.environ.get("SCREENSHOTS")
-PATIENCE_MS = 30_000  # for machines that stand still now and then
+PATIENCE_MS = 60_000  # After a slow response, the page waits up to 25 s before it polls again.
 # No name is looked up, and nothing but this machine can be reached, whatever a page would try.
 ALONE = "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"
 
@@ -67,6 +67,13 @@ class Browsing:
 
     async def sees(self, text: str) -> None:
         await self.page.get_by_text(text).first.wait_for()
+
+    async def refreshes_until(self, text: str) -> None:
+        """Like `sees`, for data that the page polls only every few seconds."""
+        while not await self.page.get_by_text(text).first.is_visible():
+            await self.page.evaluate('document.dispatchEvent(new Event("look"))')
+            with suppress(playwright.TimeoutError):
+                await self.page.get_by_text(text).first.wait_for(timeout=2_000)
 
     async def beside(self, url: str) -> Browsing:
         """A page of another node; what it does wrong counts here, too."""

@@ -52,7 +52,7 @@ async def test_an_alert_is_made_and_fires(tmp_path: Path, monkeypatch: pytest.Mo
         await at.click("Create")
         await at.sees("<b>waiting")
         job = await client.submit("send", queue="mail")
-        await at.sees("1 job waits for a worker")
+        await at.refreshes_until("1 job waits for a worker")
         await at.click("Acknowledge")
         await at.sees("acknowledged by somebody without a key")
         await client.jobs.cancel(job.id)

@@ -42,6 +42,7 @@ async def test_a_log_looks_as_in_a_terminal() -> None:
         await app.close()
 
 
+@pytest.mark.usefixtures("forked")
 async def test_a_log_is_followed_through_the_end_of_the_leader(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader = await cluster.leader()

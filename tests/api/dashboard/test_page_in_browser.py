@@ -211,6 +211,7 @@ async def waiting(at: Browsing, count: int) -> None:
     await at.page.get_by_role("link", name=re.compile(rf"^Waiting {count}\b")).wait_for()
 
 
+@pytest.mark.usefixtures("forked")
 async def test_a_page_outlives_the_leader(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader = await cluster.leader()

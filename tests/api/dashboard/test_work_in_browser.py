@@ -29,7 +29,7 @@ async def test_a_worker_shows_what_it_does() -> None:
         await at.sees("encoded 2 of 600 segments")
         await client.submit("train", queue="gpu")
         await at.open("#cluster")
-        await at.sees("More workers would help")
+        await at.refreshes_until("More workers would help")
 
 
 async def test_a_job_that_waits_is_changed_and_runs_at_once() -> None:
