@@ -1,0 +1,247 @@
+"""Sensors wait until something outside the job is ready, and hold no slot while they wait.
+
+    @flow.task()
+    async def arrived(ctx: Context) -> list[str]:
+        return await sensors.file(f"s3://drop/{ctx.run_date}/*.csv").wait(timeout="6h")
+
+A sensor checks once. If the condition does not hold, it raises `RetryLater`, so the attempt ends
+and the task runs again from its start later. The time of the first check is kept in the job's
+checkpoint, so the timeout continues on any worker and through any failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import glob
+import inspect
+import os
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import closing
+from typing import Any, Generic, TypeVar, cast
+
+from .application.context import current
+from .application.tasks import must_be_awaited
+from .clients.durations import Duration, to_seconds
+from .clients.job_threads import run_apart
+from .clients.uploads import without_credentials
+from .errors import NonRetryable, QuorateError, RetryLater
+
+__all__ = ["NotReady", "Sensor", "SensorTimeout", "file", "http", "sql"]
+
+T = TypeVar("T")
+
+CHECKPOINT = "quorate.sensor"  # the name under which the start of the wait is saved
+REQUEST_SECONDS = 30.0
+NOT_YET = frozenset({404, 408, 425, 429})  # HTTP statuses below 500 that may pass
+
+
+class SensorTimeout(NonRetryable):
+    """A sensor's condition did not hold within its timeout. The job fails without retries."""
+
+    code = "sensor_timeout"
+
+
+class NotReady(Exception):
+    """Raise this in a sensor's check to keep waiting, with a reason that the job shows."""
+
+
+class Sensor(Generic[T]):
+    """A condition that a job can wait for.
+
+    Args:
+        what: What the job waits for, as in "the partner's export". It appears in messages.
+        check: A plain or async function without arguments. It returns the result of the wait, or
+            None or False to keep waiting. Any exception other than `NotReady` fails the attempt.
+    """
+
+    def __init__(
+        self, what: str, check: Callable[[], Awaitable[T | None]] | Callable[[], T | None]
+    ) -> None:
+        self.what = what
+        self._check: Callable[[], Any] = check
+
+    def __repr__(self) -> str:
+        return f"<Sensor for {self.what}>"
+
+    @must_be_awaited
+    async def wait(self, *, timeout: Duration, every: Duration = 60) -> T:
+        """Returns the check's result if the condition holds. Otherwise ends this attempt, and lets
+        the job run again after `every` without using up a retry.
+
+        Raises:
+            SensorTimeout: The job has waited for `timeout`, counted from its first check.
+        """
+        times = _seconds(timeout, every)
+        try:
+            is_async = inspect.iscoroutinefunction(self._check)
+            found = self._check() if is_async else await run_apart(self._check)
+            found = await found if inspect.isawaitable(found) else found
+        except NotReady as why:
+            found = why
+        return self._result(found, *times)
+
+    def wait_sync(self, *, timeout: Duration, every: Duration = 60) -> T:
+        """`wait` for a plain function."""
+        times = _seconds(timeout, every)
+        try:
+            found = self._check_sync()
+        except NotReady as why:
+            found = why
+        return self._result(found, *times)
+
+    def _check_sync(self) -> Any:
+        found = self._check()
+        return asyncio.run(found) if inspect.iscoroutine(found) else found
+
+    def _result(self, found: Any, timeout: float, every: float) -> T:
+        if not (found is None or found is False or isinstance(found, NotReady)):
+            return cast(T, found)
+        saved, now = current().step(CHECKPOINT), time.time()
+        if saved.cursor is None:
+            saved.cursor = now
+        why = f" ({found})" if isinstance(found, NotReady) else ""
+        if (left := saved.cursor + timeout - now) > 0:
+            raise RetryLater(min(every, left), f"waiting for {self.what}{why}")
+        saved.cursor = None  # If somebody retries the dead letter, it waits for the full time.
+        raise SensorTimeout(f"Gave up waiting for {self.what} after {timeout:g} seconds{why}.")
+
+
+def _seconds(timeout: Duration, every: Duration) -> tuple[float, float]:
+    try:
+        limit, interval = to_seconds(timeout), to_seconds(every)
+    except (TypeError, ValueError) as error:
+        raise NonRetryable(f"A sensor's timeout or interval is not valid: {error}") from None
+    if not (limit >= 0 and interval > 0):
+        raise NonRetryable("A sensor needs a timeout of at least 0 and an interval above 0.")
+    return limit, interval
+
+
+def file(path: str | os.PathLike[str], **storage_options: Any) -> Sensor[list[str]]:
+    """Returns a sensor for a file, folder or object. Its result is the sorted matching paths.
+
+    Args:
+        path: A path on the worker, or an fsspec URL such as `s3://bucket/day/_SUCCESS`. It may
+            contain the wildcards `*`, `?`, `[...]` and `**`.
+        **storage_options: The options of the URL's fsspec file system, such as credentials.
+    """
+    pattern = os.fspath(path)
+    if storage_options and "://" not in pattern:
+        raise TypeError(f"{pattern} is a local path, so it takes no {', '.join(storage_options)}.")
+
+    def check() -> list[str] | None:
+        if "://" not in pattern:
+            return sorted(glob.glob(pattern, recursive=True)) or None  # noqa: PTH207
+        try:
+            import fsspec
+
+            # A cached listing would hide an object that has arrived since the last check.
+            files, inner = fsspec.url_to_fs(pattern, skip_instance_cache=True, **storage_options)
+        except ImportError as error:
+            raise NonRetryable(
+                f"{error}. Install 'quorate[stores]' and the fsspec package for this URL scheme."
+            ) from None
+        return sorted(map(files.unstrip_protocol, files.glob(inner))) or None
+
+    return Sensor(without_credentials(pattern), check)
+
+
+def sql(database: str, query: str, parameters: Sequence[Any] = ()) -> Sensor[tuple[Any, ...]]:
+    """Returns a sensor that waits until the first value of a query is true: not missing, null,
+    zero, false or empty. Its result is the first row.
+
+    Args:
+        database: A `postgresql://`, `mysql://`, `sqlite:///` or `duckdb:///` address.
+        query: A SELECT statement, with the driver's placeholders: `?` for SQLite and DuckDB, and
+            `%s` for the others.
+        parameters: The values for the placeholders.
+    """
+
+    def check() -> tuple[Any, ...] | None:
+        try:
+            with closing(_connect(database)) as connection:
+                cursor = connection.cursor()
+                cursor.execute(query, *([tuple(parameters)] if parameters else []))
+                row = cursor.fetchone()
+        except Exception as error:  # Each driver has its own exception classes.
+            if "database is locked" in str(error):
+                raise NotReady("the database is locked") from None
+            raise
+        return tuple(row) if row and row[0] and row[0] != "0" else None
+
+    return Sensor(f"a query on {without_credentials(database)}", check)
+
+
+def _connect(database: str) -> Any:
+    try:
+        if database.startswith("duckdb://"):
+            from .contrib.tables.table_addresses import open_store
+
+            return open_store(database).connection
+        from .contrib.outbox.databases import database_at
+
+        return database_at(database).connect()
+    except ValueError as error:
+        raise NonRetryable(str(error)) from None
+
+
+def http(
+    url: str,
+    *,
+    headers: Mapping[str, str] | None = None,
+    until: Callable[[Any], object] | None = None,
+) -> Sensor[Any]:
+    """Returns a sensor that waits until a GET request succeeds. Its result is the response's body,
+    which is decoded if it is JSON.
+
+    The sensor keeps waiting while the server does not answer, or answers with 404, 408, 425, 429 or
+    a 5xx status. Any other error status fails the attempt.
+
+    Args:
+        url: The address to request.
+        headers: The headers of the request.
+        until: A further condition on the body, as in `lambda body: body["state"] == "ready"`.
+    """
+    return _HttpSensor(url, headers, until)
+
+
+class _HttpSensor(Sensor[Any]):
+    """Wraps the body in a tuple while it checks, because null and false are valid bodies."""
+
+    def __init__(
+        self, url: str, headers: Mapping[str, str] | None, until: Callable[[Any], object] | None
+    ) -> None:
+        super().__init__(without_credentials(url), self._get)
+        self._url, self._headers, self._until = url, headers, until
+
+    async def _get(self) -> tuple[Any]:
+        import msgspec
+
+        from .wire.outgoing import NotAllowed, NotAnswered, Outgoing
+
+        outgoing = Outgoing()
+        try:
+            answer = await outgoing.send(
+                "GET", self._url, headers=self._headers, seconds=REQUEST_SECONDS
+            )
+        except NotAnswered as error:
+            raise NotReady(str(error)) from None
+        except NotAllowed as error:
+            raise NonRetryable(f"The request to {self.what} {error}.") from None
+        finally:
+            await outgoing.close()
+        if answer.status in NOT_YET or answer.status >= 500:
+            raise NotReady(f"status {answer.status}")
+        if answer.status >= 300:
+            raise QuorateError(f"{self.what} answered with status {answer.status}.")
+        if answer.is_cut:
+            raise NonRetryable(f"The response of {self.what} is too large for a sensor to read.")
+        is_json = answer.content_type.endswith("json") and answer.body
+        text = answer.body.decode(answer.charset, "replace")
+        body = msgspec.json.decode(text) if is_json else text
+        if self._until is not None and not self._until(body):
+            raise NotReady("the response does not meet the condition")
+        return (body,)
+
+    def _result(self, found: Any, timeout: float, every: float) -> Any:
+        return super()._result(found, timeout, every)[0]

@@ -1,0 +1,132 @@
+"""Sensors defer their job until a condition holds, and give up after their timeout."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from quorate import JobFailed, NonRetryable, QuorateError, RetryLater, Scheduler, sensors
+from quorate.application.context import CURRENT, Context
+from quorate.testing import eager, simulated
+
+
+@pytest.fixture
+def app() -> Scheduler:
+    return Scheduler("http://127.0.0.1:1", retry_seconds=0)
+
+
+async def check(sensor: sensors.Sensor[Any]) -> Any:
+    """Checks once in each way. Returns the result, or the reason for waiting."""
+    context, found = Context(1, 1, "t"), []
+    token = CURRENT.set(lambda: context)
+    waits: list[Callable[[], Any]] = [
+        lambda: sensor.wait(timeout="1h"),
+        lambda: asyncio.to_thread(sensor.wait_sync, timeout="1h"),
+    ]
+    try:
+        for wait in waits:
+            try:
+                found.append(await wait())
+            except RetryLater as later:
+                found.append(str(later))
+    finally:
+        CURRENT.reset(token)
+    assert found[0] == found[1]
+    return found[0]
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+async def test_a_file_sensor_returns_the_matching_paths(tmp_path: Path, scheme: str) -> None:
+    if scheme:
+        pytest.importorskip("fsspec")
+    pattern, exact = (sensors.file(f"{scheme}{tmp_path}/day/{n}") for n in ("*.csv", "a.csv"))
+    assert await check(pattern) == f"waiting for {scheme}{tmp_path}/day/*.csv"
+    assert (await check(exact)).startswith("waiting")
+    (tmp_path / "day").mkdir()
+    for name in ("b.csv", "a.csv", "c.txt"):
+        (tmp_path / "day" / name).touch()
+    assert await check(pattern) == [f"{scheme}{tmp_path}/day/{n}.csv" for n in "ab"]
+    assert await check(exact) == [f"{scheme}{tmp_path}/day/a.csv"]
+
+
+async def test_an_sql_sensor_waits_for_a_true_value(tmp_path: Path) -> None:
+    address = f"sqlite:///{tmp_path}/shop.db"
+    sensor = sensors.sql(address, "SELECT count(*) FROM orders WHERE day = ?", ["monday"])
+    with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as database:
+        database.execute("CREATE TABLE orders (day)")
+        assert await check(sensor) == f"waiting for a query on {address}"
+        database.execute("INSERT INTO orders VALUES ('monday')")
+    assert await check(sensor) == (1,)
+    assert (await check(sensors.sql(address, "SELECT 1 WHERE 0"))).startswith("waiting")
+    with pytest.raises(sqlite3.OperationalError):
+        await check(sensors.sql(address, "SELECT 1 FROM missing"))
+    with pytest.raises(NonRetryable, match="not a database address"):
+        await check(sensors.sql("shop", "SELECT 1"))
+
+
+@pytest.fixture
+async def url() -> AsyncIterator[str]:
+    async def answer(request: web.Request) -> web.Response:
+        return web.json_response(False, status=int(request.match_info["status"]))
+
+    application = web.Application()
+    application.router.add_get("/{status}", answer)
+    async with TestServer(application) as server:
+        yield str(server.make_url("/"))
+
+
+async def test_an_http_sensor_waits_for_success(url: str) -> None:
+    assert await check(sensors.http(f"{url}200")) is False
+    for status in (404, 503):
+        waiting = await check(sensors.http(f"{url}{status}?token=secret"))
+        assert waiting == f"waiting for {url}{status} (status {status})"
+    assert "does not meet" in await check(sensors.http(f"{url}200", until=bool))
+    with pytest.raises(QuorateError, match="status 403"):
+        await check(sensors.http(f"{url}403"))
+
+
+def test_bad_times_fail_the_job_at_once(app: Scheduler) -> None:
+    @app.task()
+    def arrived(every: Any) -> int:
+        return sensors.Sensor("it", lambda: 1).wait_sync(timeout="1h", every=every)
+
+    with eager(app):
+        assert arrived.submit_sync("1m").result() == 1
+        for every in (0, "often"):
+            with pytest.raises(JobFailed, match="sensor"):
+                arrived.submit_sync(every).result()
+
+
+def test_the_timeout_spans_attempts_and_starts_anew_for_a_retried_dead_letter(
+    app: Scheduler,
+) -> None:
+    checks: list[float] = []
+
+    async def never() -> None:
+        checks.append(time.time())
+
+    @app.task(max_retries=3)
+    async def arrived() -> None:
+        await sensors.Sensor("the export", never).wait(timeout="1h", every="25m")
+
+    async def live() -> None:
+        async with simulated(app, seed=1, faults={"kill_leader": "40m"}) as world:
+            handle = await arrived.submit()
+            for _ in range(2):
+                await world.run("2h")
+                with pytest.raises(JobFailed, match="Gave up waiting for the export after 3600"):
+                    await handle.result()
+                assert [round((at - checks[0]) / 60) for at in checks] == [0, 25, 50, 60]
+                checks.clear()
+                await app.client.jobs.retry(handle.id)
+
+    asyncio.run(live())
