@@ -169,7 +169,7 @@ class State:
         if extra is not None:
             self.timers.release_extra(extra)
             if extra.unique_key:
-                release_unique(self, extra, job.id)
+                release_unique(self, extra, job.id, state_after == lifecycle.COMPLETED)
             if extra.schedule_id:
                 self.runs_ended.append(job)
         if state_after != lifecycle.FAILED:  # a dead letter keeps its side data

@@ -24,6 +24,7 @@ from ..clients.requests import (
     Retry,
     SubmitOptions,
     Successor,
+    cache_seconds,
     job_request,
 )
 from ..clients.resources.schedules import ScheduleSpec
@@ -179,6 +180,7 @@ class Scheduler:
         on_success: Successor | None = None,
         on_failure: Successor | None = None,
         batch: Batch | None = None,
+        cache: Duration | None = None,
     ) -> Any:
         """Returns a decorator that declares a function as a task.
 
@@ -195,6 +197,8 @@ class Scheduler:
             costs: Values may be functions, as for `keys`.
             non_retryable: Exception classes that fail the job without a retry.
             batch: Calls the function once for many jobs. See `Batch`.
+            cache: For this long after a job has completed, a submission with equal arguments
+                returns that job instead of running the function again. Failures are not cached.
 
         Raises:
             TaskDefinitionError: The function or an option is invalid, or the name is taken.
@@ -246,6 +250,10 @@ class Scheduler:
                 batch=batch,
             )
             check_task(task.name, options)
+            try:
+                task.cache = cache_seconds(cache)
+            except (TypeError, ValueError) as error:
+                raise TaskDefinitionError(f"task {task.name}: {error}") from None
             check_function(function, task.name, final, is_batch=batch is not None)
             if task.name in self.tasks:
                 raise TaskDefinitionError(f"two tasks are named {task.name!r}")
@@ -481,7 +489,7 @@ class Scheduler:
             options = dict(job)
             name, payload = options.pop("name"), options.pop("payload", UNSET)
         task = self.tasks.get(name)
-        if task is not None and is_computed(task.options):
+        if task is not None and (task.cache or is_computed(task.options)):
             return task.request(payload, options)
         return job_request(name, payload, {**(task.options if task else {}), **options})
 

@@ -28,7 +28,7 @@ from .payload_binding import Bind, bind, is_ended_job, members_of
 logger = logging.getLogger("quorate")
 
 # `outbox` was added later, so existing functions may have a parameter with that name.
-OPTIONS = frozenset(SubmitOptions.__annotations__) - {"outbox"}
+OPTIONS = frozenset(SubmitOptions.__annotations__) - {"outbox", "cache"}
 BATCH_RULE = (
     "the function of a batch has one parameter, which receives the list of its jobs' payloads"
 )

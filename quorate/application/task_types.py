@@ -124,6 +124,7 @@ if TYPE_CHECKING:
         non_retryable: type[BaseException] | Iterable[type[BaseException]]
         on_success: Successor | None
         on_failure: Successor | None
+        cache: Duration | None
 
     class TaskDecorator(Protocol):
         """The decorator that `app.task(...)` returns."""

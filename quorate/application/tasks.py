@@ -20,7 +20,7 @@ from msgspec import UNSET
 from ..clients import payloads
 from ..clients.handle import Handle, reading_by
 from ..clients.large_outputs import MARK as OUTPUT_MARK
-from ..clients.requests import Alike, JobRequest, SubmitOptions, job_request
+from ..clients.requests import Alike, JobRequest, SubmitOptions, cache_seconds, job_request
 from ..clients.sync import SyncHandle
 from ..errors import PayloadInvalid, QuorateError
 from ..wire.parsing.marker_search import any_has
@@ -134,6 +134,7 @@ class Task(Undoable, Generic[R]):
         self.batch = batch
         self.runs_in = runs_in or {}
         self.outbox: Any = None  # set by `with_options`
+        self.cache = 0.0  # How long a successful result is reused, in seconds.
         self.repeats: Collection[str] = INTERRUPTIONS
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
         self._signature: Signature | None = None
@@ -171,6 +172,7 @@ class Task(Undoable, Generic[R]):
         b)`."""
         changed = copy(self)
         changed.outbox = options.pop("outbox", self.outbox)
+        changed.cache = cache_seconds(options.pop("cache", self.cache))
         changed.options = {**self.options, **options}
         return changed
 
@@ -213,6 +215,8 @@ class Task(Undoable, Generic[R]):
 
     def _checked(self, payload: Any, options: Mapping[str, Any], check: Bind) -> JobRequest:
         merged = {**self.options, **options}
+        if self.cache:
+            merged.setdefault("cache", self.cache)
         is_open = is_computed(merged)
         plain = {k: v for k, v in merged.items() if k not in COMPUTED} if is_open else merged
         request = job_request(self.name, payload, plain)
@@ -332,7 +336,7 @@ class Task(Undoable, Generic[R]):
         """The fast path: builds all requests at once. Returns () if each must be built
         separately."""
         signature = self.signature()
-        if signature.read_all is None or is_computed(self.options):
+        if signature.read_all is None or self.cache or is_computed(self.options):
             return ()
         texts = payloads.encode_alike(given, signature.read_all)
         if texts is None:

@@ -196,6 +196,11 @@ class Flow:
 
     def declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
         """Declares the function as a task of the application, named `<workflow>.<function>`."""
+        if options.get("cache"):
+            raise TaskDefinitionError(
+                f"{function.__name__} is a step of {self.name}, and a step always runs. To reuse "
+                "results, let the step submit a task that has cache=."
+            )
         named = {"name": f"{self.name}.{function.__name__}", **options}
         task: Task[Any] = self._app.task(**named)(function)
         return task

@@ -6,6 +6,7 @@ This module checks only that values can be encoded. The server validates ranges 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, Literal, Protocol, TypedDict, overload
 
@@ -24,6 +25,7 @@ from .submission_watchers import WATCHERS, trace_here
 
 Priority = int | Literal["critical", "high", "normal", "low"]
 FIRST = 1  # the most urgent
+CACHE_SECONDS_MAX = 365 * 86_400
 
 
 class HasId(Protocol):
@@ -88,6 +90,7 @@ class SubmitOptions(NeedsOptions, total=False):
     key_ttl: Duration
     on_conflict: Literal["reject", "return", "replace", "after", "in_order", "in_strict_order"]
     delay_max: Duration  # With "after" (debounce): the longest that resubmissions may defer it.
+    cache: Duration  # How long a successful job with equal arguments is reused. 0: not at all.
     depends_on: Dependencies
     outbox: Any  # A database connection. The job is submitted only if its transaction commits.
 
@@ -130,6 +133,14 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         """Records which task parameter the payload is for. The name is not sent."""
         vars(self)["parameter"] = parameter
 
+    def _uncached(self) -> JobRequest:
+        """Returns the request without its cache key, for a job that the cluster itself starts."""
+        if self.on_conflict != "cache":
+            return self
+        plain = replace(self, unique_key=None, unique_ttl_seconds=None, on_conflict=None)
+        vars(plain).update(vars(self))
+        return plain
+
     def to_json(self) -> bytes:
         """The JSON text of this request."""
         return _encoder.encode(self)
@@ -137,7 +148,7 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     def to_step(self) -> dict[str, Any]:
         """Returns the request's fields as a dict, for use as a workflow step."""
         fields: dict[str, Any] = msgspec.to_builtins(
-            self, builtin_types=(msgspec.Raw,), enc_hook=to_plain
+            self._uncached(), builtin_types=(msgspec.Raw,), enc_hook=to_plain
         )
         return fields
 
@@ -278,6 +289,7 @@ SECONDS = {
 }
 _INSTANTS = ("run_at", "expires_at")
 _HINTS = {
+    "cache": " here: only jobs that your code submits are cached",
     "outbox": ": give it to submit or submit_many of a task or an application",
     "release": (
         " here: jobs that the cluster starts by itself outlive releases, so leave this option out"
@@ -337,7 +349,7 @@ def _successor(name: str, value: Any) -> JobRequest:
         ) from None
     if not isinstance(request, JobRequest):
         raise TypeError(f"{name} takes a task, task.job(payload) or the name of a task")
-    return _with_object(name, request)
+    return _with_object(name, request._uncached())
 
 
 def _with_object(name: str, request: JobRequest) -> JobRequest:
@@ -358,6 +370,9 @@ def _with_object(name: str, request: JobRequest) -> JobRequest:
 def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobRequest:
     """Builds a request for the task `name`. A payload of UNSET is omitted. Raises PayloadInvalid if
     the payload cannot be encoded as JSON."""
+    if "cache" in options:
+        others = {option: value for option, value in options.items() if option != "cache"}
+        return _cached(job_request(name, payload, others), cache_seconds(options["cache"]))
     release = ""
     if "release" in options:
         release = meant_release(options["release"] or ANY, name)
@@ -367,4 +382,35 @@ def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobReque
         request.requires = {**(request.requires or {}), RELEASE: release}
     if payload is not msgspec.UNSET:
         request.payload = msgspec.Raw(payloads.encode(payload))
+    return request
+
+
+def cache_seconds(value: Duration | None) -> float:
+    """Converts the option `cache` to seconds. Raises ValueError if it is not a valid duration."""
+    seconds = -1.0 if value is True else to_seconds(value or 0)
+    if not 0 <= seconds <= CACHE_SECONDS_MAX:
+        raise ValueError(f'cache takes a duration of up to a year, such as "1h", not {value!r}')
+    return seconds
+
+
+def _cached(request: JobRequest, seconds: float) -> JobRequest:
+    """Gives the request a cache key: its own key, or a hash of everything that decides whether an
+    earlier result will do."""
+    if not seconds:
+        return request
+    if request.on_conflict is not None or request.unique_ttl_seconds is not None:
+        raise ValueError(
+            f"A cached job of {request.name} cannot have on_conflict or key_ttl. Leave them out, "
+            "or pass cache=0."
+        )
+    if request.unique_key is None:
+        from hashlib import sha256
+
+        text = b"" if request.payload is msgspec.UNSET else bytes(request.payload)
+        with suppress(msgspec.DecodeError, RecursionError):  # The node refuses invalid JSON.
+            text = msgspec.json.encode(msgspec.json.decode(text), order="sorted")
+        release = (request.requires or {}).get(RELEASE)
+        scope = _encoder.encode((request.queue or "default", float(seconds), release))
+        request.unique_key = f"cache:{sha256(scope + text).hexdigest()[:32]}"
+    request.unique_ttl_seconds, request.on_conflict = seconds, "cache"
     return request

@@ -60,7 +60,7 @@ JobId = Annotated[str, Meta(min_length=1, max_length=20)] | int
 
 
 OnConflict = Annotated[
-    Literal["reject", "return", "replace", "after", "in_order", "in_strict_order"],
+    Literal["reject", "return", "replace", "after", "in_order", "in_strict_order", "cache"],
     Meta(
         description=(
             "What to do if another job holds unique_key. return: respond with that job. "
@@ -69,7 +69,9 @@ OnConflict = Annotated[
             "dropped. after: one job runs and one waits for it, taking the payload of the "
             "latest request. in_order: each job starts when the previous one has ended. "
             "in_strict_order: each job starts when the previous one has completed, so a dead "
-            "letter blocks the rest until it is retried or purged."
+            "letter blocks the rest until it is retried or purged. cache: like return, but a "
+            "job that fails or is cancelled frees the key at once, so only a successful result "
+            "is reused for unique_ttl_seconds."
         )
     ),
 ]
@@ -79,7 +81,7 @@ DelayMax = Annotated[
 
 
 def _waits_twice(request: Any) -> Broken | None:
-    if request.on_conflict in ("reject", "return", "replace") or not request.depends_on:
+    if request.on_conflict in ("reject", "return", "replace", "cache") or not request.depends_on:
         return None
     told = (
         f"with on_conflict {request.on_conflict} a job waits for the job before it, so it "

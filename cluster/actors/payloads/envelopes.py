@@ -94,6 +94,10 @@ class Envelopes:
         text."""
         return self._box(TEXT, quoted(_encode(text)[1:-1])).decode() if text else text
 
+    def digest(self, text: str) -> str:
+        """Return a keyed hash of a text. The synthetic IV of AES-SIV is such a hash."""
+        return self._cipher.encrypt(text.encode(), [b"digest", self._tenant])[:NONCE_BYTES].hex()
+
     def _box(self, kind: bytes, text: bytes) -> bytes:
         nonce = token_bytes(NONCE_BYTES)
         sealed = self._cipher.encrypt(text, [kind, self._tenant, nonce])

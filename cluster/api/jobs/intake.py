@@ -45,6 +45,7 @@ from cluster.machine.commands import (
     MixedGroup,
 )
 from cluster.machine.jobs.links.requests import Callback, Dependency, LinkedGroup
+from cluster.machine.jobs.storage.groups import ON_CONFLICT_CACHE
 from cluster.machine.model import JobSpec, RetrySpec
 from cluster.machine.time.shift import unnamed
 from cluster.settings import Settings
@@ -75,6 +76,7 @@ ON_CONFLICT = {
     "after": ON_CONFLICT_AFTER,
     "in_order": ON_CONFLICT_IN_ORDER,
     "in_strict_order": ON_CONFLICT_IN_STRICT_ORDER,
+    "cache": ON_CONFLICT_CACHE,
 }
 # Grouping yields after this many bytes of work. Checking payloads takes about 20 ms per MiB, and
 # creating a group costs as much as 1 KiB.

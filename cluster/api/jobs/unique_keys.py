@@ -8,30 +8,63 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import force_setattr
+
 from cluster.actors.services import Services
+from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.queue_scope import queue_scoped_key
+from cluster.api.access.queue_scope import queue_scoped_key, unique_key_of
 from cluster.api.errors import require_level
 from cluster.api.jobs.lookup import finished_view
 from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
 from cluster.machine.commands import FOLLOWING, JobGroup
-from cluster.machine.levels import RELAYS, SHARING
+from cluster.machine.jobs.keys.unique import CACHED
+from cluster.machine.jobs.storage.groups import (
+    ON_CONFLICT_CACHE,
+    ON_CONFLICT_REPLACE,
+    ON_CONFLICT_RETURN,
+)
+from cluster.machine.levels import ISOLATION, RELAYS, SHARING
 
 
 async def scope_keys_to_tasks(services: Services, groups: list[JobGroup]) -> None:
     """Rewrites the groups' unique keys in place to their stored form, with the task name."""
     level = services.raft.feature_level
+    if level < ISOLATION and any(group.on_conflict == ON_CONFLICT_CACHE for group in groups):
+        require_level(level, ISOLATION, "the result cache needs")
     if level < SHARING:
         return
     for group in groups:
         if group.on_conflict in FOLLOWING:
             require_level(level, RELAYS, "ordering jobs by their unique key needs")
         keys = group.unique_keys
+        if keys and group.on_conflict == ON_CONFLICT_CACHE:
+            await _use_cache(services, group, keys)
+            continue
         for place, key in enumerate(keys or ()):
             assert keys is not None
             if key and not await _is_held_for(services, key, group.spec.name):
                 keys[place] = stored_key(key, group.spec.name)
+
+
+async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> None:
+    """Turns a group's keys into cache keys. If the history has lost a cached result, the group
+    replaces finished jobs instead of returning them."""
+    queue, state, mode = group.spec.queue, services.raft.state, ON_CONFLICT_RETURN
+    envelopes, slices = services.data_keys.sealing(queue), Slices(services.clock)
+    for place, key in enumerate(keys):
+        await slices.step()
+        given = unique_key_of(queue, key)
+        # A plain hash of the arguments would let a reader of the log test guesses.
+        hidden = given if envelopes is None else f"cache:{envelopes.digest(given)}"
+        keys[place] = stored_key(key.removesuffix(given) + hidden, group.spec.name) + CACHED
+        holder = views.key_holder(state, keys[place])
+        if holder and mode == ON_CONFLICT_RETURN and views.job(state, holder) is None:
+            await services.raft.whole()
+            if await services.history.lookup(holder) is None:
+                mode = ON_CONFLICT_REPLACE
+    force_setattr(group, "on_conflict", mode)
 
 
 async def _is_held_for(services: Services, key: str, name: str) -> bool:

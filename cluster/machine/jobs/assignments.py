@@ -229,7 +229,7 @@ def _complete(
         if extra is not None:
             timers.release_extra(extra)
             if extra.unique_key:
-                release_unique(state, extra, job_id)
+                release_unique(state, extra, job_id, has_completed=True)
             if extra.schedule_id:
                 state.runs_ended.append(job)
         live.remove(job_id)

@@ -17,6 +17,7 @@ from cluster.machine.durable.retrying_steps import has_begun, repeat
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import ChangeJob
+from cluster.machine.jobs.keys.unique import leave_cache
 from cluster.machine.jobs.links.priority_inheritance import (
     MOMENT_MS,
     PENDING,
@@ -70,6 +71,7 @@ def repay(state: State, job: Job, payload: bytes, effects: Effects) -> bool:
     """Replace a pending job's payload and reset its durable function's step journal. Returns
     whether the function was suspended."""
     job.payload = payload
+    leave_cache(state, job.extra, job.id)
     at_once(cancel_calls(state, job.id, "has got another payload", effects))
     is_away = state.tables.functions.is_away(job.id, job.attempt)
     return repeat(state, job.id, forgets=True) and is_away

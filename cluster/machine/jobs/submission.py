@@ -108,8 +108,9 @@ def _create_one_unique(
         if old is not None:
             is_in_line = state.tables.dependents.before(old.id) > 0
             is_running = old.state == lifecycle.RUNNING or repeating.has_begun(state, old.id)
-            if is_running or (is_in_line and is_linked):
-                # Never replace a started job, or a queued one by a job with dependencies.
+            if is_running or (is_in_line and is_linked) or key.endswith(unique.CACHED):
+                # Never replace a started job, a queued one by a job with dependencies, or a job
+                # whose result other callers share.
                 return held.job_id
             cancel_one(state, old, "replaced", effects)
             if is_in_line:

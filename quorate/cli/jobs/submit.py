@@ -51,6 +51,12 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="unique key: no second job with the same key is created",
     )
     option(
+        parser,
+        "--cache",
+        scope="submit",
+        help="reuse a job with an equal payload that completed within this time, e.g. 1h",
+    )
+    option(
         parser, "--tag", scope="submit", action="append", help="a tag for the job; may be repeated"
     )
     needs_options(parser, "submit")
@@ -129,6 +135,7 @@ def _request(args: argparse.Namespace) -> JobRequest:
         "max_retries": args.max_retries,
         "timeout": args.timeout,
         "key": args.key,
+        "cache": args.cache,
         "tags": args.tag,
         **needs_of(args),
         **notes_of(args),

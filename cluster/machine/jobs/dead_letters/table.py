@@ -19,7 +19,7 @@ from cluster.machine.base.steps import in_steps
 from cluster.machine.durable.retrying_steps import REFUSE, repeat, why_not_retryable
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.releases import ask_release
-from cluster.machine.jobs.keys.unique import can_hold_again, hold_again
+from cluster.machine.jobs.keys.unique import can_hold_again, hold_again, leave_cache
 from cluster.machine.jobs.links import watchers
 from cluster.machine.jobs.storage.columns import (
     JobColumns,
@@ -317,6 +317,8 @@ def revive(
         expires_at_ms = _new_expiry(state, job, max(command.run_at_ms, state.now_ms))
         job.extra = _extra_without_limits(job.extra)
         job.extra.unique_key = unique_key or job.extra.unique_key
+        if command.changes.payload is not None:
+            leave_cache(state, job.extra, job.id)
         if expires_at_ms:
             job.extra.expires_at_ms = expires_at_ms
             job.extra.expire_timer = state.timers.add(expires_at_ms, EXPIRE, [job.id])

@@ -2,6 +2,9 @@
 
 An idempotency key stores the result of one submission. A unique key identifies one live job and
 outlives it by its TTL. Both are replicated, so they survive a failover.
+
+A cache key is a unique key that outlives its job only if the job has completed. Its stored form
+ends with `CACHED`, which the API writes from level ISOLATION on.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 REQUEST, UNIQUE = "r:", "u:"
+CACHED = "\n\ncache"  # Neither a key nor a task name can contain a newline.
 
 
 class KeyRecord(Struct, gc=False):
@@ -94,7 +98,15 @@ def hold_again(state: State, key: str, job_id: int) -> None:
         hold_unique(state, key, job_id)
 
 
-def release_unique(state: State, extra: JobExtra, job_id: int) -> None:
+def leave_cache(state: State, extra: JobExtra | None, job_id: int) -> None:
+    """Take away the cache key of a job that gets another payload, because the key stands for the
+    old arguments."""
+    if extra is not None and extra.unique_key.endswith(CACHED):
+        release_unique(state, extra, job_id)
+        extra.unique_key = ""
+
+
+def release_unique(state: State, extra: JobExtra, job_id: int, has_completed: bool = False) -> None:
     """Release a finished job's unique key, immediately or after its TTL. If the job had a
     predecessor that is still live, the key returns to the predecessor."""
     record = state.tables.uniques.get(extra.unique_key)
@@ -102,7 +114,7 @@ def release_unique(state: State, extra: JobExtra, job_id: int) -> None:
         return
     if before := live_before(state, extra.unique_key, job_id):
         hold_unique(state, extra.unique_key, before)
-    elif extra.unique_ttl_ms <= 0:
+    elif extra.unique_ttl_ms <= 0 or (not has_completed and extra.unique_key.endswith(CACHED)):
         del state.tables.uniques[extra.unique_key]
     else:
         expire_unique(state, extra.unique_key, record, state.now_ms + extra.unique_ttl_ms)
