@@ -20,11 +20,15 @@ CELL_CHARS_MAX = 48
 WHOLE = ("why",)  # Columns that are never truncated, because their end matters most.
 
 
-def wants_json(args: argparse.Namespace) -> bool:
-    """--json or --no-json decides, then QUORATE_JSON. Without them, only a terminal gets text."""
+def json_choice(args: argparse.Namespace) -> bool | None:
+    """Returns what --json or --no-json, or else QUORATE_JSON, asks for. None if neither is set."""
     chosen: bool | None = getattr(args, "json", None)
-    if chosen is None:
-        chosen = switch_variable("QUORATE_JSON")
+    return switch_variable("QUORATE_JSON") if chosen is None else chosen
+
+
+def wants_json(args: argparse.Namespace) -> bool:
+    """Returns whether to print JSON. Without an explicit choice, only a terminal gets text."""
+    chosen = json_choice(args)
     return not sys.stdout.isatty() if chosen is None else chosen
 
 

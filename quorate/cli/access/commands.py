@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from ...wire.keys import ROLES
 from ..options import Commands, UsageError, leaf, seconds, size, with_client
-from ..output import complain, print_done, print_item
+from ..output import complain, json_choice, print_done, print_item
 from ..request_commands import Shown, ask, done, item, plain, rows
 from . import login
 
@@ -265,8 +265,9 @@ async def run_revoke(client: Client, args: Namespace) -> Shown:
 
 
 def print_key(args: Namespace, made: NewKey) -> int:
-    """Prints a new key. Only the key goes to stdout, so that it can be redirected to a file."""
-    if getattr(args, "json", False):
+    """Prints a new key. Unless --json or QUORATE_JSON asks for JSON, only the key goes to stdout,
+    so that it can be redirected to a file."""
+    if json_choice(args):
         print_item(args, plain(made))
         return 0
     print(made.key, flush=True)

@@ -56,7 +56,8 @@ async def run_clone(client: Client, args: Namespace) -> Shown:
         )
     body: dict[str, Any] = {"filter": wanted, "dry_run": args.dry_run}
     if args.ended_within is not None:
-        since = datetime.now(UTC) - timedelta(seconds=args.ended_within)
+        now = datetime.now(UTC)  # No job ended before 1970, and a datetime could overflow.
+        since = now - timedelta(seconds=min(args.ended_within, now.timestamp() - 1))
         body["ended_since"] = since.isoformat()
     count = await _clone(client, body)
     summary = f"{count} jobs match; nothing was changed" if args.dry_run else f"cloned {count} jobs"

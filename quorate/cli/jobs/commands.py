@@ -300,7 +300,10 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
     if "schedule" in wanted:
         wanted["schedule_id"] = wanted.pop("schedule")
     if "older-than" in wanted:
-        wanted["older_than_seconds"] = seconds(wanted.pop("older-than"))
+        try:
+            wanted["older_than_seconds"] = seconds(wanted.pop("older-than"))
+        except argparse.ArgumentTypeError as error:
+            raise UsageError(f"--older-than: {error}") from None
     if args.dry_run or (verb == "cancel" and wanted and is_watched(args)):
         body: dict[str, Any] = {"filter": wanted} if wanted else {"ids": args.ids}
         body |= {"dry_run": True, **steps.failed_steps_of(args)}

@@ -15,10 +15,11 @@ def parse_size(text: str) -> float:
     if match is None:
         raise ValueError(f"cannot read {text!r} as a size; write bytes, 256KiB or 64MB")
     number, prefix, binary, byte = match.groups()
-    if not prefix:
-        return float(number)
-    if not (binary or byte):
+    if prefix and not (binary or byte):
         letter = prefix.upper()
         raise ValueError(f"{text!r} may be {letter}B or {letter}iB: write one of them")
     factor = 1024.0 if binary else 1000.0
-    return float(float(number) * factor ** (_POWERS.index(prefix.lower()) + 1))
+    size: float = float(number) * factor ** (_POWERS.index(prefix.lower()) + 1 if prefix else 0)
+    if size == float("inf"):
+        raise ValueError(f"the size {text!r:.40} is too large")
+    return size

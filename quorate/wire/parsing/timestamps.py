@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime
+from datetime import UTC, datetime
 
 EXAMPLE = "write one like 2030-01-01T09:00:00Z or 2030-01-01T10:00:00+01:00"
 # RFC 9557: the zone, perhaps critical (!), then tags like [u-ca=gregory], which change no instant.
@@ -16,10 +16,14 @@ def parse_moment(text: str) -> datetime:
     named = _NAMED.fullmatch(text.strip())
     time, zone = named.groups() if named else (text, None)
     moment = _parsed(time, text)
-    if zone is not None:
-        moment = _in_zone(moment, zone, text)
-    if moment.tzinfo is None:
-        raise ValueError(f"{text!r} needs a zone: {EXAMPLE}")
+    try:
+        if zone is not None:
+            moment = _in_zone(moment, zone, text)
+        if moment.tzinfo is None:
+            raise ValueError(f"{text!r} needs a zone: {EXAMPLE}")
+        moment.astimezone(UTC)  # This can overflow in the years 1 and 9999.
+    except OverflowError:
+        raise ValueError(f"{text!r} is outside the years 1 to 9999 in UTC") from None
     return moment
 
 
