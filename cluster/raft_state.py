@@ -329,7 +329,11 @@ class RaftState:
             is_refused = isinstance(results, list) and Rejected.STALE_EPOCH in results
             if outcome is ProposalOutcome.APPLIED and self.epoch == term and not is_refused:
                 self.is_leader = True
-                log.info("leading: epoch %d open at log index %d", term, self.applied_index)
+                log.info(
+                    "leading: epoch %d open at log index %d, so this node now accepts writes",
+                    term,
+                    self.applied_index,
+                )
                 for listener in self._leadership:
                     listener(True)
             elif self.epoch == term and self.consensus.role is Role.LEADER:
@@ -346,7 +350,7 @@ class RaftState:
     def _resign(self) -> None:
         if self.is_leader:
             self.is_leader = False
-            log.info("leading no more")
+            log.info("this node is no longer the leader")
             for listener in self._leadership:
                 listener(False)
 

@@ -285,7 +285,9 @@ def require_fit(text: str, pattern: str, rule: str, pointer: str) -> None:
     """Raises ProblemError unless `text` matches `pattern`. It replaces a pattern in the type for
     fields that a body may repeat thousands of times, where the decoder would check each one."""
     if not re.match(pattern, text):
-        raise ProblemError("validation", f"this does not fit its rule: {rule}", pointer=pointer)
+        raise ProblemError(
+            "validation", f"this value does not have the required format: {rule}", pointer=pointer
+        )
 
 
 def require_rules(request: Any, place: str = "") -> None:

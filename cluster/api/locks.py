@@ -137,7 +137,9 @@ def _locked(row: Lock | None) -> ProblemError:
     if row is None or row.free > 0:
         return ProblemError("locked", "the lock was held and has just been released: try again")
     if row.size > 1:
-        return ProblemError("locked", f"all its {row.size} places are taken")
+        return ProblemError(
+            "locked", f"this semaphore allows {row.size} owners at a time, and all places are taken"
+        )
     holder, *others = row.holders
     if others:  # The lock was shrunk after they acquired it.
         return ProblemError("locked", f"{len(row.holders)} owners have it, and all must release it")

@@ -242,7 +242,10 @@ def check_target(target: Target, index: int, now_ms: int) -> None:
         wanted, reached = utc(target.at_ms), utc(now_ms)
     else:
         return
-    raise BackupError(f"the backup is of {reached}, after {wanted}: restore from an earlier one")
+    raise BackupError(
+        f"the backup was taken at {reached}, which is after the target {wanted}: restore from "
+        "an earlier one"
+    )
 
 
 def utc(at_ms: int) -> str:

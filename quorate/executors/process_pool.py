@@ -111,7 +111,7 @@ class ProcessPool:
         """Logs once that processes cannot start. Each job will still try, and fail."""
         if not self._is_leaving and not self.is_broken:
             self.is_broken = True
-            logger.error("no job can run here: %s", error)
+            logger.error("this worker cannot start processes for jobs: %s", error)
 
     def _put_back(self, process: PoolProcess) -> None:
         self._idle.append(process)
@@ -134,7 +134,11 @@ class ProcessPool:
             return False
         size = process.memory_bytes()
         if size > limits.memory_max_bytes:
-            logger.info("a process has grown to %d MB: another one takes its place", size // 10**6)
+            logger.info(
+                "a pool process has grown to %d MB, which exceeds its memory limit, and is "
+                "being replaced",
+                size // 10**6,
+            )
         return size > limits.memory_max_bytes
 
     async def drop(self, process: PoolProcess) -> None:

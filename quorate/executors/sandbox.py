@@ -79,7 +79,7 @@ def _leave_network() -> None:
     if libc.unshare(NEW_NETWORK) == 0:
         return
     user, group = os.geteuid(), os.getegid()
-    _call("no network of its own", libc.unshare(NEW_NETWORK | NEW_USER))
+    _call("the network namespace could not be created", libc.unshare(NEW_NETWORK | NEW_USER))
     for name, text in (
         ("setgroups", "deny"),
         ("uid_map", f"{user} {user} 1"),
@@ -89,7 +89,9 @@ def _leave_network() -> None:
             with open(f"/proc/self/{name}", "w") as file:  # noqa: PTH123 - pathlib loads slowly
                 file.write(text)
         except OSError as error:
-            raise OSError(error.errno, f"no network of its own: {error.strerror}") from None
+            raise OSError(
+                error.errno, f"the network namespace could not be set up: {error.strerror}"
+            ) from None
 
 
 def _write_nowhere() -> None:
@@ -103,9 +105,12 @@ def _write_nowhere() -> None:
     for folder in (tempfile.gettempdir(), "/dev"):
         place = os.open(folder, os.O_PATH)
         rule = struct.pack("=Qi", writes, place)
-        _call(f"no rule for {folder}", libc.syscall(ADD_RULE, rules, RULE_PATH, rule, 0))
+        _call(
+            f"the Landlock rule for {folder} could not be added",
+            libc.syscall(ADD_RULE, rules, RULE_PATH, rule, 0),
+        )
         os.close(place)
-    _call("no new privileges", libc.prctl(NO_NEW_PRIVILEGES, 1, 0, 0, 0))
+    _call("no_new_privs could not be set", libc.prctl(NO_NEW_PRIVILEGES, 1, 0, 0, 0))
     _call("no Landlock", libc.syscall(RESTRICT_SELF, rules, 0))
     os.close(rules)
 

@@ -1,6 +1,8 @@
-"""Test kit: run a task as a worker would, without a cluster, or with a real node in this process.
+"""The test kit for applications that use Quorate.
 
-The only module that may import the server, and only when a test needs a node.
+`run_task` runs one task without a cluster. `submitted` and `eager` use a node in memory,
+`local_node` starts a real node in this process, and `simulated` runs a whole cluster in virtual
+time. The server is imported only when a test needs a node.
 """
 
 from __future__ import annotations
@@ -34,17 +36,17 @@ if TYPE_CHECKING:
     from ..clients.durations import Duration
     from .simulation.world import World
 
-# Beside what is defined here.
+# These names are exported in addition to the functions below.
 __all__ = ["ContextStub", "NotDurable", "Stuck", "SubmittedJob", "SubmittedJobs", "check_incident"]
 
 R = TypeVar("R")
-_PORTS = range(16_000, 32_000)  # below those that systems give to outgoing connections
-_PORTS_EACH = 250  # of a process; those that run side by side mostly have different ones
+_PORTS = range(16_000, 32_000)  # Below the ephemeral ports of outgoing connections.
+_PORTS_EACH = 250  # Per process, so that parallel test processes rarely share a port.
 _turns = itertools.count(random.SystemRandom().randrange(_PORTS_EACH))
 
 
-Given = Mapping[Any, Any]  # by the name of a step or question; `Name` would refuse a dict[str, ...]
-Events = Iterable[str | tuple[str, Any]]  # names, or pairs of a name and a payload
+Given = Mapping[Any, Any]  # Keyed by step name or question. `Name` would reject a dict[str, ...].
+Events = Iterable[str | tuple[str, Any]]  # Event names, or pairs of a name and a payload.
 
 
 async def run_task(
@@ -56,13 +58,26 @@ async def run_task(
     events: Events = (),
     answers: Given | None = None,
 ) -> R:
-    """Runs a task as a worker does: through JSON both ways, with its context, in a thread if it
-    is a plain function. Raises what the task raises, PayloadInvalid for a payload that does not
-    fit.
+    """Runs a task as a worker would, without a cluster.
 
-    `steps`: what some of them return instead of being run, by name; an exception is raised. What
-    the function waits for takes no time: sleeps are over at once, `events` come when they are
-    waited for, others never do. `answers`: what people say to `ctx.ask`, by its question."""
+    The payload and the result pass through JSON, and a synchronous function runs in a thread.
+    Sleeps end at once, and a wait for an event that is not in `events` times out at once.
+
+    Args:
+        task: The task to run.
+        payload: The job's payload.
+        context: A `ContextStub` that records the task's logs, progress and steps.
+        steps: Mocked results by step name. These steps do not run. An exception is raised.
+        events: The events that the function receives when it waits for them.
+        answers: The answers to `ctx.ask`, by question.
+
+    Returns:
+        The task's result. An exception of the task propagates.
+
+    Raises:
+        PayloadInvalid: The payload does not match the task's parameters.
+        AssertionError: The function did not use an entry of `steps`, `events` or `answers`.
+    """
     stub = context or ContextStub(name=task.name)
     script = stub.recorder.script = Script(steps or {}, answers or {})
     for event in _pairs(events):
@@ -70,9 +85,9 @@ async def run_task(
     try:
         value = await run_attempt(task, _raw(payload), stub)
     except Exception as error:
-        _tell_unused(script, stub, error)
+        _report_unused(script, stub, error)
         raise
-    _tell_unused(script, stub)
+    _report_unused(script, stub)
     return _read(task, value)
 
 
@@ -85,17 +100,22 @@ async def survives_interruptions(
     events: Events = (),
     answers: Given | None = None,
 ) -> R:
-    """Runs a task as `run_task` does, and then again from all that it had saved at each moment, as
-    if its worker had been lost there; in the end it leaves its worker at each wait. No step runs
-    twice for that.
+    """Checks that a durable function gives the same result wherever it is interrupted.
 
-    NotDurable, with the line, if anything comes out otherwise: code between steps that hangs on
-    time, chance or other state, or a wait that keeps the function at its worker."""
+    The task first runs as in `run_task`, whose arguments and result this function shares. It is
+    then resumed from the state after each saved step, as if its worker had died there. Finally it
+    is suspended at every wait. The replays use recorded results, so no step runs twice.
+
+    Raises:
+        NotDurable: A replay differs, because code between steps depends on the clock, on
+            randomness or on other state. Or a wait prevents the function from being suspended.
+            The message names the line.
+    """
     from .interruptions import Interruptions
 
     stub, script = context or ContextStub(name=task.name), Script(steps or {}, answers or {})
     outcome = await Interruptions(task, _raw(payload), stub, script).survive(_pairs(events))
-    _tell_unused(script, stub, outcome.error)
+    _report_unused(script, stub, outcome.error)
     if outcome.error is not None:
         raise outcome.error
     return _read(task, outcome.value)
@@ -115,8 +135,9 @@ def _read(task: Task[R], value: Any) -> R:
     return result
 
 
-def _tell_unused(script: Script, stub: ContextStub, error: Exception | None = None) -> None:
-    """A mistyped name would have the real step run. What the task has raised says more."""
+def _report_unused(script: Script, stub: ContextStub, error: Exception | None = None) -> None:
+    """Fails the test for unused mocks, because a mistyped name would let the real step run. If the
+    task raised an error, adds a note to that error instead."""
     for unused in filter(None, (script.unused(), stub.unused_events())):
         if error is None:
             raise AssertionError(unused)
@@ -150,7 +171,8 @@ def faked(app: Scheduler, cluster: FakeCluster) -> Iterator[SubmittedJobs]:
     replaced = {
         "client": cluster.client,
         "sync_parts": lambda: (cluster.client, InlineLoop()),
-        "_new_client": lambda: cluster.client,  # `app.close()` must not lead to the real cluster
+        # `app.close()` must not reconnect to the real cluster.
+        "_new_client": lambda: cluster.client,
     }
     before = {name: vars(app)[name] for name in replaced if name in vars(app)}
     vars(app).update(replaced)
@@ -164,8 +186,8 @@ def faked(app: Scheduler, cluster: FakeCluster) -> Iterator[SubmittedJobs]:
 
 
 def free_port() -> int:
-    """A port of the loopback interface that is free right now. Between this call and its use no
-    outgoing connection takes it, and mostly this function gives it to nobody else."""
+    """Returns a loopback port that is free now. No outgoing connection can take the port before it
+    is used, and other callers of this function are unlikely to get it."""
     first = _PORTS.start + os.getpid() * _PORTS_EACH % len(_PORTS)
     for _ in range(_PORTS_EACH):
         port = first + next(_turns) % _PORTS_EACH
@@ -179,10 +201,11 @@ def free_port() -> int:
 
 @asynccontextmanager
 async def local_node(data: Path | None = None, **settings: Any) -> AsyncIterator[str]:
-    """A real single node in this event loop; gives its URL.
+    """Runs a real single node in this event loop, and yields its URL.
 
-    `data` is kept when given, else a temporary folder is used. `settings` are those of
-    `quorate.node.Settings`. Not forced to disk by default: a test does not pull the plug.
+    Args:
+        data: The data folder, which is kept afterwards. By default a temporary folder is used.
+        settings: Fields of `quorate.node.Settings`. `fsync` is off by default.
     """
     from ..node import Node, Settings
 
@@ -210,21 +233,26 @@ async def simulated(
     slots: int = 16,
     jobs_max: int = 300_000,
 ) -> AsyncIterator[World]:
-    """A whole cluster with the application's workers in virtual time: a quiet year takes a moment,
-    also in the test itself (`asyncio.sleep`). The same seed tells the same story.
+    """Runs a whole cluster with the application's workers in virtual time, and yields its `World`.
 
-    `faults`: {"kill_worker": "1d", "kill_leader": "7d", "cut_leader": "30d"} happen once in each
-    such time, preferably while a job runs. Clocks, `sleep` and chance are those of the simulation,
-    in threads that start within it, too. Plain functions run one at a time, until they sleep or
-    wait. There is no network but to what listens within the simulation.
+    An idle year passes in a moment, also for `asyncio.sleep` in the test. The same seed gives the
+    same run. Clocks, `sleep` and random numbers are simulated, also in threads that start inside
+    the simulation. Synchronous functions run one at a time, until they sleep or wait. Only servers
+    that listen inside the simulation can be reached.
 
-    Raises `quorate.testing.Stuck` where the test would wait for ever, and says for what; also for
-    more than `jobs_max` jobs, as soon as they can be foreseen: a million take half an hour."""
+    Args:
+        faults: How often each fault happens, such as {"kill_worker": "1d", "kill_leader": "7d",
+            "cut_leader": "30d"}. A fault preferably happens while a job runs.
+        jobs_max: The most jobs that the simulation may run. A million jobs take half an hour.
+
+    Raises:
+        Stuck: The test would wait forever, or the jobs exceed `jobs_max` or are predicted to.
+    """
     from .simulation.world import simulate
 
     if min(nodes, workers, slots) < 1:
         raise ValueError("a simulation needs at least one node, one worker and one slot")
     if start.tzinfo is None:
-        raise ValueError("start needs a zone, e.g. datetime(2026, 1, 1, tzinfo=UTC)")
+        raise ValueError("start needs a time zone, e.g. datetime(2026, 1, 1, tzinfo=UTC)")
     async with simulate(app, seed, faults or {}, start, (nodes, workers, slots), jobs_max) as world:
         yield world

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def _each(enter: Callable[[Scheduler, ExitStack], None]) -> Iterator[None]:
-    """For those that are there, and for those that are imported later."""
+    """Calls `enter` for every existing application, and for each one created inside the block."""
     with ExitStack() as stack:
 
         def begin(app: Scheduler) -> None:
@@ -44,19 +44,19 @@ def _faked(*, runs: bool) -> Iterator[SubmittedJobs]:
 
 
 def submitted() -> AbstractContextManager[SubmittedJobs]:
-    """As `quorate.testing.submitted`."""
+    """Applies `quorate.testing.submitted` to all applications."""
     return _faked(runs=False)
 
 
 def eager() -> AbstractContextManager[SubmittedJobs]:
-    """As `quorate.testing.eager`."""
+    """Applies `quorate.testing.eager` to all applications."""
     return _faked(runs=True)
 
 
 @contextmanager
 def working(url: str, thread: LoopThread) -> Iterator[None]:
-    """All applications submit to this node. Each that has tasks gets a worker, whose event loop is
-    that of the thread."""
+    """Connects all applications to the node at `url`. Each application that has tasks gets a
+    worker, which runs on the event loop of `thread`."""
 
     def enter(app: Scheduler, stack: ExitStack) -> None:
         stack.callback(app.use_nodes, app.nodes)

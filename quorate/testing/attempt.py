@@ -1,4 +1,4 @@
-"""One attempt of a task in the process of its test, as a worker runs it."""
+"""Runs one attempt of a task in the test's process, as a worker would."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from ..application.tasks import Task
     from .stub_context import ContextStub
 
-END_SECONDS = 5.0  # for what does not end when its function has left
+END_SECONDS = 5.0  # How long to wait for the asyncio tasks of a suspended function to end.
 
 
 async def run_attempt(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
-    """What the task returns; HasLeft if its function has left instead."""
+    """Returns the task's result. Raises HasLeft if the durable function was suspended."""
     stub.recorder.event_loop = asyncio.get_running_loop()
     stub.recorder.non_retryable = task.non_retryable
     return await run_alone(_run(task, raw, stub), stub)
 
 
 async def run_alone(work: Coroutine[Any, Any, Any], stub: ContextStub) -> Any:
-    """In an asyncio task of its own, so that it is known what the function waits for, and not what
-    its test does."""
+    """Runs `work` in its own asyncio task, so that idle detection sees what the function waits for,
+    and not what the test waits for."""
     recorder, variables = stub.recorder, copy_context()
     variables.run(CURRENT.set, lambda: stub)
     running = asyncio.get_running_loop().create_task(_awaited(work), context=variables)
@@ -42,26 +42,26 @@ async def run_alone(work: Coroutine[Any, Any, Any], stub: ContextStub) -> Any:
     finally:
         for variable, value in variables.items():
             if variable is not CURRENT and variable.get(None) is not value:
-                variable.set(value)  # the test may look at it
+                variable.set(value)  # The test may read the variable afterwards.
         if recorder.ending:
             await asyncio.wait(recorder.ending, timeout=END_SECONDS)
         recorder.tell_end()
 
 
 async def _awaited(work: Coroutine[Any, Any, Any]) -> Any:
-    """Begins here, not in the user's code: see `durable.idle.tasks_of`."""
+    """Makes the task's outermost coroutine ours, as `durable.idle_detection.tasks_of` expects."""
     return await work
 
 
 async def _run(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
     tools = Tools(1)
-    tools.tell_leaving()  # a batch waits for no others
+    tools.tell_leaving()  # A batch must not wait for further jobs.
     executor: Executor
-    if task.kind in ELSEWHERE:  # no engine is here
+    if task.kind in ELSEWHERE:  # Tests have no external engine.
         is_async = inspect.iscoroutinefunction(task.function)
         executor = (AsyncFunction if is_async else ThreadFunction)(task, tools)
     elif task.kind == "process" and task.signature().context is not None:
-        executor = ThreadFunction(task, tools)  # only here its steps and waits are known
+        executor = ThreadFunction(task, tools)  # Steps and waits are recorded only in this process.
     else:
         executor = executor_of(task, tools, task.kind)
     try:
@@ -69,7 +69,7 @@ async def _run(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
         if stub.unawaited is not None:
             stub.unawaited.check()
         return value
-    except RetryLater as error:  # no other worker is there that might know an argument more
+    except RetryLater as error:  # No other worker exists that might accept the unknown argument.
         if isinstance(error.__cause__, PayloadInvalid):
             raise error.__cause__ from None
         raise

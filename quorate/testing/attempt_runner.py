@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from ..wire.questions import Asked
     from .node_mailbox import NodeMailbox
 
-POSTPONED_MAX = 100  # then what the job waits for never comes
-PARKED_MS = 86_400_000  # the pause after that
-CLOCK_SECONDS = 0.1  # by which two looks at a clock may differ
+POSTPONED_MAX = 100  # After this many postponements, the job is assumed to wait forever.
+PARKED_MS = 86_400_000  # The delay of a job that has reached POSTPONED_MAX.
+CLOCK_SECONDS = 0.1  # The tolerance between two readings of a clock.
 
 
 def has_loop() -> bool:
@@ -52,7 +52,8 @@ def has_loop() -> bool:
 
 @contextmanager
 def without_loop() -> Iterator[None]:
-    """A worker runs plain functions where no event loop runs, and so do libraries expect it."""
+    """Hides the running event loop. A worker runs synchronous functions without one, and libraries
+    rely on that."""
     loop = asyncio._get_running_loop()
     asyncio._set_running_loop(None)
     try:
@@ -85,7 +86,7 @@ class Completed(NamedTuple):
 
 
 class Failed(NamedTuple):
-    """With `postpones`, nothing has failed: the job only wants to run again later."""
+    """A failed attempt. If `postpones` is set, the job only asked to run again later."""
 
     error_type: str
     error_message: str
@@ -110,18 +111,18 @@ class Run:
         run_call: Callable[[Run, Called], Awaitable[Any]],
         mailbox: NodeMailbox,
     ) -> None:
-        self.assignment = assignment  # of the latest attempt
+        self.assignment = assignment  # The assignment of the latest attempt.
         self._task = task
         self._raw = b""
         self._run_call = partial(run_call, self)
-        self.undos: list[tuple[JobRequest, str]] = []  # with the id of the called job
+        self.undos: list[tuple[JobRequest, str]] = []  # Each with the id of the called job.
         self._postponed = 0
         self._context: ContextStub | None = None
         self._store, self._mailbox = EagerStore(), mailbox
         self._early_events = [*events]
         self._interrupt: Callable[[], object] = lambda: None
         self._is_stopped = self._has_ended = False
-        self.is_away = False  # the function has left to wait for events or answers
+        self.is_away = False  # The function is suspended until an event or an answer arrives.
 
     @property
     def is_parked(self) -> bool:
@@ -129,7 +130,7 @@ class Run:
         return self.is_away or self._postponed >= POSTPONED_MAX
 
     async def attempt(self, payload: bytes) -> Outcome:
-        """`payload` is the job's payload with its secrets filled in."""
+        """Runs one attempt. `payload` is the job's payload with its secrets filled in."""
         self._raw = self._raw or payload
         if self.is_away:  # the test has moved the clock to the end of the wait
             self._store.jump(self._store.away_seconds)
@@ -154,12 +155,12 @@ class Run:
         return outcome
 
     def stop(self) -> None:
-        """The job was cancelled while it runs."""
+        """Stops the running attempt, because the job was cancelled."""
         self._is_stopped = True
         self._interrupt()
 
     def end(self) -> None:
-        """The job is a dead letter. If it is retried, the step that has failed runs again."""
+        """Records that the job is a dead letter. If it is retried, the failed step runs again."""
         self.is_away, self._postponed, self._has_ended = False, 0, True
         ended = self._store.ended
         while ended and ended[-1].status in ("failed", "retrying"):
@@ -233,7 +234,7 @@ class Run:
     async def _call(self, context: ContextStub) -> Any:
         task, signature = self._task, self._task.signature()
         arguments = signature.bind(self._raw)
-        if task.batch is not None:  # of this job alone
+        if task.batch is not None:  # A batch that holds only this job.
             arguments = {name: [value] for name, value in arguments.items()}
         if signature.context is not None:
             arguments[signature.context] = context
@@ -257,7 +258,7 @@ class Run:
         return is_woken
 
     def check_mailbox(self) -> None:
-        """A message has come. A function that begins again after each one is not stuck."""
+        """Delivers a new message. A function that restarts after each message is not stuck."""
         self._postponed = 0
         if not self._has_ended and self._store.hear_of_message():
             self.is_away = False
@@ -294,7 +295,8 @@ async def _finished(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any
 
 
 def _begin(function: Any, arguments: dict[str, Any], context: ContextStub) -> Any:
-    """A plain function runs here, where its test has a database transaction."""
+    """Calls the function. A synchronous function runs in this thread, so that it shares the test's
+    database transaction."""
     token = CURRENT.set(lambda: context)
     try:
         if inspect.iscoroutinefunction(function):
@@ -307,12 +309,13 @@ def _begin(function: Any, arguments: dict[str, Any], context: ContextStub) -> An
 
 
 class EagerStore(MemoryStore):
-    """Sleeps take no time. For events the function leaves, as its test sends them later."""
+    """A step store that skips sleeps, and suspends the function while it waits for an event that
+    the test will send later."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._loop: asyncio.AbstractEventLoop | None = None  # while the function is there
-        self.away_seconds = 0.0  # from when the function last left until its first wait times out
+        self._loop: asyncio.AbstractEventLoop | None = None  # None while the function is suspended.
+        self.away_seconds = 0.0  # The time from the last suspension until the first wait times out.
 
     def time(self) -> float:
         """Works without an event loop, because the test moves this clock between attempts."""
@@ -320,7 +323,7 @@ class EagerStore(MemoryStore):
 
     @classmethod
     def after(cls, store: MemoryStore) -> Self:
-        """For a function that begins again."""
+        """Returns the store for a function that restarts with BeginAgain."""
         made = cls()
         made.ended = store.take_unclaimed()
         for event in store.unread:
@@ -342,7 +345,7 @@ class EagerStore(MemoryStore):
         return answer
 
     def hear_of_message(self) -> bool:
-        """Whether a receive has got it."""
+        """Delivers new messages. Returns whether an open receive got one."""
         loop = self._loop
         if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():
             loop.call_soon_threadsafe(self.check_mailbox)
@@ -350,7 +353,7 @@ class EagerStore(MemoryStore):
         return self.check_mailbox()
 
     def hear(self, event: str, payload: Any) -> bool:
-        """Whether it is waited for."""
+        """Delivers an event. Returns whether the function was waiting for it."""
         loop = self._loop
         if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():
             loop.call_soon_threadsafe(self.send, event, payload)

@@ -20,8 +20,8 @@ logger = logging.getLogger("quorate.testing")
 
 
 async def declare(app: Scheduler, client: Client) -> None:
-    """A declaration that is refused is logged, as in a worker. Declared schedules are left out, so
-    that they never add jobs to an unrelated test."""
+    """Stores task options, rules and templates, and logs a refusal as a worker does. Declared
+    schedules are left out, so that they never add jobs to an unrelated test."""
     options: list[tuple[str, TaskOptions]] = []
     for name, task in app.tasks.items():
         try:

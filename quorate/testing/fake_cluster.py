@@ -4,8 +4,8 @@ The client's requests go to a `MemoryNode`. After each request, the caller acts 
 asks the node for one job at a time, runs it and reports the result, until no job is left. A job
 that is submitted by another job runs inside that call to `submit`, up to `NESTED_MAX` jobs deep.
 
-Durable functions are the exception. Their steps, waits and questions stay in memory (`running.py`),
-and the node sees a waiting function as a postponed job.
+Durable functions are the exception. Their steps, waits and questions stay in memory
+(`attempt_runner.py`), and the node sees a waiting function as a postponed job.
 """
 
 from __future__ import annotations
@@ -173,8 +173,8 @@ class DirectSubmitter:
 
 
 class FakeCluster:
-    """`results` has what the jobs of a task return without being run, by the task's name. Other
-    jobs run only if `runs` is true. The node starts with the first request."""
+    """An in-memory cluster for one application. `results` holds mocked job results by task name.
+    Other jobs run only if `runs` is true. The node starts with the first request."""
 
     def __init__(
         self,
@@ -272,7 +272,7 @@ class FakeCluster:
         return Client.submit_many(self.client, requests)
 
     def _refuse_stream(self) -> NoReturn:
-        raise QuorateError("the cluster in memory streams nothing: use `local_node`")
+        raise QuorateError("the in-memory cluster does not support streams: use `local_node`")
 
     async def _ask(
         self,
@@ -386,7 +386,9 @@ class FakeCluster:
             raise QuorateError(f"job {found.id} ({found.name}) {self._obstacle(found)}")
         steps = [step for step in response.json()["steps"] if step["status"] == "running"]
         reasons = "; ".join(f"{step['id']} waits: {self._step_obstacle(step)}" for step in steps)
-        raise QuorateError(f"workflow {wanted} is not over: {reasons or f'it is {found.status}'}")
+        raise QuorateError(
+            f"workflow {wanted} has not finished: {reasons or f'it is {found.status}'}"
+        )
 
     async def _send_message(self, send: Callable[[], Response]) -> Response:
         response = send()
@@ -427,18 +429,23 @@ class FakeCluster:
         run = self._runs.get(int(job.id))
         if run is not None and run.is_away:
             return (
-                f"waits for {run.waits_for}: bring it with `app.client.events.send`, "
-                "`handle.send` or `app.client.questions.answer`, or let the wait time out with "
-                "`jobs.advance`"
+                f"waits for {run.waits_for}: provide it with `app.client.events.send`, "
+                "`handle.send` or `app.client.questions.answer`, or let the wait time "
+                "out with `jobs.advance`"
             )
         if run is not None and run.is_parked:
-            return f"was put off {job.attempt} times: what it waits for does not come in this test"
+            return (
+                f"was postponed {job.attempt} times: what it waits for never happens in this test"
+            )
         if job.name not in self._offered and not self._runs_tasks:
-            return "was only kept: use `eager`, or say what it returns with `results`"
+            return (
+                "was only recorded, because `submitted` runs no jobs: use `eager`, or give "
+                "its result in `results`"
+            )
         if job.name not in self._offered:
             return (
-                "was only kept, because the application has no task of this name: say what it "
-                f"returns with `results`, or {USE_A_NODE}"
+                "was only recorded, because the application has no task of this name: "
+                f"give its result in `results`, or {USE_A_NODE}"
             )
         if self.jobs.holds:
             return "cannot start inside `with jobs.held():`. Wait for it after that block"

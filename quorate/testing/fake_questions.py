@@ -1,4 +1,4 @@
-"""What functions ask people, in a cluster in memory."""
+"""Serves the questions of durable functions (`ctx.ask`) in the in-memory cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def views(runs: Iterable[Run]) -> Iterator[QuestionView]:
-    """The open ones."""
+    """Yields the open questions of these jobs."""
     for run in runs:
         for number, asked in run.questions.items():
             yield QuestionView(
@@ -44,12 +44,12 @@ def respond(
 
 
 def _answer(runs: Iterable[Run], found: QuestionView, body: bytes) -> QuestionView:
-    said = msgspec.json.decode(body, type=AnswerRequest)
+    request = msgspec.json.decode(body, type=AnswerRequest)
     schema: Any = msgspec.json.decode(msgspec.json.encode(found.schema))
-    if (wrong := misfit(schema, msgspec.json.decode(said.value))) is not None:
+    if (wrong := misfit(schema, msgspec.json.decode(request.value))) is not None:
         raise ValidationError(f"value{wrong.pointer}: {wrong.text}")
     run = next(run for run in runs if str(run.assignment.job_id) == found.job_id)
-    run.answer(int(found.id.rpartition("-")[2]), said.value)
+    run.answer(int(found.id.rpartition("-")[2]), request.value)
     return msgspec.structs.replace(found, status="answered", answered_by="test")
 
 

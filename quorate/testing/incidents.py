@@ -1,4 +1,4 @@
-"""Troubles of the past as tests: what `quorate incident export` has written."""
+"""Runs a file from `quorate incident export` as a regression test."""
 
 from __future__ import annotations
 
@@ -25,6 +25,6 @@ def check_incident(file: str | os.PathLike[str]) -> None:
     if done.returncode and not done.stdout:
         raise ValueError(done.stderr.strip())
     if done.returncode:
-        with redirect_stdout(io.StringIO()) as told:
+        with redirect_stdout(io.StringIO()) as report:
             show_replay(json.loads(done.stdout))
-        raise AssertionError(f"the trouble is still there:\n{told.getvalue()}")
+        raise AssertionError(f"the recorded problem still occurs:\n{report.getvalue()}")

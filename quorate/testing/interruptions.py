@@ -1,8 +1,8 @@
-"""Whether a function comes to the same end however often its worker is lost.
+"""Checks that a durable function gives the same result wherever its worker is lost.
 
-It runs once for real. What it had saved at each moment is what its next attempt would find if the
-worker died there, so that attempt is made for each of them. Steps return there what they have
-returned, so none of them runs twice.
+The function runs once without interruption, and its store is copied after each saved step. Each
+copy is what the next attempt would find if the worker died at that point, so an attempt is made
+from each copy. Steps return their recorded results in those attempts, so no step runs twice.
 """
 
 from __future__ import annotations
@@ -31,15 +31,16 @@ from .stub_context import ContextStub, HasLeft, NotDurable
 if TYPE_CHECKING:
     from ..application.tasks import Task
 
-STEPS_MAX = 5_000  # in all attempts; of a function that saves often only some are tried,
-INTERRUPTIONS_MIN = 20  # and so many at least
-END_SECONDS = 10.0  # for an attempt whose steps take no time
-STAY_SECONDS = 60.0  # so long a function may wait at its worker under timers of its own
+# The budget of steps over all replays. A long function is interrupted only at some steps.
+STEPS_MAX = 5_000
+INTERRUPTIONS_MIN = 20  # The fewest interruptions that are tried, whatever the budget.
+END_SECONDS = 10.0  # The timeout of a replay, whose steps take no time.
+STAY_SECONDS = 60.0  # The longest wait that an asyncio timeout may keep on the worker.
 SHOWN_CHARS = 200
 
 
 class Outcome(NamedTuple):
-    """Of one run."""
+    """How one run of the function ended. `told` describes that as the end of a sentence."""
 
     told: str
     value: Any = None
@@ -47,19 +48,19 @@ class Outcome(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """`after`: the name of what had just been saved."""
+    """A copy of the store. `after` names the step that had just been saved."""
 
     after: bytes
     store: SavedStore
 
 
 class SavedStore(MemoryStore):
-    """Keeps what it had after each thing that was saved."""
+    """A store that takes a snapshot of itself after each saved step."""
 
     def __init__(self) -> None:
         super().__init__()
         self.snapshots: list[Snapshot] = []
-        self.is_whole = True  # rather than a part of another one
+        self.is_whole = True  # False for a copy, which takes no snapshots.
 
     def copy(self) -> Self:
         made = copy.copy(self)
@@ -79,7 +80,7 @@ class SavedStore(MemoryStore):
 
 
 class Interruptions:
-    """Of one task with one payload. `stub` is the context of the whole run."""
+    """Interrupts one task with one payload. `stub` is the context of the uninterrupted run."""
 
     def __init__(self, task: Task[Any], raw: bytes, stub: ContextStub, script: Script) -> None:
         self._task = task
@@ -90,7 +91,7 @@ class Interruptions:
         self._expected = Outcome("")
 
     async def survive(self, events: Iterable[tuple[str, Any]]) -> Outcome:
-        """What the function comes to; NotDurable if that hangs on where it is interrupted."""
+        """Returns the function's outcome. Raises NotDurable if an interruption changes it."""
         mailbox = self._stub.mailbox
         store = self._stub.recorder.store = SavedStore()
         store.mailbox = mailbox
@@ -102,11 +103,11 @@ class Interruptions:
             self._expected = await self._run(self._stub)
             self._ended = store.ended
             if isinstance(self._expected.error, StepRefused | StepNameError | NeverAwaited):
-                return self._expected  # it has to be mended first
+                return self._expected  # That error must be fixed first.
             for submitted in self._stub.recorder.submitted if store.ended else ():
                 raise NotDurable(
-                    f"{submitted} between steps, and so again in each attempt: do that in a step, "
-                    "give it a key, or wait for it with ctx.call"
+                    f"{submitted} between steps, so every attempt submits it again: "
+                    "submit it in a step, give it a key, or wait for it with ctx.call"
                 )
             for snapshot in _spread(store.snapshots):
                 await self._interrupt(snapshot)
@@ -119,13 +120,13 @@ class Interruptions:
         except (NotDurable, HasLeft):
             raise
         except Diverged:
-            return Outcome("goes another way")
+            return Outcome("takes a different path")
         except Exception as error:
             return Outcome(f"raises {type_name(error)}: {text_of(error)}", error=error)
         return Outcome(f"returns {_shown(payloads.encode_result(value))}", value)
 
     def _next(self, before: ContextStub, store: MemoryStore) -> ContextStub:
-        """The attempt after this one, which has saved that."""
+        """Returns the context of the attempt that follows `before` and finds `store`."""
         stub = ContextStub(
             before.job_id,
             attempt=before.attempt + 1,
@@ -141,52 +142,60 @@ class Interruptions:
         return stub
 
     async def _interrupt(self, snapshot: Snapshot) -> None:
-        after = f"after {self._told(snapshot.after)}" if snapshot.after else "before its first step"
+        after = (
+            f"after {self._described(snapshot.after)}"
+            if snapshot.after
+            else "before its first step"
+        )
         when = f"when its worker is lost {after}"
         stub = self._next(self._stub, snapshot.store.copy())
         outcome = await self._end_of(stub, when)
         if difference := self._difference(outcome, stub.recorder.script, snapshot.store):
-            chances = Chances()
-            with chances.watch():
+            sources = Chances()
+            with sources.watch():
                 await self._end_of(self._next(self._stub, snapshot.store.copy()), when)
-            raise NotDurable(_explained(self._task.name, when, difference, chances.found))
+            raise NotDurable(_explained(self._task.name, when, difference, sources.found))
 
     async def _end_of(self, stub: ContextStub, when: str) -> Outcome:
         try:
             async with asyncio.timeout(END_SECONDS):
                 return await self._run(stub)
         except TimeoutError:
-            raise NotDurable(f"{self._task.name} does not end {when}") from None
+            raise NotDurable(f"{self._task.name} does not finish {when}") from None
 
     def _difference(self, outcome: Outcome, again: Script | None, store: MemoryStore) -> str:
-        """What the attempt did otherwise; empty if nothing."""
+        """Describes how the replay differed from the uninterrupted run, or returns an empty
+        string."""
         assert again is not None
         whole = self._whole.asked
         for key, asked in again.asked.items():
             if key not in whole:
-                return f"it asks for {names.shown(key)!r} ({asked.place}), as it did not before"
+                return (
+                    f"the replay reaches {names.shown(key)!r} ({asked.place}), which the "
+                    "first run did not"
+                )
             for before, now in zip(whole[key].what, asked.what, strict=False):
                 if None not in (before, now) and before != now:
                     return (
-                        f"{names.shown(key)!r} ({asked.place}) gets {_shown(now)} there, and got "
-                        f"{_shown(before)} before"
+                        f"{names.shown(key)!r} ({asked.place}) gets {_shown(now)} in the "
+                        f"replay, but got {_shown(before)} in the first run"
                     )
         for item in store.ended:
             if (key := names.read(item.name)) not in again.asked and decision_of(item) is None:
-                return f"it does not ask for {self._told(key)} any more, which was done"
+                return f"the replay skips {self._described(key)}, which the first run completed"
         if outcome.told != self._expected.told:
-            return f"it {outcome.told} there, and {self._expected.told} without that"
+            return f"the replay {outcome.told}, but the first run {self._expected.told}"
         return ""
 
-    def _told(self, key: bytes) -> str:
+    def _described(self, key: bytes) -> str:
         asked = self._whole.asked.get(key)
         return repr(names.shown(key)) + (f" ({asked.place})" if asked and asked.place else "")
 
     async def _leave_at_waits(self, store: SavedStore) -> None:
-        """As a function does that waits for long."""
+        """Suspends and resumes the function at every wait, as a worker does for long waits."""
         store = store.copy()
         store.idle = "leave"
-        when, stub = "when it leaves its worker at each wait", self._stub
+        when, stub = "when it is suspended at each wait", self._stub
         for _ in range(len(self._ended) * 2 + 2):
             stub = self._next(stub, store)
             try:
@@ -197,7 +206,7 @@ class Interruptions:
             if difference := self._difference(outcome, stub.recorder.script, store):
                 raise NotDurable(_explained(self._task.name, when, difference, {}))
             return
-        raise NotDurable(f"{self._task.name} does not end {when}")
+        raise NotDurable(f"{self._task.name} does not finish {when}")
 
 
 def _spread(snapshots: Sequence[Snapshot]) -> Sequence[Snapshot]:
@@ -212,12 +221,15 @@ def _shown(text: bytes | None) -> str:
     return told if len(told) <= SHOWN_CHARS else f"{told[:SHOWN_CHARS]}..."
 
 
-def _explained(name: str, when: str, difference: str, chances: dict[str, str]) -> str:
-    told = f"{name} does not come to the same end {when}: {difference}. "
-    if chances:
-        asks = ", ".join(f"{place} calls {what}" for place, what in chances.items())
-        return f"{told}What stands between steps runs again, and {asks}: do that in a step"
+def _explained(name: str, when: str, difference: str, sources: dict[str, str]) -> str:
+    told = f"{name} behaves differently {when}: {difference}. "
+    if sources:
+        asks = ", ".join(f"{place} calls {what}" for place, what in sources.items())
+        return (
+            f"{told}Code between steps runs again in every attempt, and {asks}: move that "
+            "into a step"
+        )
     return (
-        f"{told}What stands between steps runs again, so it must not hang on time, chance, or what "
-        "steps change beside what they return"
+        f"{told}Code between steps runs again in every attempt, so it must not depend on "
+        "the clock, on random numbers or on the side effects of steps"
     )

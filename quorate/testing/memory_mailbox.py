@@ -32,12 +32,13 @@ class Mailbox(Protocol):
         """Marks the oldest unread message of these topics as received."""
 
     def apply(self, said: Said) -> MoveAnswer:
-        """One of `MOVES`."""
+        """Applies an operation whose kind is one of `MOVES`."""
 
 
 class MemoryMailbox:
-    """`replies` and `rejections` are by the id that `send` has returned: "1", "2" and so on.
-    `state` has the latest published values. All values are as they come out of JSON."""
+    """A job's mailbox in memory. `replies` and `rejections` are keyed by the id that `send`
+    returned: "1", "2" and so on. `state` has the latest published values. All values have passed
+    through JSON."""
 
     def __init__(self) -> None:
         self.replies: dict[str, Any] = {}

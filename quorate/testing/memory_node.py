@@ -66,12 +66,13 @@ SLOTS = 10_000
 WAITS = (lifecycle.SCHEDULED, lifecycle.RETRYING)
 
 
-# The event loop of the in-memory node. It opens no socket and never waits.
-#
-# The loop runs only during a call to `run`, and stops when it has nothing left to do. The node
-# therefore does nothing in the background: its state changes only while a test calls it.
 class MemoryLoop(asyncio.BaseEventLoop):
-    """While a call is unfinished, the clock jumps to the next timer instead of waiting for it."""
+    """The event loop of the in-memory node. It opens no socket and never waits.
+
+    The loop runs only during a call to `run`, and stops when it has nothing left to do. The node's
+    state therefore changes only while a test calls it. While a call is unfinished, the clock jumps
+    to the next timer instead of waiting for it.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -128,7 +129,8 @@ class SkippingClock:
         self.read()
 
     def read(self) -> None:
-        """Call it in the test's thread, where a library may have frozen the time."""
+        """Reads the time. Call this in the test's thread, where a library may have frozen the
+        time."""
         self._read_ms = round(time.time() * 1000)
 
     def now_ms(self) -> int:
@@ -233,7 +235,7 @@ class Inbox:
 
 
 class MemoryNode(Node):
-    """Use every coroutine method through `call`."""
+    """The in-memory node. Run each of its coroutine methods through `call`."""
 
     def __init__(self, **settings: Any) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="quorate-test-")
@@ -244,7 +246,7 @@ class MemoryNode(Node):
         super().__init__(Settings(data=data, fsync=False, **settings), self._time)
         self.clock = RightClock(cast(Any, self._time))
         self.inbox = Inbox()
-        self.ended_ids: list[int] = []  # jobs that have ended; whoever reads the list clears it
+        self.ended_ids: list[int] = []  # Jobs that have ended. The reader clears the list.
         self._workers: dict[int, WorkerSpec] = {}
         self._tasks: tuple[str, ...] = ()
         self.call(self._open())
@@ -272,7 +274,8 @@ class MemoryNode(Node):
         return MemoryHistory(path, retention_ms, clock)
 
     def _leader_duties(self, ttl_ms: int) -> Supervisor:
-        """No worker is ever lost, and `_catch_up` fires the timers."""
+        """Starts only dispatching and scheduling: no worker is ever lost, and `_catch_up` fires the
+        timers."""
         raft, proposer, registry, ready = self.raft, self.proposer, self.registry, self.ready_queues
         self.dispatcher = Dispatcher(raft, proposer, registry, ready)
         self.immediate = ImmediateDispatch(raft, proposer, registry, ready, self.dispatcher)
@@ -328,7 +331,7 @@ class MemoryNode(Node):
         return connection.response()
 
     async def views(self, job_ids: Iterable[int]) -> list[JobView]:
-        """Ids that belong to no job are left out."""
+        """Returns the jobs with these ids, and skips ids that belong to no job."""
         found = []
         for job_id in job_ids:
             try:
@@ -392,7 +395,7 @@ class MemoryNode(Node):
         return next((each for each in self._workers if job.job_id in self.registry.held(each)), 0)
 
     async def complete(self, job: Assignment, output: bytes, log: str | None) -> None:
-        """Fails the job instead if the node refuses its output."""
+        """Completes the job, or fails it if the node refuses its output."""
         fault = Outputs(self.raft, self.settings.output_max_bytes).fault_of(job.job_id, output)
         if fault is not None:
             await self.fail(job, fault.code, fault.message, False, log)
@@ -402,7 +405,7 @@ class MemoryNode(Node):
         )
 
     async def fail(self, job: Assignment, *error: Any) -> None:
-        """`error` has the fields of `AttemptError` that follow the attempt."""
+        """Fails the attempt. `error` has the fields of `AttemptError` that follow the attempt."""
         await self.registry.fail(self._holder(job), [AttemptError(job.job_id, job.attempt, *error)])
 
     async def release(self, job: Assignment) -> None:
@@ -432,7 +435,7 @@ class MemoryNode(Node):
         return min(filter(None, moments), default=None)
 
     def delayed(self, job_ids: Iterable[int]) -> list[int]:
-        """Those of these jobs whose delay or retry pause ends first."""
+        """Returns the jobs among these whose delay or retry backoff ends first."""
         due: dict[int, list[int]] = {}
         for job_id in job_ids:
             job = self.state.tables.jobs.get(job_id)
@@ -441,7 +444,8 @@ class MemoryNode(Node):
         return due[min(due)] if due else []
 
     async def make_due(self, job_ids: Collection[int]) -> None:
-        """Changes the state directly, which is safe because there is no log and no replica."""
+        """Makes the jobs due now. Changing the state directly is safe, because there is no log and
+        no replica."""
         state = self.state
         for job in filter(None, state.own_all(sorted(job_ids))):
             state.timers.release(job)

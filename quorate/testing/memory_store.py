@@ -1,4 +1,4 @@
-"""What one job has saved, in memory and with a clock that jumps: nothing waits for real time."""
+"""An in-memory step store for one job. Its clock jumps, so that no wait takes real time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ENDS = {"completed": "completed", "failed": "failed", "tried": "retrying"}
 
 
 class Sent(NamedTuple):
-    """An event; `number` grows with each."""
+    """An event that the test has sent. `number` counts the events from 1."""
 
     number: int
     name: str
@@ -34,12 +34,15 @@ class Sent(NamedTuple):
 
 
 class MemoryStore(Store):
-    """One for all attempts of a job.
+    """The step store that all attempts of one job share.
 
-    `idle`: what happens when the function has nothing left to do but to wait. `jump`: the clock
-    goes on to the end of the next wait. `leave`: the function leaves, as it does at a worker after
-    a minute; `enter` then jumps to when its next attempt is due. `stay`: it waits, until `jump` or
-    `send` ends that."""
+    `idle` says what happens when the function can only wait:
+
+    * `jump`: the clock advances to the end of the next wait.
+    * `leave`: the function is suspended, as on a worker after a minute. `enter` then advances the
+      clock to its next attempt.
+    * `stay`: the function waits until the test calls `jump` or `send`.
+    """
 
     is_alone = True
 
@@ -47,31 +50,31 @@ class MemoryStore(Store):
         self, *, idle: Literal["jump", "leave", "stay"] = "jump", retry_seconds: float = 1.0
     ) -> None:
         self.idle = idle
-        self.retry_seconds = retry_seconds  # between two tries of a step
+        self.retry_seconds = retry_seconds  # The delay between two tries of a step.
         self.patience = IDLE if idle != "stay" else Patience()
         self.ended: list[StepView] = []
         self.waiting: list[StepView] = []
         self.sent: list[Sent] = []
-        self.away_until: float | None = None  # on its clock: the function has left
+        self.away_until: float | None = None  # When the suspended function is due again.
         self.restarts = 0
-        self.holds = False  # the job has what others may want
-        self.logged: list[int] = []  # attempts whose log is kept
-        self.renewed_with: Raw | UnsetType = UNSET  # the payload of a function that began again
-        self.said: list[Said] = []  # all of it, for tests
+        self.holds = False  # Whether the job holds resources that other jobs may need.
+        self.logged: list[int] = []  # The attempts whose log is kept.
+        self.renewed_with: Raw | UnsetType = UNSET  # The payload of the latest BeginAgain.
+        self.said: list[Said] = []  # Every operation, for tests to inspect.
         self.on_stay: Callable[[Collection[asyncio.Task[Any]], float], None] = lambda *_: None
-        self.questions: dict[int, Asked] = {}  # to people, by the number of their wait
-        self.answers: dict[bytes, Raw] = {}  # in advance, by the name of the question
+        self.questions: dict[int, Asked] = {}  # Open questions, by wait number.
+        self.answers: dict[bytes, Raw] = {}  # Prepared answers, by question name.
         self.mailbox: Mailbox = MemoryMailbox()
         self._heard: dict[str, int] = {}
         self._unclaimed: set[int] = set()  # The numbers of events that were given back.
         self._skipped = 0.0
-        self._due: dict[int, float] = {}  # by number, when sleeps and pauses end
+        self._due: dict[int, float] = {}  # When each sleep, wait and retry delay ends, by number.
         self._listeners: list[Callable[[], None]] = []
 
     # -- for tests -------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """Seconds of a clock that only grows."""
+        """Returns the store's monotonic time in seconds."""
         return asyncio.get_running_loop().time() + self._skipped
 
     def now(self) -> datetime:
@@ -79,48 +82,48 @@ class MemoryStore(Store):
         return datetime.now(UTC) + timedelta(seconds=self._skipped)
 
     def jump(self, seconds: float) -> None:
-        """So much later, whoever waits for that."""
+        """Advances the clock and wakes the function."""
         self._skipped += max(seconds, 0.0)
-        self._tell()
+        self._notify()
 
     def enter(self) -> None:
-        """Jumps to when a function that has left is due again."""
+        """Advances the clock to when the suspended function is due again."""
         if self.away_until is not None:
             away, self.away_until = self.away_until, None
             self.jump(away - self.time())
 
     def send(self, event: str, payload: Any = None) -> None:
-        """An event, whether the function waits for it already or will."""
+        """Sends an event. It is kept if the function does not wait for it yet."""
         self.sent.append(Sent(len(self.sent) + 1, event, Raw(payloads.encode(payload))))
         for wait in self.waiting:
             if self._take_event(wait):
                 break
-        self._tell()
+        self._notify()
 
     def check_mailbox(self) -> bool:
         """Gives unread messages to the open receives. Returns whether one of them got any."""
         taken = [self._take_event(wait) for wait in [*self.waiting] if wait.kind == "message"]
-        self._tell()
+        self._notify()
         return any(taken)
 
     def answer(self, number: int, value: Raw, by: str = "test") -> None:
-        """Somebody answers this question."""
+        """Answers the open question with this wait number."""
         del self.questions[number]
         wait = next(wait for wait in self.waiting if wait.number == number)
         self._end(wait, "completed", value, by=by)
-        self._tell()
+        self._notify()
 
     def put(self, name: Name, value: Any) -> None:
-        """As if this step had returned that already."""
+        """Records a step as completed with this result."""
         self._add(names.key_of(name), "step", "completed", Raw(payloads.encode_result(value)))
 
     @property
     def names(self) -> list[Any]:
-        """Of all that has ended, in that order."""
+        """The names of the finished steps and waits, in the order in which they finished."""
         return [item.name for item in self.ended]
 
     def due_of(self, wait: StepView) -> float:
-        """When its time is up, on this clock."""
+        """Returns when the wait times out, on the store's clock."""
         return self._due[wait.number]
 
     @property
@@ -128,7 +131,7 @@ class MemoryStore(Store):
         """Events that the function has not waited for."""
         return [each for each in self.sent if each.number > self._heard.get(each.name, 0)]
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         for listener in self._listeners:
             listener()
 
@@ -138,7 +141,7 @@ class MemoryStore(Store):
     # -- for functions ---------------------------------------------------------------------------
 
     def listen(self, listener: Callable[[], None]) -> None:
-        self._listeners = [listener]  # the latest attempt
+        self._listeners = [listener]  # Only the latest attempt listens.
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         ended = [self._now(item) for item in self.ended[after:]]
@@ -165,8 +168,8 @@ class MemoryStore(Store):
 
     async def say(self, said: Said) -> MoveAnswer:
         self.said.append(said)
-        if said.value is not UNSET and (told := size_fault(len(bytes(said.value)))):
-            return MoveAnswer("payload_too_large", told)
+        if said.value is not UNSET and (fault := size_fault(len(bytes(said.value)))):
+            return MoveAnswer("payload_too_large", fault)
         if said.kind == "leave":
             return self._leave(said)
         if said.kind in MOVES:
@@ -234,10 +237,11 @@ class MemoryStore(Store):
             if (value := self.answers.get(said.name)) is not None:
                 self.answer(said.wait, value)
         elif self._take_event(wait):
-            self._tell()
+            self._notify()
 
     def _take_event(self, wait: StepView) -> bool:
-        """The first one that it has not got yet."""
+        """Completes the wait with its oldest undelivered event or message. Returns whether there
+        was one."""
         asked = (wait.event or "").split("\n")
         if wait.kind == "message":
             if (message := self.mailbox.take(asked)) is not None:

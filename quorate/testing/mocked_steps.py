@@ -1,4 +1,4 @@
-"""What steps return in a test instead of being run, and what the function has asked for."""
+"""Mocks the results of steps, and records the steps and waits that a function reaches."""
 
 from __future__ import annotations
 
@@ -32,33 +32,34 @@ Call = Callable[[], Awaitable[Any]]
 
 
 class Asked(NamedTuple):
-    """A step or a wait. `what` is what it is called with, as far as that can be compared."""
+    """A step or wait that the function reached. `what` holds its arguments as JSON, with None for
+    an argument that cannot be compared."""
 
     place: str
     what: tuple[bytes | None, ...]
 
 
 class Script:
-    """`steps`: by their names, those of `ctx.part` included, what they return; an exception is
-    raised."""
+    """The mocks of one test. `steps` maps step names, including the prefixes of `ctx.part`, to
+    results. A result that is an exception is raised."""
 
     def __init__(self, steps: Mapping[Name, Any], answers: Mapping[Name, Any]) -> None:
         self._given = {names.key_of(name): value for name, value in steps.items()}
         self._answers = {names.key_of(name): value for name, value in answers.items()}
         self._answered: set[bytes] = set()
-        self._steps: set[bytes] = set()  # that were called
+        self._steps: set[bytes] = set()  # The steps that were called.
         self.asked: dict[bytes, Asked] = {}
         self.raised: dict[bytes, Exception] = {}
 
     def note(self, key: bytes, values: Iterable[Any]) -> None:
-        """The function asks for this."""
+        """Records that the function reached this step or wait with these arguments."""
         self.asked[key] = Asked(self._place(key), tuple(map(_text_of, values)))
 
     def _place(self, key: bytes) -> str:
         return calling_place()
 
     def call_of(self, key: bytes, call: Call, returns: Any) -> Call:
-        """What is called for this step."""
+        """Returns the function to call for this step: its mock, or else `call`."""
         self._steps.add(key)
         called = _giving(self._given[key]) if key in self._given else call
 
@@ -72,18 +73,18 @@ class Script:
         return keep
 
     def check(self, key: bytes, returns: Any) -> None:
-        """That the test gives what the step would."""
+        """Raises TypeError if the mocked result does not match the step's return type."""
         value = self._given.get(key)
         if key not in self._given or isinstance(value, BaseException):
             return
-        told = f"what `steps` gives for {names.shown(key)!r}"
+        label = f"the value in `steps` for {names.shown(key)!r}"
         try:
-            payloads.decoder_for(returns, told)(payloads.encode_result(value))
+            payloads.decoder_for(returns, label)(payloads.encode_result(value))
         except PayloadInvalid as error:
-            raise TypeError(f"{told} is not what that step returns: {error}") from error
+            raise TypeError(f"{label} does not match that step's return type: {error}") from error
 
     def answer_to(self, key: bytes, question: Question) -> Raw | None:
-        """What people say to that, by its name or its text; None: nothing."""
+        """Returns the prepared answer for the question's name or text, or None."""
         by_text = msgspec.json.encode(question.text)
         found = next((each for each in (key, by_text) if each in self._answers), None)
         if found is None:
@@ -92,35 +93,38 @@ class Script:
         text = payloads.encode(self._answers[found])
         schema, value = msgspec.json.decode(question.schema), msgspec.json.decode(text)
         if (wrong := misfit(schema, value)) is not None:
-            told = names.shown(found)
-            raise TypeError(f"what `answers` gives for {told!r} does not fit: {wrong.text}")
+            label = names.shown(found)
+            raise TypeError(
+                f"the value in `answers` for {label!r} does not match the question's type: "
+                f"{wrong.text}"
+            )
         return Raw(text)
 
     def is_final(self, key: bytes) -> bool:
-        """Whether this step raises what it did in the end, however often it was tried."""
+        """Returns whether the step's mock is a final error, which must not be retried."""
         return isinstance(self._given.get(key), BaseException)
 
     def unused(self) -> str:
-        """Why a test may not mean what it says; empty if it does."""
+        """Describes a mock that was not used, or returns an empty string."""
         for key in self._given.keys() & self.asked.keys() - self._steps:
-            told = f"`steps` gives {names.shown(key)!r}, which is waited for and no step"
-            return f"{told}: give answers to questions in `answers`, and events in `events`"
+            label = f"`steps` has {names.shown(key)!r}, which is a wait and not a step"
+            return f"{label}: give answers to questions in `answers`, and events in `events`"
         given = {"steps": self._given, "answers": self._answers}
         used = {*self.asked, *self._answered}
-        for told, by_key in given.items():
+        for label, by_key in given.items():
             unused = [repr(names.shown(key)) for key in by_key if key not in used]
             if unused:
                 asked = ", ".join(repr(names.shown(key)) for key in self.asked) or "nothing"
-                return f"`{told}` gives {', '.join(unused)}, but the function has asked for {asked}"
+                return f"`{label}` has {', '.join(unused)}, but the function only reached {asked}"
         return ""
 
 
 class Diverged(BaseException):
-    """The function asks for a step that it did not ask for when it ran whole."""
+    """The replay reached a step that the uninterrupted run did not reach."""
 
 
 class Replay(Script):
-    """Steps return what they did when the function ran whole, in the same order."""
+    """A script in which steps return the results of the uninterrupted run, in the same order."""
 
     def __init__(self, whole: Script, ended: Iterable[StepView], saved: int) -> None:
         super().__init__({}, {})
@@ -139,7 +143,7 @@ class Replay(Script):
         return calling_place() if before is None else before.place
 
     def check(self, key: bytes, returns: Any) -> None:
-        """It was when it ran."""
+        """Does nothing, because the uninterrupted run has checked the result."""
 
     def is_final(self, key: bytes) -> bool:
         return key in self._ended and self._ended[key].status == "failed"
@@ -150,7 +154,7 @@ class Replay(Script):
             if found is None:
                 if key not in self._whole.asked:
                     raise Diverged
-                return await asyncio.Future()  # it was cancelled
+                return await asyncio.Future()  # The step was cancelled in the uninterrupted run.
             await self._recall.turn(found.number)
             if found.status == "failed":
                 raise self._whole.raised[key]
@@ -160,7 +164,7 @@ class Replay(Script):
 
 
 class ScriptedFunction(Function):
-    """Runs steps as the script says."""
+    """A durable function whose steps are mocked and recorded by a `Script`."""
 
     def __init__(self, context: Context, store: MemoryStore, script: Script) -> None:
         super().__init__(context, store)
@@ -204,12 +208,12 @@ def _giving(value: Any) -> Call:
 
 
 def _arguments_of(call: Any) -> list[Any]:
-    """Those of a `partial`."""
+    """Returns the bound arguments of a `partial`."""
     return [*getattr(call, "args", ()), *getattr(call, "keywords", {}).values()]
 
 
 def _text_of(value: Any) -> bytes | None:
-    """None: it cannot be compared."""
+    """Returns the value as JSON, or None if it has no JSON form."""
     try:
         return payloads.encode(value)
     except PayloadInvalid:

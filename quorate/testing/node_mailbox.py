@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class NodeMailbox:
-    """`lock` guards the node."""
+    """A job's mailbox in the state of the in-memory node. `lock` guards the node."""
 
     def __init__(self, node: MemoryNode, lock: AbstractContextManager[Any], job_id: int) -> None:
         self._node, self._lock, self._job_id = node, lock, job_id

@@ -1,4 +1,4 @@
-"""Where the code of a function stands that a test has to show to a person."""
+"""Finds the lines of user code that the test kit names in its failure messages."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ def place_of(file: str, line: int, function: str) -> str:
 
 @contextmanager
 def keeping_origins() -> Iterator[None]:
-    """Coroutines know where they were made, also those that `asyncio.gather` runs."""
+    """Makes coroutines record where they were created, including those that `asyncio.gather`
+    runs."""
     before = sys.get_coroutine_origin_tracking_depth()
     sys.set_coroutine_origin_tracking_depth(max(before, ORIGIN_FRAMES))
     try:
@@ -44,7 +45,7 @@ def keeping_origins() -> Iterator[None]:
 
 
 def calling_place() -> str:
-    """Of the user's code that awaits this call; empty if that is not known."""
+    """Returns the line of user code that awaits the current call, or an empty string."""
     thread_id = waiting_thread()
     frame = sys._current_frames().get(thread_id) if thread_id else sys._getframe()
     while frame is not None:
@@ -58,7 +59,8 @@ def calling_place() -> str:
 
 
 def note_submission(name: str) -> None:
-    """Of a job without a key. Between steps each attempt of a function does that again."""
+    """Records that a job without a key was submitted between steps, which every replay would
+    repeat."""
     get_context = CURRENT.get(None)
     recorder = None if get_context is None else getattr(get_context(), "recorder", None)
     if recorder is not None and STEP.get() is None:
@@ -66,23 +68,23 @@ def note_submission(name: str) -> None:
 
 
 class Chances:
-    """Finds where code between steps asks for the time, or for something by chance."""
+    """Finds calls between steps that read the clock or draw random numbers."""
 
     def __init__(self) -> None:
-        self.found: dict[str, str] = {}  # what is asked, by its place
+        self.found: dict[str, str] = {}  # The name of the called function, by source line.
 
     @contextmanager
     def watch(self) -> Iterator[None]:
         before = sys.getprofile()
-        sys.setprofile(self._look)
-        threading.setprofile(self._look)  # plain functions have a thread
+        sys.setprofile(self._on_call)
+        threading.setprofile(self._on_call)  # Synchronous functions run in a thread.
         try:
             yield
         finally:
             sys.setprofile(before)
             threading.setprofile(None)
 
-    def _look(self, frame: FrameType, event: str, called: Any) -> None:
+    def _on_call(self, frame: FrameType, event: str, called: Any) -> None:
         asks: FrameType | None = None
         if event == "c_call" and _is_chance(called):
             asks, name = frame, called.__qualname__

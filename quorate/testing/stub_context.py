@@ -1,4 +1,4 @@
-"""The context of a task in a test: it keeps what the job says, and what its steps have saved."""
+"""`ContextStub`, a task's context in tests, which records the job's reports and saved steps."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ if TYPE_CHECKING:
 
 Task = asyncio.Task[Any]
 
-AT_ONCE_SECONDS = 1.0  # a test can wait for that
+SHORT_TIMER_SECONDS = 1.0  # A test waits in real time for a timer that ends within this time.
 
 
-# What keeps a function at its worker while it waits: timers of its own, which end with it.
 class Timer(NamedTuple):
-    """`place`: where the code stands that waits under it."""
+    """An asyncio timer, such as `asyncio.timeout`, that prevents a waiting function from being
+    suspended. `place` is the source line that waits under it."""
 
     seconds: float
     place: str
 
 
 def first_timer(tasks: Iterable[asyncio.Task[Any]]) -> Timer:
-    """The one that ends next; it is not always known when."""
+    """Returns the timer of these tasks that ends first. An unknown end counts as infinity."""
     now = asyncio.get_running_loop().time()
     found = Timer(math.inf, "")
     for task in tasks:
@@ -63,15 +63,15 @@ def _place(step: Any) -> str:
 
 
 class NotDurable(AssertionError):
-    """The function would not survive what a durable one has to."""
+    """The function would not survive a restart or a suspension with the same result."""
 
 
 class HasLeft(Exception):
-    """The function waits, without a worker, until its next attempt."""
+    """The function was suspended, and waits without a worker for its next attempt."""
 
 
 class RecordingPort:
-    """Keeps what a job says instead of sending it."""
+    """Records a job's reports instead of sending them to a cluster."""
 
     def __init__(self, worker_id: str) -> None:
         self.worker_id = worker_id
@@ -80,16 +80,19 @@ class RecordingPort:
         self.progress: list[tuple[float | None, str | None]] = []
         self.lines: list[str] = []
         self.checkpoints: list[bytes] = []
-        self.used: dict[str, int] = {}  # by key
+        self.used: dict[str, int] = {}  # The reported cost, by key.
         self.pieces: list[Any] = []
-        self.submitted: list[str] = []  # between steps, so that it is done again: where, and what
-        self.event_loop: asyncio.AbstractEventLoop | None = None  # for the calls of threads
+        self.submitted: list[str] = []  # Descriptions of the submissions between steps.
+        # The loop that serves calls from threads.
+        self.event_loop: asyncio.AbstractEventLoop | None = None
         self.store: MemoryStore | None = None
-        self.stays_seconds_max = math.inf  # for so long a function may wait under its own timers
+        # The longest wait that an asyncio timer may keep on the worker.
+        self.stays_seconds_max = math.inf
         self.script: Script | None = None
         self.has_left = False
-        self.ending: list[Task] = []  # since the function has left
-        self.problem: Exception | None = None  # why the test cannot go on
+        # The tasks that were cancelled when the function was suspended.
+        self.ending: list[Task] = []
+        self.problem: Exception | None = None  # The reason why the test cannot continue.
 
     def report_progress(
         self, context: Context, fraction: float | None, message: str | None
@@ -97,7 +100,7 @@ class RecordingPort:
         self.progress.append((fraction, message))
 
     def report_measured(self, context: Context, cpu_us: int, memory_bytes: int) -> None:
-        """No test depends on how busy its machine is."""
+        """Ignores resource usage, so that no test depends on the load of its machine."""
 
     def report_log(self, context: Context, text: str) -> None:
         self.lines.append(text)
@@ -117,26 +120,28 @@ class RecordingPort:
         return self.non_retryable
 
     def leave(self, context: Context, tasks: Iterable[Task]) -> None:
-        """The function waits without a worker from now on."""
+        """Suspends the function."""
         self.has_left = True
         self._end(context, tasks)
 
     def stay(self, context: Context, tasks: Iterable[Task], seconds: float) -> None:
-        """It would wait for so long, but timers of its own keep it at its worker."""
+        """Handles a wait of `seconds` during which an asyncio timer prevents suspension."""
         assert self.store is not None
         timer = first_timer(tasks)
         if seconds <= min(timer.seconds, self.stays_seconds_max):
             self.store.jump(seconds)
-        elif timer.seconds > AT_ONCE_SECONDS:
+        elif timer.seconds > SHORT_TIMER_SECONDS:
             self.problem = NotDurable(
-                f"{timer.place} waits under a timer of its own, such as asyncio.timeout, which "
-                "keeps the function at its worker, and ends with it. Give the time to the wait, as "
-                'in ctx.event("paid", timeout="2d")'
+                f"{timer.place} waits under an asyncio timer, such as asyncio.timeout. "
+                "That keeps the function on its worker, and the timer is lost if the "
+                "worker dies. Pass the timeout to the wait instead, as in "
+                'ctx.event("paid", timeout="2d")'
             )
             self._end(context, tasks)
 
     def tell_end(self) -> None:
-        """Raises what has ended the attempt, whatever the function has made of that."""
+        """Raises the exception that ended the attempt, even if the function caught the
+        cancellation."""
         if self.problem is not None:
             raise self.problem from None
         if self.has_left:
@@ -150,8 +155,11 @@ class RecordingPort:
 
 
 class ContextStub(Context):
-    """A Context whose reports can be read: `reports` and `lines`. `after`: the one of an earlier
-    attempt, whose checkpoint and steps this one finds, and whose log is kept."""
+    """A `Context` for tests, which records what the task reports, as in `reports` and `lines`.
+
+    To simulate a retry, pass the context of the previous attempt as `after`. The new attempt then
+    finds its checkpoint and steps, and its log is kept.
+    """
 
     __slots__ = ("recorder",)
 
@@ -201,12 +209,12 @@ class ContextStub(Context):
 
     @property
     def pieces(self) -> list[Any]:
-        """What the job has given to `send`, oldest first."""
+        """Every chunk that the job has streamed with `send`, oldest first."""
         return self.recorder.pieces
 
     @property
     def used_costs(self) -> dict[str, int]:
-        """What the job has said that it used, by key."""
+        """The actual costs that the job has reported, by key."""
         return self.recorder.used
 
     def joined(self) -> Collection[asyncio.Future[Any]]:
@@ -214,7 +222,7 @@ class ContextStub(Context):
 
     @property
     def store(self) -> MemoryStore:
-        """What steps have saved; its clock jumps over what the function waits for."""
+        """The store of saved steps. Its clock skips the function's waits."""
         if self.recorder.store is None:
             from .memory_store import MemoryStore
 
@@ -227,14 +235,14 @@ class ContextStub(Context):
         return cast("MemoryMailbox", self.store.mailbox)
 
     def unused_events(self) -> str:
-        """Those that were sent, and that the function has not waited for; empty if there are
-        none."""
+        """Describes the sent events that the function has not waited for, or returns an empty
+        string."""
         store = self.recorder.store
         names = [repr(event.name) for event in (() if store is None else store.unread)]
         return f"the function has not waited for the events {', '.join(names)}" if names else ""
 
     def function(self) -> Function:
-        """For steps and waits."""
+        """Returns the object that runs the job's steps and waits."""
         if self._function is None:
             from .mocked_steps import Script, ScriptedFunction
 
@@ -244,9 +252,9 @@ class ContextStub(Context):
         return self._function
 
     def cancel(self, reason: StopReason = "cancelled") -> None:
-        """What the job sees when it is cancelled, or has to stop for another reason."""
+        """Simulates a cancellation of the job, or a stop for another reason."""
         self.request_stop(reason)
 
     def request_shutdown(self) -> None:
-        """What the job sees when its worker wants to stop."""
+        """Simulates that the job's worker is shutting down."""
         self.recorder.shutdown_requested = True

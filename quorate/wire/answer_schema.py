@@ -76,7 +76,7 @@ def unknown_part(schema: Any) -> str:
         if isinstance(part, bool):
             continue
         if not isinstance(part, dict) or seen > STEPS_MAX:
-            return "parts that are no schema"
+            return "parts that are not a JSON Schema"
         for name, argument in part.items():
             if name == "format" and not (isinstance(argument, str) and argument in FORMATS):
                 return f"format {argument!s:.60}"
@@ -289,7 +289,7 @@ def _others(validator: _Validator, argument: Any, here: _Here) -> Misfits:
         if name in known:
             continue
         if argument is False:
-            message = f"there is no such field, but {', '.join(known) or 'none at all'}"
+            message = f"there is no such field; the fields are: {', '.join(known) or 'none'}"
             validator.charge(name, message)
             yield Misfit(here.below(name), message)
         else:

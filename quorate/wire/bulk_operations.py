@@ -47,7 +47,11 @@ class JobFilterRequest(Request):
     older_than_seconds: (
         Annotated[
             float,
-            Meta(ge=0, le=10 * YEAR_SECONDS, description="Submitted so long ago, or longer."),
+            Meta(
+                ge=0,
+                le=10 * YEAR_SECONDS,
+                description="Only jobs that were submitted at least this many seconds ago.",
+            ),
         ]
         | None
     ) = None
@@ -170,7 +174,7 @@ class ClonesRequest(Request):
 
     filter: ClonesFilter
     ended_since: Annotated[
-        Instant | None, Meta(description="Only jobs that ended then or later.")
+        Instant | None, Meta(description="Only jobs that ended at or after this time.")
     ] = None
     cursor: Annotated[Cursor, Meta(description="The previous response's `next_cursor`.")] = ""
     dry_run: bool = False

@@ -146,7 +146,7 @@ def not_both(one: str, other: str, told: str = "", at: str = "") -> Rule:
 def needs(name: str, other: str, told: str = "") -> Rule:
     """Allows the field `name` only together with `other`."""
     values = attrgetter(name, other)
-    refusal = f"/{name}", told or f"this goes with `{other}`"
+    refusal = f"/{name}", told or f"this field can only be used together with `{other}`"
 
     def broken(request: Any) -> Broken | None:
         value, owner = values(request)
@@ -186,7 +186,7 @@ def fits(name: str, pattern: str, told: str) -> Rule:
     """Requires a field to match `pattern`. The field's type only documents the pattern, because the
     decoder would match it for each of possibly thousands of values in a body."""
     matches = re.compile(pattern).match
-    refusal = f"/{name}", f"this does not fit its rule: {told}"
+    refusal = f"/{name}", f"this value does not have the required format: {told}"
 
     def broken(request: Any) -> Broken | None:
         text = getattr(request, name)

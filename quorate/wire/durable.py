@@ -24,8 +24,8 @@ CANCELLATION_NAME = b'"(cancelled)"'
 # The first part of the name of an event that only a cancelled wait had got before `BeginAgain`.
 UNCLAIMED_EVENT = "(unclaimed event)"
 ONLY_DEAD_FROM_STEP = (
-    "only a dead letter can be retried from a step: `quorate jobs clone ID --from STEP` has a copy "
-    "of this job begin there"
+    "only a dead letter can be retried from a step. To run a copy of this job from that "
+    "step, use `quorate jobs clone ID --from STEP`"
 )
 
 Kind = Literal[
@@ -121,8 +121,8 @@ def size_fault(size: int) -> str:
     """Returns why a step result of `size` bytes is too large, or an empty string if it fits."""
     if size <= STEP_BYTES_MAX:
         return ""
-    message = f"the result has {size} bytes, a step may return {STEP_BYTES_MAX}"
-    return f"{message}: store it elsewhere, and return where it is"
+    message = f"the step's result has {size} bytes, but the limit is {STEP_BYTES_MAX}"
+    return f"{message}: store it elsewhere, and return its address"
 
 
 class MoveAnswer(Answer, omit_defaults=True):
@@ -165,7 +165,7 @@ class StepView(Answer):
     due_at: Time | None = None
     due_seconds: Annotated[float | None, Meta(description="The time until it expires.")] = None
     job_id: Annotated[str | None, Meta(description="The job that is waited for.")] = None
-    by: Annotated[str | None, Meta(description="Who has answered.")] = None
+    by: Annotated[str | None, Meta(description="The person who answered the question.")] = None
     message_id: Annotated[str | None, Meta(description="The message that was received.")] = None
 
 

@@ -10,7 +10,7 @@ from .base import Answer, Request, Time
 from .cross_field_rules import Rules, any_given, needs
 from .parsing.size_limits import COUNT_MAX
 
-RATE_TEXT = "100/s, 6000/m, 3/10s: so many in so many s, m, h or d"
+RATE_TEXT = "100/s, 6000/m or 3/10s: a count per period, with the unit s, m, h or d"
 
 Concurrency = Annotated[
     int,
@@ -21,7 +21,10 @@ Concurrency = Annotated[
 ]  # fmt: skip
 RateText = Annotated[
     str,
-    Meta(max_length=40, description=f"Jobs that start in a time: {RATE_TEXT}; null: no limit."),
+    Meta(
+        max_length=40,
+        description=f"The highest rate of job starts, such as {RATE_TEXT}; null: no limit.",
+    ),
 ]
 Burst = Annotated[
     int,
@@ -67,10 +70,12 @@ class LimitRequest(Request):
     RULES = Rules(
         any_given(
             *("concurrency", "rate", "weight", "breaker"),
-            told="say concurrency, rate, weight or breaker; DELETE takes the limit away",
+            told="give concurrency, rate, weight or breaker; to remove the limit, use DELETE",
         ),
         needs("burst", "rate", "a burst belongs to a rate: give both"),
-        needs("probe_seconds", "breaker", "a pause between tries belongs to a breaker: give both"),
+        needs(
+            "probe_seconds", "breaker", "probe_seconds needs a circuit breaker: set `breaker` too"
+        ),
     )
 
     concurrency: Concurrency | None = None

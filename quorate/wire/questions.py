@@ -30,7 +30,9 @@ class Asked(Request):
 class AnswerRequest(Request):
     """The answer to a question. A person who answers through a link may give a `name`."""
 
-    value: Annotated[Raw, Meta(description="Of the type that the question expects.")]
+    value: Annotated[
+        Raw, Meta(description="The answer, which must have the type that the question expects.")
+    ]
     name: Annotated[str, Meta(max_length=100)] = ""
 
 

@@ -31,7 +31,7 @@ class SecretRequest(Request):
         Annotated[
             str,
             Meta(
-                description="8 characters to 16 KiB; what is shorter could not be masked.",
+                description="8 characters to 16 KiB. A shorter value could not be masked in logs.",
                 extra_json_schema={
                     "minLength": SECRET_CHARACTERS_MIN,
                     "maxLength": SECRET_BYTES_MAX,

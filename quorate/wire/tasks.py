@@ -77,9 +77,9 @@ class TaskNameView(Answer):
     breaker: int | None = None
     probe_seconds: float | None = None
     breaker_opened_at: Time | None = None
-    default_queue: Annotated[str, Meta(description="Where a job goes that names no queue.")] = (
-        "default"
-    )
+    default_queue: Annotated[
+        str, Meta(description="The queue of a job that does not name one.")
+    ] = "default"
     declared: Annotated[list[DeclaredOptions], Meta(description="Newest first.")] = []
 
 

@@ -28,7 +28,9 @@ ParameterName = Annotated[
     str,
     Meta(
         pattern=r"^[A-Za-z_][A-Za-z0-9_-]{0,63}$(?!\n)",
-        description="Names have up to 64 letters (a to z), digits, _ and -, a letter first.",
+        description=(
+            "A name has up to 64 letters (a to z), digits, _ and -, and starts with a letter or _."
+        ),
     ),
 ]
 Kind = Literal["string", "integer", "number", "boolean", "date", "time", "list", "object", "any"]
@@ -144,12 +146,15 @@ def values_of(parameters: Mapping[str, Parameter], given: Mapping[str, Any]) -> 
     for name in given:
         if name not in parameters:
             known = ", ".join(parameters) or "none"
-            raise Unfit(name, f"there is no parameter {_short(name)}: there are {known}")
+            raise Unfit(
+                name,
+                f"there is no parameter {_short(name)}; the template's parameters are: {known}",
+            )
     values = {}
     for name, parameter in parameters.items():
         value = given.get(name, parameter.default)
         if value is UNSET:
-            raise Unfit(name, f"this parameter is required: {_called(parameter.type)}")
+            raise Unfit(name, f"this parameter is required: give {_called(parameter.type)}")
         is_left_out = value is None and parameter.default is None
         if not is_left_out and (told := parameter.refusal(value)):
             raise Unfit(name, told)

@@ -38,7 +38,7 @@ Definition = Annotated[
         )
     ),
 ]
-LITERALLY = '{"$value": "..."} for what only looks like one'
+LITERALLY = '{"$value": "..."} if the text only looks like a placeholder'
 COMPARED_MAX = 10_000
 DECLARED = "declared-in:"  # The prefix of the tag for an application's declared version.
 Digest = Annotated[str, Meta(max_length=64)]
@@ -88,7 +88,10 @@ def _is_sound(request: Any) -> Broken | None:
             at = "".join(f"/{step}" for step in (kind, *path))
             return at, f"there is no parameter {name!s:.100}: add it to `parameters`"
     if (place := in_text(getattr(request, kind))) is not None:
-        told = "a parameter stands for a whole value, never inside of a text: pass the whole text"
+        told = (
+            "a parameter must be a whole JSON value, and cannot be part of a string: pass "
+            "the whole string as the parameter"
+        )
         return "".join(f"/{step}" for step in (kind, *place)), f"{told}, or write {LITERALLY}"
     return None
 

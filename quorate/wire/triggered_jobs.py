@@ -15,7 +15,7 @@ EventName = Annotated[
     str,
     Meta(
         min_length=1, max_length=200, pattern=r"^[^*]*\*?$",
-        description="A name, or the beginning of names with a star behind it: payment:*",
+        description="An event name, or a prefix followed by *, such as payment:*",
     ),
 ]  # fmt: skip
 KEYLESS: Schema = {

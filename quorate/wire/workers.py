@@ -146,7 +146,8 @@ class AssignmentAnswer(Answer):
         bool, Meta(description="false: the job came without one; `payload` is null then, too.")
     ] = False
     checkpoint: Annotated[
-        Raw | UnsetType, Meta(description="Any JSON value that an earlier attempt has left.")
+        Raw | UnsetType,
+        Meta(description="The checkpoint that an earlier attempt saved: any JSON value."),
     ] = UNSET
     traceparent: Annotated[
         str | UnsetType, Meta(description="The span that submitted it, as W3C Trace Context.")
@@ -187,7 +188,7 @@ class OutputLimitAnswer(Answer):
 # -- reports of attempts -------------------------------------------------------------------------
 
 CHECKPOINT = Meta(
-    description="Any JSON of at most 16 KiB; the next attempt gets it. null takes it away."
+    description="Any JSON of at most 16 KiB; the next attempt gets it. null deletes the checkpoint."
 )
 LOG = Meta(description="Lines of the job's log; the last 16,384 characters are kept.")
 
@@ -304,7 +305,7 @@ class PiecesRequest(Request):
     restarts: Annotated[
         bool, Meta(description="The step restarts, which voids its earlier chunks. Takes a number.")
     ] = False
-    is_last: Annotated[bool, Meta(description="The attempt sends no more.")] = False
+    is_last: Annotated[bool, Meta(description="The attempt has sent its last chunk.")] = False
     attempt: OwnAttempt = None
     worker_id: str | None = None
 

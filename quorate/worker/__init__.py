@@ -475,7 +475,7 @@ class Worker:
     def _leave_to_restart(self, why: str) -> None:
         if not self._stop.is_set():
             self.needs_restart = True
-            logger.error("leaving, to restart %s", why)
+            logger.error("the worker is shutting down to restart %s", why)
             self.stop()
 
     async def _leave_on_stop(
@@ -485,9 +485,9 @@ class Worker:
         runner.stop_accepting()
         tools.tell_leaving()
         link.stop_taking()
-        logger.info("leaving, with %d jobs still running", len(runner.running))
+        logger.info("the worker is shutting down, with %d jobs still running", len(runner.running))
         if not await self._finish(runner):
-            logger.info("handing back %d jobs", len(runner.running))
+            logger.info("handing back %d unfinished jobs to the cluster", len(runner.running))
             runner.release_all()
             await within(runner.wait_idle(), HAND_BACK_SECONDS)
         runner.abandon_all()

@@ -58,7 +58,7 @@ class Endings:
             self._outbox.done(run.key, output, run.log_text())
         elif reason == STOPPED or _has_cleaned_up(run, error):  # The job is cancelled, not failed.
             message = "" if isinstance(error, asyncio.CancelledError) else text_of(error)
-            message = message or "stopped, as the cluster asked"
+            message = message or "the attempt was stopped at the cluster's request"
             self._outbox.failed(run.key, "cancelled", message, False, run.log_text())
         elif reason == RELEASED and isinstance(error, asyncio.CancelledError):
             self.hand_back(run, error)
@@ -71,7 +71,10 @@ class Endings:
         if not is_begun or "shutdown" in run.kind.executor.repeats:
             self._outbox.released(run.key)
             return
-        message = "its worker had to stop before it had ended, and it must not run twice"
+        message = (
+            "the worker shut down before the job had ended, and the job is not retried "
+            "because it must not run twice"
+        )
         self._log(run, "worker_stopped", message, None, is_final=True)
         self._outbox.failed(run.key, "worker_stopped", message, False, run.log_text())
 
@@ -101,7 +104,7 @@ class Endings:
     def _postpone(self, run: Running, error: BaseException) -> None:
         message, after_ms = text_of(error), retry_after_ms(error)
         shown = self._outbox.mask(message)
-        logger.info("job %d (%s) is put off: %s", run.key[0], run.kind.name, shown)
+        logger.info("job %d (%s) is postponed: %s", run.key[0], run.kind.name, shown)
         self._outbox.failed(
             run.key, "retry_later", message, True, run.log_text(), after_ms, postpones=True
         )
@@ -152,7 +155,9 @@ class Endings:
 
     def refuse_unknown(self, key: Key, name: str, known: Iterable[str]) -> None:
         """Fails a job whose task this worker does not have."""
-        advice = f"if its task was renamed, @app.task(name={name!r}) keeps its jobs"
+        advice = (
+            f"if its task was renamed, declare it with @app.task(name={name!r}) to run these jobs"
+        )
         message = f"unknown task {name!r}: {advice}; this worker knows: {', '.join(sorted(known))}"
         message = message[:MESSAGE_CHARS_MAX]
         log_failure(key, name, "unknown_task", message, None)

@@ -37,10 +37,10 @@ RISKS = {  # what a submitter can do with each task, and the flags that limit it
     "dask": ("run programs at {engines.dask}", "--dask-queues"),
 }
 WANTED = {  # errors for tasks that need configuration
-    "container": "say which images containers may have: --containers, containers=",
-    "kubernetes": "say in which namespace pods may run: --kubernetes, engines=",
-    "ray": "say where Ray is: --ray, engines=",
-    "dask": "say where Dask is: --dask, engines=",
+    "container": "the task `container` needs its allowed images: set --containers or containers=",
+    "kubernetes": "the task `kubernetes` needs a namespace: set --kubernetes or engines=",
+    "ray": "the task `ray` needs the address of Ray: set --ray or engines=",
+    "dask": "the task `dask` needs the address of the Dask scheduler: set --dask or engines=",
 }
 
 

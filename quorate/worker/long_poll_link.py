@@ -150,7 +150,9 @@ class PollLink:
             if worker_id is not None:
                 await self._transport.request("DELETE", f"/v1/workers/{worker_id}")
         except QuorateError as error:
-            logger.warning("left without a goodbye, as the worker could not deregister: %s", error)
+            logger.warning(
+                "the worker stopped without deregistering, because the request failed: %s", error
+            )
         for part in self._loops:
             part.cancel()
 
@@ -362,7 +364,12 @@ class PollLink:
         try:
             await self._put(job_id, report)
         except QuorateError as error:
-            logger.debug("%s of job %s was not taken: %s", VERBS[type(report)], job_id, error)
+            logger.debug(
+                "the cluster did not accept the %s report of job %s: %s",
+                VERBS[type(report)],
+                job_id,
+                error,
+            )
 
     async def _put_pieces(self, job_id: int, said: PiecesRequest) -> PiecesAnswer:
         path, body = f"/v1/jobs/{job_id}/pieces", msgspec.json.encode(said)

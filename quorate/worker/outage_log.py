@@ -35,11 +35,15 @@ class Trouble:
         if now >= self._again_at:
             self._pause_seconds = min(2 * self._pause_seconds, AGAIN_MAX_SECONDS)
             self._again_at = now + self._pause_seconds
-            logger.warning("no cluster for %.0f s, still trying: %s", now - self._since, reason)
+            logger.warning(
+                "the cluster has been unreachable for %.0f s, still trying: %s",
+                now - self._since,
+                reason,
+            )
         elif reason not in self._reasons and len(self._reasons) < REASONS_MAX:
-            logger.info("no cluster yet: %s", reason)
+            logger.info("the cluster is not reachable yet: %s", reason)
         else:
-            logger.debug("no cluster yet: %s", reason)
+            logger.debug("the cluster is not reachable yet: %s", reason)
         if len(self._reasons) < REASONS_MAX:
             self._reasons.add(reason)
 

@@ -321,8 +321,9 @@ class Runner(JobTasks):
             names = {run.kind.name for run in self.running.values()}
             others = ", ".join(["a job that has ended", "a busy host", *sorted(names)])
             logger.warning(
-                "the event loop was blocked for %.1f s by %s. Blocking code belongs in a plain "
-                'function (def); one that holds up all threads needs kind="process"',
+                "the event loop was blocked for %.1f s by %s. Put blocking code in a "
+                "plain function (def). If it holds the GIL, declare the task with "
+                'kind="process"',
                 late,
                 self._blocker or f"one of: {others}",
             )
@@ -335,7 +336,9 @@ class Runner(JobTasks):
         if run.key[0] in run.kind.executor.staying:
             return
         if run.insisted_at == run.stop_since:
-            logger.warning("job %s (%s) does not stop", run.key[0], run.kind.name)
+            logger.warning(
+                "job %s (%s) was told to stop, but is still running", run.key[0], run.kind.name
+            )
         run.insisted_at = now
         if not run.is_hung and now - run.stop_since >= HUNG_SECONDS:
             run.is_hung = True

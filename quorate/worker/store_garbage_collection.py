@@ -155,7 +155,9 @@ class StoreSweeper:
             return
         except (QuorateError, OSError, sqlite3.Error) as error:
             if not self._has_warned:
-                logger.warning("files of forgotten jobs stay for now: %s", error)
+                logger.warning(
+                    "the stored files of expired jobs were not removed this time: %s", error
+                )
             self._has_warned = True
             return
         self._has_warned = False
@@ -182,7 +184,7 @@ class StoreSweeper:
         if swept.files:
             logger.info("removed %d files that no job refers to any more", swept.files)
         if swept.left:
-            logger.warning("%d files of forgotten jobs could not be removed", swept.left)
+            logger.warning("%d stored files of expired jobs could not be removed", swept.left)
         return swept
 
     async def _is_taken(self) -> bool:

@@ -116,7 +116,9 @@ class Watchdog:
             )
         except OSError as error:
             logger.warning(
-                "no watchdog: a task that blocks the event loop may cost jobs: %s", error
+                "the watchdog process could not start, so a task that blocks the event "
+                "loop may make the cluster treat this worker as lost: %s",
+                error,
             )
             return
         finally:

@@ -130,7 +130,10 @@ class Watched:
         if self._late_looks != USELESS_LOOKS:
             return
         task = name.rstrip(b"\0").decode(errors="replace")
-        why = f'{task} held up its whole worker by one call in C: it needs kind="process"'
+        why = (
+            f"{task} blocked its whole worker in one call of a C extension: declare the task "
+            'with kind="process"'
+        )
         print(
             f"quorate: job {job_id} is beyond its timeout, and {why}", file=sys.stderr, flush=True
         )

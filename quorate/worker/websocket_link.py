@@ -103,9 +103,7 @@ class StreamLink:
             async with asyncio.timeout(LEAVE_SECONDS):
                 await self._left.wait()
         except TimeoutError:
-            logger.warning(
-                "left without a goodbye: no node answered when the worker tried to deregister"
-            )
+            logger.warning("the worker stopped without deregistering, because no node answered")
 
     # -- one connection ------------------------------------------------------------------------
 
@@ -138,7 +136,7 @@ class StreamLink:
             self._learn(error)
             if error.status != NOT_LEADER_STATUS:  # The response did not come from a node.
                 self._finder.missed(way.leader)
-            raise LinkLost(f"{url} does not lead ({error.status})") from error
+            raise LinkLost(f"{url} is not the leader ({error.status})") from error
         except (aiohttp.ClientError, TimeoutError, OSError):
             self._finder.missed(way.leader)
             raise

@@ -46,7 +46,10 @@ async def test_a_lock_with_places_has_so_many_owners(api: Api) -> None:
         taken = await api("POST", "/v1/locks/licence", {"owner": owner})
         assert (taken.status, taken.json["owner"]) == (200, owner)
     full = await api("POST", "/v1/locks/licence", {"owner": "cid"})
-    assert (full.status, full.json["detail"]) == (409, "all its 2 places are taken")
+    assert (full.status, full.json["detail"]) == (
+        409,
+        "this semaphore allows 2 owners at a time, and all places are taken",
+    )
     job_id = await api.submit(locks=["licence", "licence"])
     assert (await api.get(f"/v1/jobs/{job_id}"))["reason"] == "locks"
     assert "held by ann, bob" in (await api.get(f"/v1/jobs/{job_id}/why"))["explanation"]

@@ -105,7 +105,7 @@ async def test_the_old_version_starts_no_more_while_thousands_follow(
         ({"job": {"name": "t"}}, "this parameter is required"),
         (
             {**BAD, "job": {**BAD["job"], "locks": ["a"]}},
-            "the versions differ in locks, which a waiting job keeps",
+            "the versions differ in locks, which cannot be changed for a waiting job",
         ),
         ({"schedule": {"name": "t", "schedule": "@daily"}}, None),
     ],

@@ -133,7 +133,7 @@ async def test_no_version_comes_back_whose_calendar_is_gone(api: Api) -> None:
     [
         ({"day": {"type": "dat"}}, "'dat': write one of any, "),
         ({"day": {"tpye": "date"}}, "no field `tpye`: did you mean type?"),
-        ({"the day": {}}, "Names have up to 64 letters"),
+        ({"the day": {}}, "A name has up to 64 letters"),
     ],
 )
 async def test_a_slip_in_a_parameter_is_told_with_what_would_do(

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
 from api_fakes import Api
+
+from cluster import machine
+from cluster.api.jobs.why import STORED_ERRORS
 
 
 async def why(api: Api, job_id: str) -> dict[str, Any]:
@@ -61,8 +65,9 @@ async def test_whose_task_was_renamed_is_told_how_to_keep_its_jobs(api: Api) -> 
     worker = await api.worker(queues=("mail",), tasks=("deliver",))
     assert (await causes(api, job))["no_worker"] == (
         "operator",
-        "no worker serves queue mail and runs send; if its task was renamed, @app.task(name='send')"
-        f" keeps its jobs; w{worker.id} (fake) serves queue mail, but has no task send",
+        "no worker serves queue mail and runs send; if its task was renamed, declare it with "
+        f"@app.task(name='send') to run these jobs; w{worker.id} (fake) serves queue mail, but has "
+        "no task send",
     )
 
 
@@ -141,7 +146,7 @@ async def test_a_job_that_began_late_says_what_held_it(api: Api) -> None:
     )
     down, up = {"open": True, "note": "they told us"}, {"open": False}
     told = await late(("POST", f"{task}/breaker", down), ("POST", f"{task}/breaker", up))
-    assert told.startswith("t was held back by its breaker until 2")
+    assert told.startswith("t was blocked by its circuit breaker until 2")
     assert told.endswith(": they told us")
 
 
@@ -188,3 +193,19 @@ async def test_an_estimate_heeds_the_limits_of_keys(api: Api) -> None:
     await run_for(api, 10, slots=5)
     assert await estimated_s(api, ids[19]) == pytest.approx(9, abs=3)  # one a second, not five
     assert await estimated_s(api, ids[29]) == pytest.approx(9 * 60 - 10, abs=3)
+
+
+async def test_a_terse_stored_error_is_explained(api: Api) -> None:
+    job_id = await api.submit(queue_timeout_seconds=5)
+    api.node.clock.advance(6_000)
+    await api.submit()  # The next log entry fires the timer.
+    assert (await why(api, job_id))["explanation"] == (
+        "it never started: nobody started it before expires_at "
+        "(no worker started the job before its start deadline)"
+    )
+
+
+@pytest.mark.parametrize("stored", STORED_ERRORS)
+def test_each_explained_error_is_one_that_the_state_machine_stores(stored: str) -> None:
+    sources = Path(machine.__file__).parent.rglob("*.py")
+    assert any(f'"{stored}"' in source.read_text() for source in sources)

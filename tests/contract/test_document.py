@@ -42,7 +42,7 @@ BEYOND_TEXTS = (
     *("is not an address", "is not a host name", "given twice", "both added and removed"),
     *("printable characters", "nested too", "is not a JWT"),
     *("the URL has the id", "the job has no such key", "steps only"),
-    *("has to look like smtp://", "read a secret as base64", "belongs to a task"),
+    *("has to look like smtp://", "secret is not base64", "belongs to a task"),
     "there is no word in this",
 )
 TAKEN = {200, 201, 202, 204, 207, 404, 409, 412, 429}

@@ -79,7 +79,7 @@ async def test_nothing_of_one_life_passes_for_a_part_of_the_next(tmp_path: Path)
         left_over = cluster.nodes[0]
         await left_over.start()
         assert await left_over.wait() == 70
-        assert "left over from an earlier life" in left_over.log_text()
+        assert "left over from an earlier incarnation" in left_over.log_text()
         shutil.rmtree(left_over.data)
         left_over.argv.append("--join")
         await left_over.start()

@@ -49,7 +49,9 @@ async def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> 
             await roll(up, first, OLDER)  # the way back is open
             for node in (first, second):
                 await roll(up, node, NODE)
-            with pytest.raises(Conflict, match=f"{third.raft} knows levels up to {BASE_LEVEL}"):
+            with pytest.raises(
+                Conflict, match=f"{third.raft} supports only feature levels up to {BASE_LEVEL}"
+            ):
                 await client.upgrade()
             await roll(up, third, NODE)
             assert await levels(up) == [BASE_LEVEL] * 3

@@ -165,5 +165,5 @@ async def test_who_waits_in_vain_hears_which_members_are_missing(tmp_path: Path)
     async with embedded(application(), settings=settings, worker=False) as node:
         with pytest.raises(TimeoutError) as caught:
             await node.ready(0.05)
-    assert "1 of 3 voters are here, 2 are needed" in str(caught.value)
+    assert "1 of 3 voters are connected, and 2 are needed" in str(caught.value)
     assert all(peer in str(caught.value) for peer in peers)

@@ -110,7 +110,7 @@ async def test_the_first_of_three_says_whom_it_waits_for(tmp_path: Path) -> None
         with pytest.raises(TimeoutError) as caught:
             await node.ready(0.01)
     told = str(caught.value)
-    assert "1 of 3 voters are here, 2 are needed" in told
+    assert "1 of 3 voters are connected, and 2 are needed" in told
     assert all(peer in told for peer in peers)
 
 

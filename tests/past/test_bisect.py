@@ -106,7 +106,7 @@ def test_what_is_done_to_many_is_told_once_with_who_did_it(
     keep(tmp_path, [*enumerate(told), (600, submitted(1))])
     _, found = asked(capsys, "--until", "oldest(mail) > 5m", str(tmp_path))
     assert [(act["by"], act["what"]) for act in found["before"]] == [  # type: ignore[attr-defined]
-        ("bob (0123)", "took back 'cancel jobs' of 3, undo 31"),
+        ("bob (0123)", "undid 'cancel jobs' of 3, undo 31"),
         ("ann (0123)", "cancelled jobs 1 by 'cancel jobs', undo 31"),
     ]
 

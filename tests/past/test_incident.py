@@ -56,7 +56,7 @@ def test_it_shows_the_trouble_without_what_is_secret(
     assert "paused queue mail" in told["before"][0]["what"]
     for word in (b"Grace", b"opper", b"1947", b"ann", b"bob"):
         assert word not in content(file), word
-    with pytest.raises(AssertionError, match=r"(?s)still there.*replay of a recording") as failed:
+    with pytest.raises(AssertionError, match=r"(?s)still occurs.*replay of a recording") as failed:
         check_incident(file)
     assert "14:05:10Z  oldest(mail) > 5m, from log entry" in str(failed.value)
     assert ": paused queue mail" in str(failed.value)

@@ -181,7 +181,9 @@ class FakeNode:
     async def _upgrade(self, request: web.Request) -> web.Response:
         wanted = {"to": None, "dry_run": False, **await request.json()}
         if wanted["to"] == 9:
-            return problem(409, "upgrade_refused", "b knows levels up to 3: upgrade it")
+            return problem(
+                409, "upgrade_refused", "b supports only feature levels up to 3: upgrade it"
+            )
         level = wanted["to"] or 3
         return web.json_response({"before": 2, "level": level, "dry_run": wanted["dry_run"]})
 

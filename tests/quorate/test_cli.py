@@ -254,7 +254,7 @@ async def test_the_feature_level_is_raised(
     trial = await typed(capsys, fake.urls, "cluster", "upgrade", "--to", "4", "--dry-run")
     assert trial.json == [{"before": 2, "level": 4, "dry_run": True}]
     refused = await typed(capsys, fake.urls, "cluster", "upgrade", "--to", "9")
-    assert (refused.code, "b knows levels up to 3" in refused.err) == (1, True)
+    assert (refused.code, "b supports only feature levels up to 3" in refused.err) == (1, True)
 
 
 @pytest.mark.parametrize(

@@ -182,7 +182,9 @@ async def test_a_job_that_calls_itself_too_often(
     async with Worker(app, slots=2):
         assert await (await nested.submit(9)).result(60) == 9
         depths.clear()
-        with pytest.raises(TooManyWaiting, match=r"10 jobs hold all of them and wait .* workflow"):
+        with pytest.raises(
+            TooManyWaiting, match=r"10 jobs hold all slots while they wait .* workflow"
+        ):
             await (await nested.submit(10_000)).result(60)
         assert depths == [*range(10_000, 9_990, -1)]  # no attempt was repeated
         assert await (await nested.submit(9)).result(60) == 9

@@ -109,7 +109,7 @@ async def test_dev_starts_works_and_ends_all_its_children(tmp_path: Path, number
         process.send_signal(number)
         seen += (await process.communicate())[0].decode()
     assert process.returncode == 0, seen
-    assert "handing back 1 jobs" in seen  # not killed with it, which costs the job an attempt
+    assert "handing back 1 unfinished" in seen  # not killed with it, which costs an attempt
     assert "did not stop" not in seen
     assert not [pid for pid in children if Path(f"/proc/{pid}").exists()]
 

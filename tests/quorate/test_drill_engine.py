@@ -184,7 +184,7 @@ async def test_others_see_a_drill_and_end_it(client: Client) -> None:
     report = await drill
     assert (report.verdict, report.steps[1].detail) == (
         ABORTED,
-        "its announcement was cancelled",
+        "the job that marks the drill as running was cancelled",
     )
     assert await left(client) == (0, 0, 0)
     assert await end_all(client) == {"queues": []}

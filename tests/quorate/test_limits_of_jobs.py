@@ -142,7 +142,9 @@ def test_a_system_without_a_sandbox_says_what_it_lacks(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(confinement.ctypes, "CDLL", lambda *_, **__: Kernel())
     monkeypatch.setattr(confinement, "open", refuse, raising=False)
-    with pytest.raises(OSError, match="no network of its own: Operation not permitted"):
+    with pytest.raises(
+        OSError, match="network namespace could not be set up: Operation not permitted"
+    ):
         confinement.confine({"no_network": 1})
 
 

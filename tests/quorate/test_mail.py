@@ -75,7 +75,7 @@ async def test_each_receiver_gets_it_once() -> None:
     answers = {f"RCPT TO:<{BOB}>": ["450 Greylisted", "250 ok"]}
     async with mail_server(answers) as (server, port):
         error = await refusal(first := delivery(port))
-        told = f"the mail server refuses {BOB}: 450 Greylisted; the others have it"
+        told = f"the mail server refuses {BOB}: 450 Greylisted; the other recipients were accepted"
         assert str(error) == told
         assert not error.is_final
         assert first.taken == [ANN]
@@ -140,5 +140,5 @@ async def test_a_server_on_this_machine_needs_no_signed_certificate(
 async def test_the_server_is_asked_only_where_it_may_be() -> None:
     async with mail_server() as (server, port):
         error = await refusal(delivery(port, rules="10.0.0.0/8"))
-    assert "none of the addresses" in str(error)
+    assert "not resolve to an allowed address" in str(error)
     assert server.said == []

@@ -199,7 +199,7 @@ async def test_a_redirect_is_looked_at_like_the_request() -> None:
         serving(away, "127.0.0.1", "127.0.0.2") as site,
         door("127.0.0.1/32") as outgoing,
     ):
-        with pytest.raises(NotAllowed, match=r"leads to 127\.0\.0\.2"):
+        with pytest.raises(NotAllowed, match=r"goes to 127\.0\.0\.2"):
             await outgoing.send("POST", f"http://127.0.0.1:{site.port}/", data=b"x")
         assert site.met == {"127.0.0.1": 1}
 
@@ -222,7 +222,7 @@ async def test_a_proxy_is_asked_for_others_and_not_for_this_machine(
         assert await asked(far) == f"{far} Basic bWU6d29yZA=="
         assert await asked(f"http://{at}/own", "any") == "/own None"
         assert await asked(f"http://near.example:{proxy.port}/own", "any") == "/own None"
-        with pytest.raises(NotAllowed, match=r"leads to 127\.0\.0\.1"):
+        with pytest.raises(NotAllowed, match=r"goes to 127\.0\.0\.1"):
             await asked(f"http://{at}/own")
         monkeypatch.setenv("http_proxy", at)
         assert await asked(far) == f"{far} None"

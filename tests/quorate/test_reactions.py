@@ -52,7 +52,7 @@ async def test_a_second_event_of_a_task_needs_an_id(capsys: pytest.CaptureFixtur
             ("{", "JSON"),
         ):
             assert told in await cli("on", "payment:*", "book", "--job", job)
-        assert "star behind it" in await cli("on", "*.paid", "other")
+        assert "followed by *" in await cli("on", "*.paid", "other")
         assert len((await cli("rules")).splitlines()) == 2
 
 

@@ -83,7 +83,10 @@ def test_refusals_point_to_a_field_and_say_what_to_do() -> None:
         "name at least one of number, text",
     )
     assert not_both("text", "number").broken(given) == ("/text", "give text or number, not both")
-    assert needs("number", "switch").broken(given) == ("/number", "this goes with `switch`")
+    assert needs("number", "switch").broken(given) == (
+        "/number",
+        "this field can only be used together with `switch`",
+    )
 
 
 class Whole(Struct):
@@ -109,4 +112,7 @@ def test_parts_are_judged_where_they_stand() -> None:
         "/parts/1/a",
         "give a or b, not both",
     )
-    assert Whole.RULES.broken(Whole("A")) == ("/name", "this does not fit its rule: letters.")
+    assert Whole.RULES.broken(Whole("A")) == (
+        "/name",
+        "this value does not have the required format: letters.",
+    )

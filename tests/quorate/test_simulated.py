@@ -160,11 +160,11 @@ async def test_what_does_not_work_says_why() -> None:
     async def elsewhere() -> None: ...
 
     async with simulated(app, nodes=1) as world:
-        with pytest.raises(JobFailed, match=r"no node at .*declare all tasks with that one"):
+        with pytest.raises(JobFailed, match=r"no node at .*declare all tasks on that Scheduler"):
             await (await ask_others.submit()).result()
         with pytest.raises(JobFailed, match=r"has no network, so bank.example.org:80"):
             await (await call_bank.submit()).result()
-        with pytest.raises(JobFailed, match="starts no processes"):
+        with pytest.raises(JobFailed, match="cannot start processes"):
             await (await start_program.submit()).result()
         assert [job.status for job in world.jobs] == ["failed"] * 3
 
@@ -175,7 +175,7 @@ async def test_a_failure_says_how_to_repeat_it() -> None:
             await world.run("1d")
             raise AssertionError("not billed")
     assert "seed=42, at 2026-01-02 00:00" in caught.value.__notes__[0]
-    with pytest.raises(Stuck, match="nothing is left that could ever happen"):
+    with pytest.raises(Stuck, match="the simulation is deadlocked"):
         async with simulated(Scheduler(), nodes=1):
             await asyncio.Event().wait()
 
@@ -297,8 +297,11 @@ async def test_too_many_jobs_are_foreseen() -> None:
     ("options", "message"),
     [
         ({"workers": 0}, "at least one node, one worker"),
-        ({"start": datetime(2026, 1, 1)}, "start needs a zone"),
-        ({"faults": {"kill_all": "1d"}}, "no fault 'kill_all': kill_worker, kill_leader"),
+        ({"start": datetime(2026, 1, 1)}, "start needs a time zone"),
+        (
+            {"faults": {"kill_all": "1d"}},
+            "no fault 'kill_all': choose from kill_worker, kill_leader",
+        ),
         ({"faults": {"kill_worker": "1ms"}}, "leaves no time to recover"),
     ],
 )

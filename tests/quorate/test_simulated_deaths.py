@@ -251,7 +251,7 @@ async def test_to_wait_for_a_task_of_a_killed_worker_is_stuck() -> None:
 
 
 async def test_a_test_that_is_stuck_once_more_while_it_cleans_up_ends() -> None:
-    with pytest.raises(Stuck, match="nothing is left"):
+    with pytest.raises(Stuck, match="is deadlocked"):
         async with simulated(Scheduler(), nodes=1):
             try:
                 await asyncio.Event().wait()

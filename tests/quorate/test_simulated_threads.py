@@ -256,8 +256,8 @@ async def test_whoever_waits_for_ever_hears_for_what(monkeypatch: pytest.MonkeyP
             await asyncio.sleep(0)
 
     for work, why in (
-        (wait, r"two years for one thing.*\n.*asyncio.Event\(\).wait\(\)"),
-        (submit, r"a plain function waits.*lock.acquire\(timeout=60\)"),
+        (wait, r"two years of simulated time for the same thing.*\n.*asyncio.Event\(\).wait\(\)"),
+        (submit, r"a synchronous function is blocked.*lock.acquire\(timeout=60\)"),
         (block, r"async code blocks the event loop: .*lock.acquire\(\)"),
         (turn, r"without time passing.*\n.*asyncio.sleep\(0\)"),
         (submit_turning, r"without time passing.*in turn_on: await asyncio.sleep\(0\)"),

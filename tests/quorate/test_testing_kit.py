@@ -42,7 +42,7 @@ def test_what_was_submitted_is_kept(app: Scheduler) -> None:
     with submitted(app, {"double": 8}) as jobs:
         assert view(app) == view(app) == 8
         handle = app.tasks["where"].submit_sync()
-        with pytest.raises(QuorateError, match="only kept"):
+        with pytest.raises(QuorateError, match="only recorded"):
             handle.result()
     (job, other) = jobs
     assert (job.name, job.payload, job.options["delay_seconds"]) == ("double", 4, 60.0)

@@ -69,7 +69,7 @@ def test_chains_and_groups_of_blocking_code(app: Scheduler) -> None:
             assert app.chain(group, album).submit_sync().result() == len(paths)
     with submitted(app, {"thumb": "A"}) as jobs:
         run = app.chain(thumb.job("a"), album).submit_sync()
-        with pytest.raises(QuorateError, match="2 waits: its job was only kept"):
+        with pytest.raises(QuorateError, match="2 waits: its job was only recorded"):
             run.result()
     assert [(job.name, job.payload, job.status) for job in jobs] == [
         ("chain", None, "running"),
@@ -110,7 +110,7 @@ def test_what_waits_gathers_or_locks(app: Scheduler) -> None:
 
     with eager(app) as jobs:
         assert page.submit_sync().result() == 5
-        with pytest.raises(QuorateError, match="put off 100 times"):
+        with pytest.raises(QuorateError, match="postponed 100 times"):
             never.submit_sync().result()
         assert index.submit_sync(4).result() == 8
         with app.lock("door"):

@@ -156,7 +156,7 @@ async def test_a_function_that_hangs_ends_with_its_process_and_the_worker_goes_o
     assert pids.read_text() == f"{process.pid}\n"
     assert process.returncode is None
     process.terminate()
-    assert "leaving, to restart" in await ended(process)
+    assert "shutting down to restart" in await ended(process)
     assert process.returncode == 0
 
 
@@ -203,7 +203,7 @@ async def test_a_function_that_holds_up_its_worker_beyond_its_timeout_is_named(
     await fake.dispatch()
     job = await finished(fake, job_id)
     assert job["error_type"] == "timeout"
-    assert "searches_in_thread held up its whole worker" in job["error_message"]
+    assert "searches_in_thread blocked its whole worker" in job["error_message"]
     assert fake.status(neighbour) != "completed"
     await fake.until(lambda: set(fake.workers) - {first})
     process.terminate()

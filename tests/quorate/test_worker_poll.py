@@ -158,7 +158,7 @@ async def test_a_worker_whose_key_has_ended_says_so_once(
     fake.refuse = [(401, "unauthorized")] * 4
     while fake.refuse:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
-    said = [record for record in caplog.records if "no cluster yet" in record.getMessage()]
+    said = [record for record in caplog.records if "not reachable yet" in record.getMessage()]
     assert len(said) == 1
 
 

@@ -86,7 +86,7 @@ async def test_an_unknown_task_is_final_and_names_what_is_known(
     job = await finished(fake, job_id)
     assert (job["error_type"], job["retryable"]) == ("unknown_task", False)
     assert "this worker knows: command, http, simulate" in str(job["error_message"])
-    assert "renamed, @app.task(name='" in str(job["error_message"])
+    assert "renamed, declare it with @app.task(name='" in str(job["error_message"])
 
 
 async def test_sys_exit_in_a_task_does_not_end_the_worker(

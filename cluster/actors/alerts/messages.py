@@ -19,7 +19,7 @@ from cluster.machine.alerts.table import Alert, Incident, IncidentResponse
 PAGERDUTY = "https://events.pagerduty.com/v2/enqueue"
 SECRET_PREFIX = "whsec_"
 BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
-UNREADABLE = "libraries of Standard Webhooks read a secret as base64, and this is none"
+UNREADABLE = "this secret is not base64, which Standard Webhooks libraries require"
 SUMMARY_CHARACTERS_MAX = 1_000
 HEADS = {
     "firing": "Alert",

@@ -244,7 +244,9 @@ class Notifier(Actor):
         except KeyMissing as error:
             raise NotSent(str(error)) from None
         return _Delivery(
-            channel, notification, "it was over before it could be told" if row.end else ""
+            channel,
+            notification,
+            "the question was closed before its notification could be sent" if row.end else "",
         )
 
     def _tenant_of(self, channel: Channel) -> str:
@@ -289,7 +291,9 @@ class Notifier(Actor):
             # The message also stands for the incidents that were announced with this one.
             is_late = not tables.incidents.announced_with(incident)
         return _Delivery(
-            channel, notification, "it was over before it could be told" if is_late else ""
+            channel,
+            notification,
+            "the incident ended before its notification could be sent" if is_late else "",
         )
 
 
@@ -319,7 +323,14 @@ def _failure(job: Assignment, error: NotSent | None) -> AttemptError:
     """Build the failure report for a job. `error` is None if the channel's lane was full."""
     if error is None:
         return AttemptError(
-            job.job_id, job.attempt, "not_sent", "its channel is busy", True, None, FULL_MS, True
+            job.job_id,
+            job.attempt,
+            "not_sent",
+            "the notification is deferred, because its channel is busy",
+            True,
+            None,
+            FULL_MS,
+            True,
         )
     after_ms = None if error.after_s is None else round(error.after_s * 1000)
     return AttemptError(

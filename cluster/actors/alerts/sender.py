@@ -105,7 +105,7 @@ class Sender:
         except NotAllowed as error:
             raise NotSent(f"the request {error}") from None
         except NotAnswered as error:
-            raise NotSent(f"there was no answer: {error}") from None
+            raise NotSent(f"the request got no response: {error}") from None
         if 200 <= answer.status < 300:
             return f"it was answered {answer.status}"
         response_text = " ".join(
@@ -136,7 +136,7 @@ class Sender:
             raise NotSent(text, taken=delivery.taken) from None
         finally:
             delivery.give_up()
-        return "the mail server has taken it"
+        return "the mail server accepted the message"
 
     def _decrypted(self, channel: Channel) -> Channel:
         try:

@@ -231,7 +231,7 @@ class AlertWatch(Actor):
         """Return the transition that is due for this subject, as a list of at most one."""
         incident = self._raft.state.tables.incidents.find(alert.name, subject)
         if not is_about(alert, subject):
-            return [Turn(subject, incident, "over", "this is not watched any more")]
+            return [Turn(subject, incident, "over", "the alert no longer watches this subject")]
         reading = measures.read(alert, subject)
         if reading is None:
             return []  # The value is unknown, so the incident keeps its state.

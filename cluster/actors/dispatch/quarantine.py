@@ -265,7 +265,12 @@ class Quarantine:
             else:  # The worker's other jobs take too long.
                 self._excuse_all()
             return False
-        log.info("job %d has lost two workers: it begins alone at w%d", job.id, session.worker_id)
+        log.info(
+            "job %d may crash workers, because two were lost while running it: it now runs "
+            "alone on w%d",
+            job.id,
+            session.worker_id,
+        )
         trial.has_begun = True
         del self._waiting[job.id]
         self._taken.discard(job.id)
@@ -294,7 +299,11 @@ class Quarantine:
             harmless = self._harmless.setdefault(worker_id, set())
             harmless.add(job.id)
             if self._waiting and len(harmless) == jobs[worker_id]:
-                log.info("none of its jobs has taken down w%d: no suspect waits", worker_id)
+                log.info(
+                    "no job of the lost worker w%d has crashed a worker again, so the jobs "
+                    "that were held back as suspects now run normally",
+                    worker_id,
+                )
                 self._excuse_all()
 
     def _excuse_all(self) -> None:

@@ -83,8 +83,8 @@ class ReleaseWatch(Actor):
 
     async def _give_up(self, lane: KeyedLane, release: str) -> None:
         told = (
-            f"no worker of release {release} was there for {self._wait_s / 60:g} min: `quorate "
-            "jobs retry ID` runs it at any release"
+            f"no worker of release {release} was connected for {self._wait_s / 60:g} min: "
+            "`quorate jobs retry ID` runs the job on any release"
         )
         due_ms = self._clock.now_ms() - round(self._wait_s * 1000)
         while job_ids := [*islice(_due_by(lane, due_ms), JOBS_AT_ONCE)]:

@@ -122,7 +122,7 @@ class Fetcher(Actor):
             raise AskError("it cannot be reached")
         held = await self._source.held(api_url(peer.meta))
         if held.cluster_id != self.cluster_id:
-            raise AskError("this is not a member of this cluster")
+            raise AskError("the node at that address is not a member of this cluster")
         self._known[peer.id] = Known(held.gaps, self._members())
         return held
 
@@ -288,4 +288,8 @@ class Fetcher(Actor):
         stretches = ", ".join(
             f"{gap.first_index} to {gap.last_index}" for gap in self._history.lacks
         )
-        log.warning("no member has the history of log entries %s", stretches)
+        log.warning(
+            "no member has the finished jobs of log entries %s, so they are missing from the "
+            "history",
+            stretches,
+        )

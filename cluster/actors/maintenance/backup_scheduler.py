@@ -246,8 +246,8 @@ class BackupScheduler(Actor):
             ),
             (
                 max(0.0, age_s - 2 * (habits.every_s + RETRY_S)),
-                f"the newest whole backup is {age_s:.0f} s old, and one is due every "
-                f"{habits.every_s:.0f} s: the leader's log says why there is none",
+                f"the newest full backup is {age_s:.0f} s old, but one is due every "
+                f"{habits.every_s:.0f} s: see the leader's log for the reason",
             ),
             (
                 max(0.0, sending_s - max(SENDING_S, 2 * habits.store_every_s)),
@@ -301,7 +301,9 @@ class BackupScheduler(Actor):
                 await self._finish_log()
         except OSError as error:  # a TimeoutError, if the folder hangs
             why = str(error) or f"no answer within {STOP_S:.0f} s"
-            log.error("the end of the log is not kept in %s: %s", self._habits.folder, why)
+            log.error(
+                "the last log entries could not be archived in %s: %s", self._habits.folder, why
+            )
 
     async def _finish_log(self) -> None:
         backup_folder = self._backup_folder()
@@ -325,7 +327,9 @@ class BackupScheduler(Actor):
             self._has_looked = True
             if self._raft.is_leader and now_s >= self._not_before:
                 self._count_failure(now_s)
-            self._troubles.met("place", f"no backups and no log are written: {self._why(error)}")
+            self._troubles.met(
+                "place", f"neither backups nor the log archive can be written: {self._why(error)}"
+            )
             return False
         self._troubles.over("place")
         return is_ours
@@ -341,9 +345,9 @@ class BackupScheduler(Actor):
         if claim.refusal:
             self._troubles.met(
                 what,
-                f"{place.where} has backups of another cluster of this name, whose data is lost: "
-                f"{claim.refusal}. Nothing is written or removed there until somebody moves them "
-                "away, see docs/run/backup.md",
+                f"{place.where} has backups of another cluster of this name, whose data "
+                f"is lost: {claim.refusal}. No backups are written or removed there until "
+                "you move those away; see docs/run/backup.md",
             )
         elif is_ours:
             self._troubles.over(what)
@@ -361,7 +365,9 @@ class BackupScheduler(Actor):
                 await self._look_for_a_gap(backup_folder, entries[0][0])
             await apart(partial(self._log.append, entries))
         except OSError as error:
-            self._troubles.met("log", f"the log is not kept: {self._why(error)}")
+            self._troubles.met(
+                "log", f"the log cannot be archived for point-in-time restore: {self._why(error)}"
+            )
             self._entries[:0] = entries
             self._entries_bytes = sum(len(entry) for _, _, entry in self._entries)
             return
@@ -403,7 +409,9 @@ class BackupScheduler(Actor):
             await self._run_while_archiving(backup_folder, self._back_up(backup_folder))
         except (BackupError, OSError) as error:
             self._count_failure(now_s)
-            self._troubles.met("backup", f"no whole backup is written: {self._why(error)}")
+            self._troubles.met(
+                "backup", f"the full backup could not be written: {self._why(error)}"
+            )
             return False
         return True
 
@@ -506,8 +514,8 @@ class BackupScheduler(Actor):
             store = without_credentials(self._habits.store)
             self._troubles.met(
                 "sending",
-                f"nothing is sent to {store}: {reason(error)}; check the store, its "
-                "address and the credentials",
+                f"backups cannot be uploaded to {store}: {reason(error)}; check the "
+                "store, its address and the credentials",
             )
 
     async def _connected(self, backup_folder: BackupFolder) -> Copies:

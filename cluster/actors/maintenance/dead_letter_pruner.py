@@ -108,8 +108,8 @@ class DeadLetterPruner(Actor):
         named = ", ".join(f"{name!r} {count}" for name, count in most)
         others = len(self._unlogged) - len(most)
         log.warning(
-            "the oldest dead letters were dropped, as dead_letters_max keeps %d of each queue and "
-            "%d in all: %s%s",
+            "the oldest dead letters were dropped, because dead_letters_max keeps %d per "
+            "queue and %d in total: %s%s",
             self._queue_max, self._total_max, named, f" and {others} more queues" * (others > 0),
         )  # fmt: skip
         self._unlogged.clear()

@@ -62,7 +62,9 @@ class LeaderWatch:
                 self._timer = loop.call_later(PATIENCE_S, self._warn)
             return
         if self._has_warned:
-            log.warning("%s leads, after %.1f s without a leader", leader_id, self.without_s())
+            log.warning(
+                "%s is the leader, after %.1f s without a leader", leader_id, self.without_s()
+            )
         self._since_s, self._has_warned = None, False
         self.stop()
 
@@ -73,8 +75,8 @@ class LeaderWatch:
         stood_ms = self._stood_s() * 1000
         if stood_ms >= self._election_min_ms * STALL_SHARE:
             log.warning(
-                "this node leads no more: its event loop stood still for %.0f ms, and "
-                "the other nodes elect a new leader after %d ms of silence. Move "
+                "this node has lost leadership: its event loop stood still for %.0f ms, "
+                "and the other nodes elect a new leader after %d ms of silence. Move "
                 "blocking calls off this loop (asyncio.to_thread), or raise "
                 "election_min_ms and election_max_ms on all nodes",
                 stood_ms,
@@ -87,12 +89,12 @@ class LeaderWatch:
         if leader_id is None:
             return f"no leader yet, {reached(self._raft)}"
         done, known = self._raft.applied_index, self._raft.commit_index
-        return f"{leader_id} leads, {done} of {known} entries are applied here"
+        return f"{leader_id} is the leader, and this node has applied {done} of {known} log entries"
 
     def _warn(self) -> None:
         self._has_warned = True
         log.warning(
-            "no leader for %.0f s, so nothing is accepted: %s",
+            "no leader for %.0f s, so no writes are accepted: %s",
             self.without_s(),
             reached(self._raft),
         )
@@ -103,9 +105,14 @@ def reached(raft: RaftState) -> str:
     """Describe which voters this node is connected to."""
     peers, voters = raft.consensus.peers(), set(raft.voters())
     if not voters:
-        return f"this node waits to be let in: quorate cluster add {raft.node_id}"
+        return (
+            "this node is waiting to be added to the cluster: run quorate cluster add "
+            f"{raft.node_id}"
+        )
     here = [peer.id for peer in peers if peer.connected and peer.id in voters]
     missed = [peer.id for peer in peers if not peer.connected and peer.id in voters]
     count = len(here) + (raft.node_id in voters)
-    summary = f"{count} of {len(voters)} voters are here, {len(voters) // 2 + 1} are needed"
+    summary = (
+        f"{count} of {len(voters)} voters are connected, and {len(voters) // 2 + 1} are needed"
+    )
     return f"{summary}; not connected: {', '.join(missed)}" if missed else summary

@@ -29,7 +29,9 @@ class UpgradeRefused(Exception):
     """The feature level was not raised. `reasons` lists the obstacles."""
 
     def __init__(self, level: int, to: int, reasons: list[str]) -> None:
-        super().__init__(f"the feature level stays at {level}, not {to}: {'; '.join(reasons)}")
+        super().__init__(
+            f"the feature level was not changed from {level} to {to}: {'; '.join(reasons)}"
+        )
         self.reasons = reasons
 
 
@@ -50,9 +52,14 @@ class Survey(NamedTuple):
             if support is None:
                 reasons.append(f"{member.id} is not connected: start it, or remove it")
             elif support.highest < to:
-                reasons.append(f"{member.id} knows levels up to {support.highest}: upgrade it")
+                reasons.append(
+                    f"{member.id} supports only feature levels up to {support.highest}: upgrade it"
+                )
             elif support.willing < to:
-                reasons.append(f"{member.id} holds it at {support.held} (feature_level_max)")
+                reasons.append(
+                    f"{member.id} limits the level to {support.held} with its setting "
+                    "feature_level_max"
+                )
         return reasons
 
 
@@ -105,7 +112,8 @@ class Upgrader(Actor):
             self._pending, self._since_s = survey.willing, now_s
             if survey.willing > survey.level and not survey.is_new:
                 log.info(
-                    "all members know feature level %d: the cluster is raised in %.0f s",
+                    "all members support feature level %d: the cluster switches to it in "
+                    "%.0f s",
                     survey.willing, self._delay_s,
                 )  # fmt: skip
         if survey.willing <= survey.level:
@@ -141,7 +149,7 @@ class Upgrader(Actor):
         highest = max(support.highest for support in supports if support is not None)
         target = highest if to is None else to
         if target < survey.level:
-            raise UpgradeRefused(survey.level, target, ["a cluster never goes back"])
+            raise UpgradeRefused(survey.level, target, ["a feature level can never be lowered"])
         if target == survey.level:
             return target
         if reasons := survey.reasons_against(target):

@@ -318,9 +318,10 @@ class Sealer:
         boxed = {tenant for tenant in now | then if self.data_keys.find(tenant) is not None}
         if boxed and (then != now or (changes.payload is not None and len(now) > 1)):
             message = (
-                f"the payloads of {min(boxed)} are encrypted: change its jobs apart from others"
+                f"the payloads of {min(boxed)} are encrypted: change this tenant's jobs "
+                "in a separate request"
             )
-            raise TenantsMixed(f"{message}, and leave them in its queues")
+            raise TenantsMixed(f"{message}, and keep them in the tenant's queues")
         if changes.payload is None:
             return changes
         envelopes = self.data_keys.sealing(f"{min(then)}.") if boxed else None

@@ -236,7 +236,12 @@ class Proposer:
         self._last_pump = now_s = asyncio.get_running_loop().time()
         waited_s = now_s + QUEUE_WAIT_S - self._queue[0].deadline if self._queue else 0.0
         if self.overload.note(waited_s, now_s):
-            log.warning("a command waited for %.1f s: %s", waited_s, STAGES[self.overload.stage])
+            log.warning(
+                "a command waited %.1f s to be written to the log, so the load-shedding "
+                "stage changes: %s",
+                waited_s,
+                STAGES[self.overload.stage],
+            )
         raws, callers = self._gather()
         submissions = self._delay.take()
         self._in_flight += 1

@@ -123,7 +123,10 @@ class Replanner(Actor):
                 await self._propose(_replanning(row, following, TIME_REASON))
                 found += 1
         await self._await_proposals()
-        log.warning("planned %d schedules anew, as time was set back", found)
+        log.warning(
+            "recomputed the next run of %d schedules, because the cluster's time was set back",
+            found,
+        )
 
     # -- one pass over all schedules -------------------------------------------------------------
 
@@ -176,7 +179,11 @@ class Replanner(Actor):
         try:
             following = await self._first(row, calendars, slices)
         except TimingError as error:
-            log.error("schedule %s keeps its old plan: %s", row.id, error)
+            log.error(
+                "schedule %s keeps its planned next run, because a new one cannot be computed: %s",
+                row.id,
+                error,
+            )
             return True
         now = self._row(row.id)
         if now is None or (now.version, now.next_fire_ms, now.next_nominal_ms) != known:

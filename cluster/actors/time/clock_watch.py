@@ -180,7 +180,9 @@ class ClockWatch(Actor):
             self.wake()
         waited_ms = now_ms - self._held_since_ms
         if waited_ms >= SETTLE_MS:
-            log.warning("leading by this node's own clock: no majority of clocks agree with any")
+            log.warning(
+                "this leader uses its own clock, because no majority of the nodes agree on the time"
+            )
             return True
         return False
 
@@ -281,13 +283,14 @@ class ClockWatch(Actor):
         off_ms, guard = self._clock.read().off_ms, self._clock.guard
         if guard.is_refusing:
             found.append(
-                f"the wall clock of this node is {_seconds(off_ms)} off and refused: "
-                "correct it, or run `quorate cluster clock --accept` if it is right"
+                f"the wall clock of this node is {_seconds(off_ms)} off and is being "
+                "ignored: correct it, or run `quorate cluster clock --accept` if it is "
+                "right"
             )
         if guard.is_accepted:
             found.append(
-                "the clock of this node was accepted against the majority's: it differs from "
-                "the other members' clocks, so check which is right"
+                "an operator accepted the clock of this node, but it differs from the "
+                "clocks of the majority: check which is right"
             )
         ahead_ms = self.replicated_ahead_ms()
         if ahead_ms > guard.bound_ms:
@@ -311,17 +314,17 @@ def _ahead(ahead_ms: int) -> str:
 def _describe_change(change: Change) -> str:
     if change.kind == "refused":
         return (
-            f"the wall clock jumped by {_seconds(change.off_ms)}: refused, so this node "
-            "keeps time with its monotonic clock; if the new time is right, run `quorate "
-            "cluster clock --accept`"
+            f"the wall clock jumped by {_seconds(change.off_ms)}: this node ignores the "
+            "jump and keeps time with its monotonic clock; if the new time is right, run "
+            "`quorate cluster clock --accept`"
         )
     if change.kind == "outvoted":
         return (
-            f"the wall clock is {_seconds(change.off_ms)} off those of a majority: "
-            "refused, so this node uses the majority's time (moved by "
+            f"the wall clock is {_seconds(change.off_ms)} off those of a majority: this "
+            "node ignores it and uses the majority's time (moved by "
             f"{_seconds(change.moved_ms)})"
         )
     return (
-        f"the wall clock is followed again, {_ENDS[change.kind]}; time moved by "
-        f"{_seconds(change.moved_ms)}"
+        f"this node uses its wall clock again, because {_ENDS[change.kind]}; time moved "
+        f"by {_seconds(change.moved_ms)}"
     )

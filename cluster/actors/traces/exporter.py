@@ -120,15 +120,15 @@ class TraceExporter(Actor):
             return self._back_off(str(error))
         if answer.status in (429, 502, 503, 504):
             asked_s = retry_after_seconds(answer.headers.get("Retry-After"))
-            return self._back_off(f"it was answered {answer.status}", asked_s)
+            return self._back_off(f"the collector responded with status {answer.status}", asked_s)
         self._pause_s = 0.0
         if answer.status >= 300:
             # A retry would fail too.
-            self._warn(f"they are left out: it was answered {answer.status}")
+            self._warn(f"so they are dropped: the collector responded with status {answer.status}")
         else:
             if self._is_failing:
                 self._is_failing = False
-                log.info("traces are taken again")
+                log.info("the collector accepts traces again")
             self._look_for_refused(answer)
         for each in some:
             if self._ended and self._ended[0] is each:  # Otherwise the full buffer has dropped it.
@@ -138,7 +138,7 @@ class TraceExporter(Actor):
 
     def _back_off(self, why: str, asked_s: float | None = None) -> bool:
         """Log the failure, back off and return False. `asked_s` is the collector's Retry-After."""
-        self._warn(f"the next {WAITING_MAX} jobs wait: {why}")
+        self._warn(f"so the traces of up to {WAITING_MAX} jobs are kept for a retry: {why}")
         self._pause_s = min(max(2 * self._pause_s, SEND_S), PAUSE_SECONDS_MAX)
         pause_s = self._pause_s if asked_s is None else min(asked_s, ASKED_SECONDS_MAX)
         self._not_before_s = asyncio.get_running_loop().time() + pause_s
@@ -146,7 +146,7 @@ class TraceExporter(Actor):
 
     def _warn(self, what: str) -> None:
         if not self._is_failing:
-            log.warning("traces are not taken, %s", what)
+            log.warning("traces cannot be exported, %s", what)
         self._is_failing = True
 
     def _look_for_refused(self, answer: Answer) -> None:

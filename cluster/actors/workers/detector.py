@@ -218,7 +218,7 @@ class Detector(Actor):
             else:
                 self._schedule_check(session)
         if len(lost) > NAMED_MAX:
-            log.warning("%d workers are lost at once", len(lost))
+            log.warning("%d workers were lost at the same time", len(lost))
         for first in range(0, len(lost), TOGETHER_MAX):
             await self._lose(lost[first : first + TOGETHER_MAX], len(lost) <= NAMED_MAX)
 
@@ -334,5 +334,6 @@ class Detector(Actor):
         timeout_s = job.kind.spec.timeout_ms / 1000
         return AttemptError(
             job.id, job.attempt, "timeout",
-            f"no answer within timeout_seconds={timeout_s:g} and {OVERDUE_GRACE_MS} ms more",
+            f"the worker reported no result within timeout_seconds={timeout_s:g} plus a "
+            f"grace period of {OVERDUE_GRACE_MS} ms",
         )  # fmt: skip

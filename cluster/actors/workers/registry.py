@@ -275,7 +275,9 @@ class WorkerRegistry:
         if (session := self.sessions.get(worker_id)) is None:
             return worker_id in self._raft.state.tables.workers
         if not session.blocked_seconds:
-            log.warning("a task holds up worker w%d: no answer for %.0f s", worker_id, seconds)
+            log.warning(
+                "a task has blocked the event loop of worker w%d for %.0f s", worker_id, seconds
+            )
         # A blocked worker cannot reconnect.
         session.seen_ms = session.gone_since_ms = self._clock.monotonic_ms()
         session.blocked = session.seen_ms, seconds

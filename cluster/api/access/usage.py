@@ -116,7 +116,9 @@ class Submissions:
         row = views.tenant(services.raft.state, who.tenant or NO_TENANT)
         maximum = row.submissions_max or SUBMISSIONS_MAX
         if self._requests[who.counted_as] >= maximum:
-            raise self._late("submissions_per_minute", maximum, who, "this key has reached it")
+            raise self._late(
+                "submissions_per_minute", maximum, who, "this API key has reached that quota"
+            )
         if row.bytes_max and (sent := self._bytes[who.tenant]) + size > row.bytes_max:
             detail = f"{sent} bytes were sent this minute, and this request has {size}"
             raise self._late("bytes_per_minute", row.bytes_max, who, detail)

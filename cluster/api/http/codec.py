@@ -89,7 +89,7 @@ def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, s
     elif "RFC3339" in text:
         text += ": write one like 2030-01-01T10:00:00+01:00, without the zone's name"
     elif kind is not None and "matching regex" in text:
-        text = f"this does not fit its rule: {rule(kind, tuple(steps))}"
+        text = f"this value does not have the required format: {rule(kind, tuple(steps))}"
     return _pointer(steps), text
 
 

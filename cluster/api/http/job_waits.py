@@ -98,7 +98,11 @@ class JobWaits:
         try:
             rendered = self._render(request)
         except Exception:
-            log.debug("job %d is left to the ordinary server", request.job_id, exc_info=True)
+            log.debug(
+                "the fast path cannot render job %d, so the regular HTTP handler answers",
+                request.job_id,
+                exc_info=True,
+            )
             rendered = None
         reply(rendered)
 

@@ -144,7 +144,7 @@ def add_waits(events: list[TimelineEvent], row: Function | None) -> None:
         return
     often = "once" if row.times_away == 1 else f"{row.times_away} times"
     detail = TimelineEvent(
-        time_field(row.left_ms), "waited", None, None, f"{often}, away from its worker"
+        time_field(row.left_ms), "waited", None, None, f"{often}, without occupying a worker"
     )
     later = (n for n, each in enumerate(events) if n and (not each.at or each.at > detail.at))  # type: ignore[operator]
     events.insert(next(later, len(events)), detail)

@@ -49,6 +49,16 @@ ENGINES = {  # built-in tasks that a worker runs only when started with a flag
         ("container", "containers"), ("kubernetes", "kubernetes"), ("ray", "ray"), ("dask", "dask"),
     )
 }  # fmt: skip
+# The state machine stores these error texts, so they cannot be reworded without a feature level.
+# `why` adds the explanation to a message that contains one of them.
+STORED_ERRORS = {
+    "nobody started it before expires_at": "no worker started the job before its start deadline",
+    "no step needs it any more": "its workflow no longer needs this step's result",
+    "what it followed was undone": "`quorate undo` reverted the outcome that started this job",
+    "began again without it": "that durable function restarted with BeginAgain",
+    "needs it no more": "that durable function stopped waiting for this job",
+    "has got another payload": "that durable function's payload was changed, so it starts over",
+}
 NAMES_COMPARED_MAX = 100  # on each side of the name's position in sorted order
 
 
@@ -78,7 +88,10 @@ async def why_job(call: Call[None, Query]) -> Why:
             soonest_ms = wait_reasons.soonest_ms(services.raft.state, view, position)
             moments = [max(now_ms + each, soonest_ms) for each in turn_ms]
             estimate = StartEstimate(*map(time_field, moments))
-    text = "; ".join(each.detail for each in obstacles) or "nothing holds it: it is about to start"
+    text = (
+        "; ".join(each.detail for each in obstacles)
+        or "nothing blocks the job: it is about to start"
+    )
     return Why(str(view.id), status, text, obstacles, position, estimate)
 
 
@@ -207,14 +220,17 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
             other_task = worker
     text = f"no worker serves queue {shown(queue)} and runs {name}{ENGINES.get(name, '')}"
     if draining is not None:
-        text += f"; {_who(draining)} would take it, but is leaving"
+        text += f"; {_who(draining)} could run it, but is draining"
     elif other_queue is not None:
         served = ", ".join(map(shown, other_queue.spec.queues[:5]))
         text += f"; {_who(other_queue)} runs {name}, but serves only {served}"
     else:
         is_newer = other_task is not None and view.created_ms < other_task.registered_ms
         if is_newer and name not in ENGINES:
-            text += f"; if its task was renamed, @app.task(name={name!r}) keeps its jobs"
+            text += (
+                f"; if its task was renamed, declare it with @app.task(name={name!r}) to run "
+                "these jobs"
+            )
         if closest := _closest_name(name, names):
             return Obstacle("no_worker", f"{text}; did you mean {closest}?", "yours")
         if other_task is not None:
@@ -276,16 +292,21 @@ def _in_line(services: Services, view: JobView, position: int) -> Iterator[Obsta
     if position:
         are, have = ("are", "have") if position > 1 else ("is", "has")
         text = (
-            f"{position} of the same queue and task {are} more urgent or {have} been due for longer"
+            f"{position} other job{'s' * (position > 1)} of the same queue and task {are} "
+            f"more urgent or {have} been due for longer"
         )
         yield Obstacle("position", text, "passes")
     if services.proposer.overload.stage and view.spec.priority >= HELD_FROM:
-        text = f"the cluster has too much to do: jobs of priority {HELD_FROM} to 10 wait"
+        text = f"the cluster is overloaded, so jobs of priority {HELD_FROM} to 10 wait"
         is_forced = services.proposer.overload.forced is not None
         yield Obstacle("overload", text, "operator" if is_forced else "passes")
     taking, free = services.registry.capacity.serving(view.spec.queue, view.spec.name)
     if taking and not free:
-        who = f"the {taking} workers that take it have" if taking > 1 else "the worker for it has"
+        who = (
+            f"the {taking} workers that can run it have"
+            if taking > 1
+            else "the only worker that can run it has"
+        )
         yield Obstacle("no_slot", f"{who} no free slot", "passes")
 
 
@@ -295,9 +316,9 @@ def _in_line(services: Services, view: JobView, position: int) -> Iterator[Obsta
 def _past(services: Services, view: JobView) -> str:
     """Explains where and when the job started, as far as this node knows."""
     if not view.started_ms:
-        return (
-            f"it never started: {shown_error(view.error_message) or lifecycle.STATUS[view.state]}"
-        )
+        error = shown_error(view.error_message)
+        notes = "".join(f" ({note})" for stored, note in STORED_ERRORS.items() if stored in error)
+        return f"it never started: {error or lifecycle.STATUS[view.state]}{notes}"
     worker = table.worker(services.raft.state, view.worker_id)
     name = f" ({worker.spec.name})" if worker is not None else ""
     where = f"{worker_text(view.worker_id)}{name}, which takes queue {shown(view.spec.queue)}"
@@ -320,7 +341,7 @@ def _past(services: Services, view: JobView) -> str:
     elif view.attempt > 1:
         text += f"; {view.attempt - 1} attempts came before"
     elif delayed_s >= 1:
-        text += f"; it was submitted {delayed_s:g} s before that moment"
+        text += f"; it was submitted {delayed_s:g} s before it was due"
     return text
 
 
@@ -346,7 +367,7 @@ def _late(services: Services, view: JobView, worker: table.WorkerView | None) ->
         named, view.run_at_ms, view.started_ms
     ):
         what = "everything" if subject == named[1] else _whose(subject)
-        was = "held back by its breaker" if subject.kind == "breaker" else "paused"
+        was = "blocked by its circuit breaker" if subject.kind == "breaker" else "paused"
         causes.append(f"{what} was {was} until {time_text(until_ms)}{f': {note}' if note else ''}")
     if worker is not None and worker.registered_ms > view.run_at_ms:
         causes.append(f"{_who(worker)} joined only at {time_text(worker.registered_ms)}")

@@ -132,7 +132,7 @@ async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
     notes = _notes(asked.by, [*found.values()])
     if len(rows) > asked.limit:
         left = len(rows) - asked.limit
-        notes.append(f"rows that are left out: {left:,}; a higher limit shows them")
+        notes.append(f"{left:,} further rows are not shown; raise the limit to see them")
     left_ms = await services.history.search(lambda store: uncounted_ms(store.db))
     if 0 < left_ms < now_ms - LATE_MS:
         services.history.hurry()

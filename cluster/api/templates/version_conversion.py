@@ -153,7 +153,10 @@ class Remaking:
             return
         before, after = ({k: v for k, v in t.items() if k in OF_JOBS} for t in trees)
         if differing := sorted(f for f in LINKS if before.get(f) != after.get(f)):
-            detail = f"the versions differ in {', '.join(differing)}, which a waiting job keeps"
+            detail = (
+                f"the versions differ in {', '.join(differing)}, which cannot be changed for "
+                "a waiting job"
+            )
             self.problem = f"{detail}: {CANNOT}"
         after = {k: v for k, v in after.items() if k not in LINKS | TIMES}
         self._job = Conversion(versions, "job", before, after)

@@ -194,8 +194,8 @@ def put_off(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:
     """Builds a `Failed` frame that postpones these jobs on behalf of a worker that is too old to
     resume them, so that another worker can take them."""
     message = (
-        f"worker w{worker_id} cannot go on with what the job has done, as its release is too old: "
-        "start it with the one of the nodes"
+        f"worker w{worker_id} cannot resume this job from its saved progress, because its "
+        "Quorate release is too old: upgrade the worker to the release of the nodes"
     )
     return Failed(
         PART,

@@ -24,9 +24,9 @@ from quorate.wire.workers import WaitsRequest
 routes = Routes("workers")
 
 CURE = (
-    "Limits and resources, and slots of processes, are held until a job ends, also while "
-    "it waits: give the awaited job separate ones, such as its own queue, or use steps "
-    "of a workflow"
+    "A job keeps its limits, resources and process slot until it ends, even while it "
+    "waits. Give the awaited job separate ones, such as its own queue, or use steps of a "
+    "workflow"
 )
 PLACES = {
     "queue": "a place in queue {}",
@@ -77,8 +77,9 @@ def _record_wait(services: Services, waiter: int, awaited: Awaited, body: WaitsR
     if any(not isinstance(circle[place + 1], Taken) for place in slots):
         raise ProblemError(
             "too_many_waiting",
-            f"job {awaited} gets no slot: {crowd} jobs hold all of them and wait for others. Use "
-            "steps of a workflow or `depends_on`, which wait without a slot, or more workers",
+            f"job {awaited} cannot get a slot: {crowd} jobs hold all slots while they "
+            "wait for other jobs. Use steps of a workflow or `depends_on`, which wait "
+            "without a slot, or add workers",
         )
     text = "; ".join(_steps(state, [thing for thing in circle if type(thing) is not tuple]))
     if any(isinstance(thing, Taken) for thing in circle):

@@ -20,9 +20,9 @@ WORDS = {
     "removed": "it was removed from this cluster",
     "other_folder": "it lost its data folder: remove it from the cluster and add it again",
     OTHER_LIFE: (
-        "its data and this node's are of two lives of the cluster, which was restored or started "
-        "anew in between: move the data folder of the node that is left over away, and start that "
-        "one empty, with --join"
+        "its data and this node's belong to different incarnations of the cluster, which "
+        "was restored or started anew in between: move away the data folder of the node "
+        "with the old data, and start that node empty, with --join"
     ),
     "other_protocol": "its release speaks another protocol",
     "wrong_member": "another member answers at its address",
@@ -52,8 +52,9 @@ ENDS = {
     ),
 }
 LEFT_OVER = (
-    "{} refuse this node: its data is left over from an earlier life of the cluster, which was "
-    "restored or started anew since; move its data folder away and start it empty, with --join"
+    "{} refuse this node: its data is left over from an earlier incarnation of the "
+    "cluster, which has since been restored or started anew; move its data folder away "
+    "and start it empty, with --join"
 )
 
 # The peer may be right and this node stale. Sent so that a doubted leader can transfer leadership.

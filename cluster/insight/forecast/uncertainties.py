@@ -62,7 +62,7 @@ class Doubts:
             f"{runs:,} run{'s' if runs > 1 else ''} of {task}"
             for runs, task in sorted(found)[:NAMED_MAX]
         ]
-        return [f"rests on only {', '.join(named)}"] if named else []
+        return [f"the estimate rests on only {', '.join(named)}"] if named else []
 
 
 def _due(sight: Sight, wanted: Container[tuple[str, str]]) -> Iterator[tuple[str, str, float]]:

@@ -34,7 +34,7 @@ def words_of(act: Act) -> str:
 def _words_of(act: Act) -> str:
     target = act.target.removeprefix("limit of ")
     if act.action == "undo" and isinstance(act.before, dict):
-        return f"took back {act.before['action']!r} of {act.before['jobs']}, {target}"
+        return f"undid {act.before['action']!r} of {act.before['jobs']}, {target}"
     if act.action == CAME:
         details = [f"{how} {_value(how, value)}" for how, value in act.after.items() if value]
         return ", ".join((f"{target} came", *details))
@@ -71,7 +71,7 @@ def _change(name: str, old: Any, new: Any, target: str) -> str:
         return f"{'paused' if new else 'resumed'} {target}"
     field = name.removesuffix("_crc32").replace("_", " ")
     if name.endswith("_crc32"):
-        return f"another {field} of {target}"
+        return f"changed the {field} of {target}"
     return f"{field} of {target} from {_value(name, old)} to {_value(name, new)}"
 
 

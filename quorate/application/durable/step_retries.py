@@ -83,7 +83,7 @@ class Tries(msgspec.Struct):
         message, kind = text_of(error), type_name(error)
         self._context.log(
             f"step {names.shown(self._key)} "
-            + (f"failed, try {self._count}: {kind}: " if is_counted else "is put off: ")
+            + (f"failed, try {self._count}: {kind}: " if is_counted else "is postponed: ")
             + message
         )
         told = Raw(msgspec.json.encode(Tried(self._count, kind, message)))

@@ -117,7 +117,8 @@ class NoStore(Store):
     async def say(self, said: Said) -> MoveAnswer:
         if said.kind in ("wait", "receive"):
             message = (
-                "nobody can end this wait, as no worker runs the task: submit it, or test it with "
+                "this wait can never end, because the task was called directly instead "
+                "of by a worker: submit it, or test it with "
             )
             return MoveAnswer("no_cluster", f"{message}quorate.testing.run_task")
         return MoveAnswer("news" if said.kind == "leave" else "")

@@ -35,8 +35,9 @@ class CalendarRefused(ValueError):
 class Wanted(Struct, frozen=True, kw_only=True):
     """Which events count as holidays, and how ambiguous dates are read."""
 
-    years: tuple[int, ...] = ()  # only these years; also those to which endless rules expand
-    only: str = ""  # a part of the event's name
+    # Import only these years. Endless recurring events are expanded for them.
+    years: tuple[int, ...] = ()
+    only: str = ""  # Text that the event's name must contain.
     category: str = ""
     timezone: str = ""  # decides which days an event with a time covers
     part_days: bool = False  # also days that an event covers only in part
@@ -44,7 +45,8 @@ class Wanted(Struct, frozen=True, kw_only=True):
 
 
 class Event(Struct, frozen=True):
-    """Consecutive days with a label. `is_whole`: the event lasts from midnight to midnight."""
+    """Consecutive days with a label. `is_whole` is true if the event lasts from midnight to
+    midnight."""
 
     label: str
     days: tuple[date, ...]
@@ -53,15 +55,15 @@ class Event(Struct, frozen=True):
 
 
 class Found(Struct):
-    """Dates with their labels, in order; `notes` say what was left out or assumed."""
+    """The imported dates with their labels, in order. `notes` say what was left out or assumed."""
 
     days: dict[date, str]
     notes: list[str]
 
 
 def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
-    """The holidays in a file. Raises CalendarRefused, or ImportError if the packages for ICS
-    are not installed."""
+    """Returns the holidays in a file. Raises CalendarRefused, or ImportError if the packages for
+    ICS are not installed."""
     if not raw.strip():
         raise CalendarRefused("the file is empty")
     for mark, what in NO_CALENDARS:
@@ -164,5 +166,5 @@ def _joined(labels: Iterable[str]) -> str:
 
 
 def one_line(text: object) -> str:
-    """A name without line breaks and control characters."""
+    """Returns a label without line breaks and control characters."""
     return " ".join("".join(" " if category(c) == "Cc" else c for c in str(text)).split())

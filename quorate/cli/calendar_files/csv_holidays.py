@@ -1,5 +1,5 @@
-"""Holidays from CSV: lists with any separator, with a header or none, as Outlook exports them
-and as Google takes them."""
+"""Reads holidays from CSV files with any separator, with or without a header, including the formats
+of Outlook and Google Calendar."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .dates import Order, Written, order_of, read_date
 SEPARATORS = (",", ";", "\t", "|")
 FAULTS_SHOWN = 5
 EVENT_DAYS_MAX = 366
-# What columns are called, in lower case without blanks and signs.
+# The known names of each column, in lower case without spaces and punctuation.
 COLUMNS = {
     "start": "date day datum tag startdate start from von startdatum beginntam beginn holidaydate "
     "begin ab startsat startson",
@@ -32,11 +32,11 @@ KNOWN = {name: column for column, names in COLUMNS.items() for name in names.spl
 YES = ("true", "wahr", "ein", "yes", "ja", "1", "x", "on")
 MIDNIGHT, DAY_END = time(), time(23, 59)
 
-Row = tuple[int, list[str]]  # with its line in the file
+Row = tuple[int, list[str]]  # A row's line number and cells.
 
 
 def events_of(text: str, dates: Order) -> list[Event]:
-    """Raises CalendarRefused that names each row that it cannot read."""
+    """Parses the rows into events. Raises CalendarRefused, which names each invalid row."""
     rows = _rows_of(text)
     header, columns = _columns_of(rows)
     if "start" not in columns:
@@ -75,7 +75,7 @@ def _refuse(faults: Sequence[str]) -> None:
 
 
 def _rows_of(text: str) -> list[Row]:
-    """Split at the separator that leaves dates alone in their cells; without empty rows."""
+    """Returns the non-empty rows, split at the separator that gives dates their own cells."""
     text = re.sub(r"\A\s*sep=.\r?\n", "", text)  # a hint for Excel, not a row
     best: list[Row] = []
     chosen = SEPARATORS[0]
@@ -98,7 +98,7 @@ def _rows_of(text: str) -> list[Row]:
 
 
 def _require_closed_quotes(text: str, separator: str) -> None:
-    """A quote that is not closed would turn the following rows into part of one label."""
+    """Rejects an unclosed quote, which would turn the following rows into part of one label."""
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=separator, strict=True)
     while True:
         line = reader.line_num + 1
@@ -200,5 +200,5 @@ def _time(written: Written, cell: str) -> time | None:
 
 
 def days_between(first: date, last: date) -> tuple[date, ...]:
-    """Both included."""
+    """Lists the days from the first to the last, inclusive."""
     return tuple(first + timedelta(days=n) for n in range((last - first).days + 1))

@@ -15,7 +15,7 @@ from . import CalendarRefused
 
 Order = Literal["dmy", "mdy", ""]
 
-# The first letters of months in English and German tell them apart.
+# The prefixes that identify month names in English and German.
 MONTHS = {
     "jan": 1, "jän": 1, "feb": 2, "mar": 3, "mär": 3, "mrz": 3, "apr": 4, "may": 5, "mai": 5,
     "jun": 6, "jul": 7, "aug": 8, "sep": 9, "oct": 10, "okt": 10, "nov": 11, "dec": 12, "dez": 12,
@@ -48,7 +48,8 @@ class Written(Struct, frozen=True):
     clock: time | None = None
 
     def is_open(self) -> bool:
-        """Whether both readings are dates, and different ones."""
+        """Whether the date is ambiguous: day first and month first give two different valid
+        dates."""
         return not self.order and self.first != self.second and max(self.first, self.second) <= 12
 
     def hint(self) -> Order:
@@ -58,18 +59,18 @@ class Written(Struct, frozen=True):
         return "dmy" if self.first > 12 else "mdy"
 
     def date(self, order: Order) -> date:
-        """Raises ValueError for a day that the calendar lacks."""
+        """Returns the date in the given order. Raises ValueError for a day that does not exist."""
         is_day_first = (self.order or order or self.hint()) == "dmy"
         day, month = (self.first, self.second) if is_day_first else (self.second, self.first)
         return date(self.year, month, day)
 
 
 def read_date(text: str) -> Written | None:
-    """Returns None if the text is not a date."""
+    """Parses a cell as a date. Returns None if the text is not a date."""
     text = text.strip()
     if found := _YEAR_FIRST.fullmatch(text):
         if not found[2] and len(found[3] + found[4]) < 4:
-            return None  # another number
+            return None  # Digits that are not a date.
         year, first, second, order = int(found[1]), int(found[3]), int(found[4]), "mdy"
     elif found := _NUMBERS.fullmatch(text):
         first, second, year = int(found[1]), int(found[3]), _year(found[4])
@@ -93,7 +94,8 @@ def _month(name: str) -> int:
 
 
 def read_clock(text: str) -> time | None:
-    """Raises CalendarRefused for a time in UTC that is another day elsewhere."""
+    """Parses a time of day. Raises CalendarRefused for a UTC time whose date depends on the time
+    zone."""
     found = _CLOCK.fullmatch(text.strip())
     if found is None:
         return None
@@ -109,8 +111,8 @@ def read_clock(text: str) -> time | None:
 
 
 def order_of(dates: Iterable[tuple[int, Written]], asked: Order) -> Order:
-    """How the whole file writes its dates, each given with its line. Raises CalendarRefused where
-    nothing decides it, or rows contradict each other."""
+    """Returns whether a file writes the day or the month first, given its dates with their lines.
+    Raises CalendarRefused if no row decides, or if rows contradict each other."""
     hints: dict[Order, tuple[int, Written]] = {}
     doubtful: tuple[int, Written] | None = None
     for line, written in dates:

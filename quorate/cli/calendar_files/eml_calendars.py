@@ -1,4 +1,4 @@
-"""Calendars in a mail that was saved from a mail program (.eml)."""
+"""Extracts the calendar attachments of a saved email (.eml)."""
 
 from __future__ import annotations
 

@@ -40,7 +40,8 @@ _QUOTED = re.compile(
 def events_of(
     texts: Iterable[str], wanted: Wanted, this_year: int, notes: list[str]
 ) -> Iterator[Event]:
-    """Raises CalendarRefused with the line, or ImportError with the install command."""
+    """Parses an ICS file into events. Raises CalendarRefused with the line number, or ImportError
+    with the install command."""
     try:
         from icalendar import Calendar
         from recurring_ical_events import of
@@ -108,7 +109,7 @@ def _begins_event(line: str) -> bool:
 
 
 def _plain(found: re.Match[str]) -> str:
-    """The same line without the old encoding."""
+    """Returns the line with its quoted-printable encoding decoded."""
     charset = re.search(r"CHARSET=([\w-]+)", found["more"], re.IGNORECASE)
     raw = quopri.decodestring(found["text"].encode("latin-1", "replace"))
     try:
@@ -164,7 +165,7 @@ def _event(
         is_whole = first.time() == time() and (end.time() == time() or end.time() >= DAY_END)
         is_whole = is_whole and end > first
         first, end = first.date(), (end - timedelta(microseconds=1) * (end > first)).date()
-    elif end > first:  # the day after the last one
+    elif end > first:  # The end date is exclusive.
         end -= timedelta(days=1)
     yield Event(label, days_between(first, max(first, end)), _categories(event), is_whole)
 

@@ -105,7 +105,7 @@ class Access(Resource[AccessView]):
         return await self._ask(AccessView, "POST", "/v1/access/close", {})
 
     async def keys(self) -> Sequence[KeyView]:
-        """All keys, oldest first."""
+        """Returns all keys, oldest first."""
         return await self._keys.list()
 
     async def create(

@@ -48,7 +48,7 @@ class Calendars(Readable[CalendarView], Deletable[CalendarView]):
     path, view = "calendars", CalendarView
 
     async def list(self, *, consistency: Consistency | None = None) -> Sequence[CalendarSummary]:
-        """Every calendar, by name."""
+        """Returns all calendars, ordered by name."""
         pages, asked = Page[CalendarSummary], {"consistency": consistency}
         return [each async for each in items_of(self._transport, "/v1/calendars", pages, **asked)]
 
@@ -69,7 +69,7 @@ class Calendars(Readable[CalendarView], Deletable[CalendarView]):
         remove: Iterable[Day] = (),
         description: str | None = None,
     ) -> CalendarView:
-        """Adds and removes days; the schedules that name the calendar are planned anew."""
+        """Adds and removes days. The schedules that use the calendar recompute their next runs."""
         body = CalendarChange(_days(add), _texts(remove), description)
         return await self._ask(CalendarView, "PATCH", self._at(name), body)
 

@@ -1,4 +1,4 @@
-"""Follows a job while it runs: state, progress and log lines as they come, through failovers."""
+"""Streams a running job's state, progress and log lines, and reconnects after failovers."""
 
 from __future__ import annotations
 

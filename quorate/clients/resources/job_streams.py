@@ -88,7 +88,7 @@ class Stream(Generic[R]):
 
     @property
     def result(self) -> R:
-        """What the task returned, once the stream has ended."""
+        """Returns the task's result. The stream must have ended."""
         if not self._result:
             raise asyncio.InvalidStateError(
                 "the stream has not ended yet: read it to the end, or use `await job.result()`"

@@ -27,7 +27,7 @@ CANCELLED = "cancelled"
 
 
 def _selection(ids: Iterable[str] | None, filters: Mapping[str, Any]) -> BulkRequest:
-    """The body of a bulk operation: exactly one of ids or filter."""
+    """Returns the body of a bulk operation, which has either ids or a filter."""
     chosen = {name: value for name, value in filters.items() if value is not None}
     if (ids is None) == (not chosen):
         raise ValueError(
@@ -217,7 +217,7 @@ class Jobs(Resource[JobView]):
         consistency: Consistency | None = None,
         **filters: Any,
     ) -> Sequence[ItemResult]:
-        """The status of many jobs in one request."""
+        """Returns the status of many jobs with one request."""
         level = consistency or self._transport.consistency
         return await self._bulk("status", ids, filters, {"consistency": level})
 

@@ -21,7 +21,7 @@ class Members(Resource[MemberView]):
     path, view = "cluster/members", MemberView
 
     async def list(self, *, consistency: Consistency | None = None) -> Sequence[MemberView]:
-        """Every member, voting or not."""
+        """Returns all members, both voters and learners."""
         params = {"consistency": consistency}
         return (await self._ask(MembersAnswer, "GET", "/v1/cluster/members", params=params)).members
 

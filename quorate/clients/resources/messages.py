@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 V = TypeVar("V")
 
-# A submit-or-send waits so long for the end of a job that has closed its mailbox.
+# How long `submit_or_send` waits for a job with a closed mailbox to end.
 CLOSED_SECONDS = 30.0
 PAUSE_SECONDS, PAUSE_SECONDS_MAX = 0.02, 1.0
 
@@ -225,7 +225,8 @@ class Messages(Resource[MessageView]):
         )
 
     async def mailbox(self, of: Address, *, consistency: Consistency | None = None) -> MailboxView:
-        """Whether the job takes messages, how many are unread, and all its published state."""
+        """Returns whether the job accepts messages, how many are unread, and its published
+        state."""
         path = path_of("jobs", await self._job_id(of), "mailbox")
         return await self._ask(MailboxView, "GET", path, params={"consistency": consistency})
 

@@ -61,7 +61,7 @@ class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def with_payload(fields: dict[str, Any], payload: Any) -> dict[str, Any]:
-    """The fields of a request, with its payload unless that is UNSET."""
+    """Returns a request's fields, and adds the payload unless it is UNSET."""
     return fields if payload is msgspec.UNSET else {**fields, "payload": payload}
 
 
@@ -138,7 +138,7 @@ class Schedules(Resource[ScheduleView]):
     async def iterate(
         self, *, consistency: Consistency | None = None
     ) -> AsyncIterator[ScheduleView]:
-        """Every schedule in order of id, page by page."""
+        """Yields all schedules in order of id, fetching one page at a time."""
         asked = {"limit": PAGE_SCHEDULES, "consistency": consistency}
         async for view in items_of(self._transport, "/v1/schedules", Page[ScheduleView], **asked):
             yield view
@@ -150,7 +150,7 @@ class Schedules(Resource[ScheduleView]):
         return await self._get(schedule_id, consistency)
 
     async def delete(self, schedule_id: str) -> None:
-        """Deletes the schedule; jobs it made stay."""
+        """Deletes the schedule. The jobs that it has started remain."""
         await self._transport.request("DELETE", self._at(schedule_id))
 
     async def pause(self, schedule_id: str, note: str | None = None) -> ScheduleView:

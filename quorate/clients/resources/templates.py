@@ -91,7 +91,7 @@ class Templates(Named[TemplateView]):
         return await self._ask(TemplateDiff, "GET", self._at(name, "diff"), params=params)
 
     async def plan(self, name: str, content: TemplateContent | Mapping[str, Any]) -> TemplateDiff:
-        """What `set` with this content would change; nothing is stored."""
+        """Returns what `set` would change with this content, without storing anything."""
         return await self._ask(TemplateDiff, "POST", self._at(name, "plan"), content)
 
     async def compare(

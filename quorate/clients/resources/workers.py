@@ -40,5 +40,5 @@ class Workers(Listed[WorkerView]):
         ).items
 
     async def remove(self, worker_id: str) -> None:
-        """Deregisters the worker; its jobs go to others."""
+        """Deregisters the worker. Its running jobs are assigned to other workers."""
         await self._transport.request("DELETE", self._at(worker_id))

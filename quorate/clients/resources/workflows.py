@@ -162,13 +162,13 @@ class Workflows(Resource[WorkflowView]):
         cursor: str | None = None,
         consistency: Consistency | None = None,
     ) -> Page[WorkflowSummary]:
-        """One page of workflows, newest first."""
+        """Returns one page of workflows, newest first."""
         filters = {"status": status, "name": name, "limit": limit, "cursor": cursor}
         params = {**filters, "consistency": consistency}
         return await self._ask(Page[WorkflowSummary], "GET", "/v1/workflows", params=params)
 
     async def iterate(self, **filters: Any) -> AsyncIterator[WorkflowSummary]:
-        """All workflows that `list` would page through."""
+        """Yields all workflows that match the filters of `list`, across pages."""
         async for item in walk(lambda cursor: self.list(cursor=cursor, **filters)):
             yield item
 
@@ -183,7 +183,7 @@ class Workflows(Resource[WorkflowView]):
         return await self._act(workflow_id, "pause", {}, replayable=True)
 
     async def resume(self, workflow_id: str) -> WorkflowView:
-        """Lets a paused workflow go on."""
+        """Resumes a paused workflow."""
         return await self._act(workflow_id, "resume", {}, replayable=True)
 
     async def retry(self, workflow_id: str, *, failed_only: bool = True) -> WorkflowView:

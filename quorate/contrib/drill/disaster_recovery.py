@@ -86,7 +86,7 @@ class DisasterRecovery(Restoring):
         known = await jobs.statuses(self.away, [*own, *(ack.job_id for ack in acks)])
         judge(criteria.nothing_lost("RPO: before the recovery point", own, known))
         in_order = sorted((ack.job_id for ack in acks), key=int)
-        judge(criteria.no_holes("RPO: nothing out of the middle", in_order, known))
+        judge(criteria.no_holes("RPO: no gap among the restored jobs", in_order, known))
         lost = [ack.at for ack in acks if ack.job_id not in known]
         report.rpo_jobs = len(lost) + len(set(own) - set(known))
         report.rpo_seconds = self.lost_at - min(lost) if lost else 0.0

@@ -82,11 +82,11 @@ async def until_withdrawn(client: Client, job_id: str) -> str:
             await asyncio.sleep(POLL_SECONDS)
             continue
         except NotFound:
-            return "its announcement is gone"
+            return "the job that marks the drill as running no longer exists"
         if job.status == "failed":  # it has expired
             return "its time is up (--minutes)"
         if job.finished:
-            return "its announcement was cancelled"
+            return "the job that marks the drill as running was cancelled"
         await asyncio.sleep(POLL_SECONDS)
 
 

@@ -1,7 +1,8 @@
-"""Ends work at other engines that no job waits for any more.
+"""Removes orphaned work from external engines.
 
-Its worker has died, and before another one came the job was cancelled, or began anew elsewhere.
-Only what is known to be over is removed: an engine may also work for other clusters.
+Work is orphaned when its worker dies, and the job is cancelled or restarted elsewhere before
+another worker reattaches. Only work that is known to be obsolete is removed, because an engine may
+also serve other clusters.
 """
 
 from __future__ import annotations
@@ -28,42 +29,45 @@ from .external_runs import Begun, Name, job_mark
 logger = logging.getLogger("quorate.worker")
 
 EVERY_SECONDS = 10.0
-ALL_EVERY = 3  # looks; in between only jobs that have ended count, which one request tells
+ALL_EVERY = 3  # Every third check also covers unfinished jobs, which costs one request per job.
 TRY_SECONDS = 10.0
 
 
 async def end_leftovers(
     executors: Iterable[Executor], nodes: list[str], credentials: Credentials
 ) -> None:
-    """As long as the worker runs."""
+    """Periodically removes orphaned work until it is cancelled."""
     delegated = [each for each in executors if isinstance(each, Delegated) and each.looks_after]
     if not delegated:
         return
     transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
-    rests = [Leftovers(executor, transport) for executor in delegated]
+    cleaners = [Leftovers(executor, transport) for executor in delegated]
     try:
         for look in count(1):
             await asyncio.sleep(EVERY_SECONDS)
-            for rest in rests:
+            for cleaner in cleaners:
                 try:
-                    await rest.look(at_all=look % ALL_EVERY == 0)
+                    await cleaner.look(at_all=look % ALL_EVERY == 0)
                 except (EngineAway, QuorateError) as error:
-                    logger.info("work that is left over has to wait: %s", error)
+                    logger.info(
+                        "the cleanup of orphaned work on an external engine is deferred: %s", error
+                    )
     finally:
         await transport.close()
 
 
 class Leftovers:
-    """Of one engine."""
+    """Finds and removes the orphaned work on one engine."""
 
     def __init__(self, executor: Delegated, transport: Transport) -> None:
         self._executor = executor
         self._transport = transport
-        self._before = set[str]()  # what no job waited for any more when all was looked at
+        self._before = set[str]()  # The orphans that the previous full check found.
 
     async def look(self, *, at_all: bool) -> None:
-        """What belongs to an earlier run of a job that goes on is removed when that is found for
-        the second time: its worker may still be ending it."""
+        """Removes the work of finished jobs. With `at_all`, also removes the work of earlier runs
+        of live jobs, but only when it is found for the second time, because a worker may still be
+        stopping it."""
         staying = self._executor.staying
         found = [name for name in map(Name.read, await self._executor.left()) if name is not None]
         found = [name for name in found if name.job_number not in staying]
@@ -84,7 +88,7 @@ class Leftovers:
         await self._executor.discard(text)
 
     async def _ended(self, names: list[Name]) -> set[int]:
-        """The jobs among these that are over."""
+        """Returns the ids of the finished jobs among these."""
         ids, over = [*dict.fromkeys(str(name.job_number) for name in names)], set[int]()
         for at in range(0, len(ids), IDS_MAX):
             body = msgspec.json.encode({"ids": ids[at : at + IDS_MAX]})
@@ -94,7 +98,8 @@ class Leftovers:
         return over
 
     async def _steps(self, name: Name) -> StepsAnswer | None:
-        """None: the job is gone, or that of another cluster."""
+        """Returns the job's steps, or None if the job no longer exists or belongs to another
+        cluster."""
         try:
             answer = await self._transport.request("GET", f"/v1/jobs/{name.job_number}/steps")
         except NotFound:

@@ -1,7 +1,11 @@
-"""Whole clusters in virtual time: `simulated` for users' tests, and the parts on which the
-project's own simulator, `chaos.sim`, builds.
+"""Runs whole clusters in virtual time. Users' tests enter through `simulated`, and the project's
+own simulator, `chaos.sim`, builds on the same parts.
+
+`world` is what a test sees. `running_loop` provides virtual time, `network` in-memory connections,
+and `replicated_log` a stand-in for Raft. Nodes and workers run their real code. Only one thread
+runs at a time and all randomness is seeded, so a seed always gives the same run.
 """
 
 
 class Stuck(RuntimeError):
-    """The test of a simulation waits for what can never come, or for hours."""
+    """A simulated test waits for something that can never happen, or would run for hours."""

@@ -1,6 +1,5 @@
-"""Mocks of aiohttp, such as aioresponses, replace how every session asks. Those of clients and
-workers go on reaching the nodes of a simulation.
-"""
+"""Lets clients and workers reach simulated nodes while a library such as aioresponses mocks the
+requests of every aiohttp session."""
 
 from __future__ import annotations
 
@@ -9,12 +8,12 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
-NODES = "127.0.1."  # where those of a simulation listen
-ASK = aiohttp.ClientSession._request  # imported with `quorate.testing`, before a test mocks it
+NODES = "127.0.1."  # The address prefix of simulated nodes.
+ASK = aiohttp.ClientSession._request  # Saved at import, before a test can mock it.
 
 
 def reach_nodes(session: aiohttp.ClientSession) -> None:
-    """Whatever a mock says."""
+    """Makes the session's requests to simulated nodes bypass any mock."""
 
     async def ask(method: str, url: Any, **options: Any) -> aiohttp.ClientResponse:
         is_node = (URL(url).host or "").startswith(NODES)

@@ -1,4 +1,4 @@
-"""The cast of a simulation: nodes and workers that are killed, cut off and started anew."""
+"""Starts, kills, partitions and restarts the nodes and workers of a simulation."""
 
 from __future__ import annotations
 
@@ -25,13 +25,15 @@ if TYPE_CHECKING:
 
 NODE_AWAY_S = (1.0, 30.0)
 WORKER_AWAY_S = (0.1, 10.0)
-UPSET_S = 1.0  # after a death, in which all that was refused is tried again
-RETRY_S = 1.0  # the same while jobs are ready
-PATIENCE_S = 30.0  # then time leaps though something is missing: it may be missing for days
+# No time is skipped for this long after a crash, so that refused requests are retried.
+UPSET_S = 1.0
+RETRY_S = 1.0  # No time is skipped for this long after a log entry while jobs are ready.
+PATIENCE_S = 30.0  # After this long, time is skipped even if the cluster has not recovered.
 
 
 class Quorum:
-    """The loop for what happens between nodes, and goes on when the one dies that began it."""
+    """Schedules the callbacks of replication. They belong to no simulated process, so they still
+    run when the node that caused them dies."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self._loop = loop
@@ -54,7 +56,7 @@ class Quorum:
 
 
 class Cluster:
-    """Everything that is not the user's."""
+    """The nodes and workers of a simulation."""
 
     def __init__(
         self,
@@ -73,7 +75,7 @@ class Cluster:
         self.turns = Turns(loop)
         loop.threads = SteppedThreads(self.turns)
         self._clock = clock
-        self._tell = tell
+        self._record = tell
         self._observe = observe
         self._nodes_count, self._workers_count, self._slots = counts
         self.ledger = CalmLedger(Quorum(loop), rng, self._nodes_count, loop.clock)
@@ -83,12 +85,13 @@ class Cluster:
         ]
         self._histories: list[MemoryHistory] = []
         self._disks = [Disk(self._histories) for _ in self._settings]
-        self.nodes: dict[int, SimulatedNode] = {}  # that are up
+        self.nodes: dict[int, SimulatedNode] = {}  # The nodes that are running.
         self.workers: dict[int, SimulatedWorker] = {}
-        self._front = 0  # the newest log entry that any node has applied
-        self._changed_s = self._upset_s = 0.0  # when the log changed last, and the cast
+        self._front = 0  # The newest log entry that any node has applied.
+        # When the log last changed, and when the term or the set of processes did.
+        self._changed_s = self._disturbed_s = 0.0
         self._entries = 0
-        self._cast = (0, 0, 0, 0)
+        self._topology = (0, 0, 0, 0)
         self._is_stopped = False
         loop.clock.next_s = self._next_s
         loop.clock.is_steady = self._is_steady
@@ -115,7 +118,7 @@ class Cluster:
 
         node = process.context.copy().run(make)
         process.spawn(self._run_node(node))
-        self._tell(f"{process.name} starts")
+        self._record(f"{process.name} starts")
 
     async def _run_node(self, node: SimulatedNode) -> None:
         await node.start()
@@ -127,7 +130,7 @@ class Cluster:
             self._observe(effects)
 
     def leader(self) -> SimulatedNode | None:
-        """The node that the quorum follows, if it is ready."""
+        """Returns the current leader, or None if no leader is ready."""
         for node in self.nodes.values():
             consensus = getattr(node, "consensus", None)
             if consensus is not None and self.ledger.leader is consensus and node.raft.is_leader:
@@ -137,7 +140,7 @@ class Cluster:
     def kill_node(self, node: SimulatedNode) -> None:
         place = next(place for place, each in self.nodes.items() if each is node)
         del self.nodes[place]
-        self._tell(f"{node.process.name} is killed")
+        self._record(f"{node.process.name} is killed")
         self.ledger.struck()
         node.kill()
         self.later(self.rng.uniform(*NODE_AWAY_S), self.start_node, place)
@@ -152,14 +155,16 @@ class Cluster:
 
         worker = self.workers[place] = process.context.copy().run(make)
         process.spawn(worker.run())
-        self._tell(f"{process.name} starts")
+        self._record(f"{process.name} starts")
 
     def kill_worker(self, worker: SimulatedWorker) -> None:
         place = next(place for place, each in self.workers.items() if each is worker)
         del self.workers[place]
         running = worker._runner.running.values() if worker._runner is not None else ()
         jobs = ", ".join(f"{run.kind.name} {run.key[0]}" for run in running)
-        self._tell(f"{worker.process.name} is killed" + (f" while it runs {jobs}" if jobs else ""))
+        self._record(
+            f"{worker.process.name} is killed" + (f" while it runs {jobs}" if jobs else "")
+        )
         self.ledger.struck()
         worker.process.kill()
         self.later(self.rng.uniform(*WORKER_AWAY_S), self.start_worker, place)
@@ -176,7 +181,7 @@ class Cluster:
         )
 
     def later(self, seconds: float, call: Callable[..., object], *arguments: Any) -> None:
-        """In the time of users, as what is away may be away for long."""
+        """Schedules a call on the test's clock, which includes skipped time."""
         variables = Process("").context
         variables.run(PROCESS.set, None)
         variables.run(LIVES.set, True)
@@ -187,7 +192,7 @@ class Cluster:
             call(*arguments)
 
     def stop(self) -> None:
-        """All processes end, and none begins any more."""
+        """Kills all processes, and prevents restarts."""
         if self._is_stopped:
             return
         self._is_stopped = True
@@ -200,7 +205,7 @@ class Cluster:
                 stack.callback(process.kill)
 
     def close(self) -> None:
-        """Threads and files end, too."""
+        """Stops the cluster, and closes its threads and files."""
         with ExitStack() as stack:
             stack.callback(self.loop.threads.close)
             stack.callback(self.turns.close)
@@ -211,7 +216,8 @@ class Cluster:
     # -- time ------------------------------------------------------------------------------------
 
     def _is_cut(self, one: Process | None, other: Process | None) -> bool:
-        """Between nodes, and between a node and its workers; tests reach all."""
+        """Returns whether a partition separates two processes. The test itself reaches all
+        nodes."""
         cut = self.ledger.isolated
         if not cut or one is None or other is None or one is other:
             return False
@@ -232,18 +238,18 @@ class Cluster:
             leader.leapt()
 
     def _is_steady(self) -> bool:
-        """Whether nothing is to be expected before the next timer."""
+        """Returns whether the cluster is idle until its next timer, so that time can be skipped."""
         ledger, now_s = self.ledger, self.loop.clock.awake_s
         cast = ledger.term, len(self.nodes), len(self.workers), len(ledger.isolated)
-        if cast != self._cast:
-            self._cast, self._upset_s = cast, now_s
+        if cast != self._topology:
+            self._topology, self._disturbed_s = cast, now_s
         if len(ledger.entries) != self._entries:
             self._entries, self._changed_s = len(ledger.entries), now_s
         if not self.loop.network.is_calm():
             return False
-        if now_s - max(self._changed_s, self._upset_s) > PATIENCE_S:
+        if now_s - max(self._changed_s, self._disturbed_s) > PATIENCE_S:
             return True
-        if now_s - self._upset_s < UPSET_S:
+        if now_s - self._disturbed_s < UPSET_S:
             return False
         leader = self.leader()
         if leader is None or leader.consensus.tail or ledger._election is not None:

@@ -32,12 +32,11 @@ Snapshot = tuple[int, list[bytes]]
 
 
 class SimConsensus:
-    """One incarnation of one member; a restart makes a new one.
-
-    Everything of this member runs in `context`, so that a crash can find its tasks."""
+    """One incarnation of one member; a restart creates a new one. All its callbacks run in
+    `context`, so that a crash can find its tasks."""
 
     cluster_id = "00000000000000000000000000000000"
-    _core = _receiver = None  # as of one that does not run yet: its health is good
+    _core = _receiver = None  # The health checks treat None as healthy.
 
     def __init__(
         self,
@@ -56,8 +55,8 @@ class SimConsensus:
         self.applied_index = 0
         self.alive = False
         self.deposed = False
-        self.tail: deque[Proposal] = deque()  # appended here, not committed
-        self.awaiting: deque[Proposal] = deque()  # committed, not applied here
+        self.tail: deque[Proposal] = deque()  # Appended here, and not yet committed.
+        self.awaiting: deque[Proposal] = deque()  # Committed, and not yet applied here.
         self.snapshot: Snapshot | None = None
         self._ledger = ledger
         self._config = config
@@ -83,20 +82,20 @@ class SimConsensus:
         if ledger.leader is None or not ledger.is_effective(ledger.leader):
             ledger.want_election()
         else:
-            ledger.appended(ledger.leader)  # with this member there may be a quorum again
+            ledger.appended(ledger.leader)  # This member may restore the quorum.
 
     async def stop(self) -> None:
         self.abort()
 
     def abort(self) -> None:
-        """As kill -9: nobody is told anything any more."""
+        """Crashes the member like kill -9: no callback runs afterwards."""
         self.alive = False
         if self._expiry is not None:
             self._expiry.cancel()
         self._ledger.died(self)
 
     def wake(self) -> None:
-        """Nothing takes time here, so nothing has to make way."""
+        """Does nothing, because simulated work takes no time and never has to yield."""
 
     def _later(self, delay_s: float, work: Callable[..., None], *arguments: object) -> None:
         self._ledger.loop.call_later(delay_s, work, *arguments, context=self.context)
@@ -155,7 +154,7 @@ class SimConsensus:
     # -- applying --------------------------------------------------------------------------------
 
     def learn(self, delay_s: float) -> None:
-        """What is committed now reaches this member after `delay_s`."""
+        """Delivers the current commit index to this member after `delay_s`."""
         self._later(delay_s, self._advance, len(self._ledger.entries))
 
     def _advance(self, commit_index: int) -> None:
@@ -183,13 +182,13 @@ class SimConsensus:
     # -- roles -----------------------------------------------------------------------------------
 
     def lead(self, term: int, inherited: list[bytes]) -> None:
-        """Won an election; `inherited` is in this log from earlier terms, uncommitted."""
+        """Makes this member the leader. `inherited` holds uncommitted entries of earlier terms."""
         self._give_up_proposals(keep_tail=False)
         self.deposed = False
         self.role, self.term, self.leader_id = Role.LEADER, term, self.node_id
         now_s = self._ledger.loop.time()
         self.tail.extend(Proposal(entry, None, now_s, True) for entry in inherited)
-        self._tell_role()
+        self._announce_role()
         self._ledger.appended(self)
         self.learn(0.0)
 
@@ -206,7 +205,7 @@ class SimConsensus:
             self._follow(ledger.term, leader.node_id)
 
     def lost_quorum(self, believes_s: float) -> None:
-        """Cut off: a leader goes on believing in itself for a while."""
+        """Makes a partitioned member notice, after `believes_s`, that it has lost the quorum."""
         self._later(believes_s, self._doubt)
 
     def _doubt(self) -> None:
@@ -218,14 +217,14 @@ class SimConsensus:
 
     def _follow(self, term: int, leader_id: str | None) -> None:
         self.role, self.term, self.leader_id = Role.FOLLOWER, term, leader_id
-        # Without a successor the tail stays: whoever wins next may inherit what followers hold.
+        # Without a successor the tail stays, because the next leader may inherit part of it.
         keep_tail = self._ledger.leader is self and not self.deposed
         if self._ledger.rng.random() < 0.5:
-            self._tell_role()
+            self._announce_role()
             self._give_up_proposals(keep_tail)
         else:
             self._give_up_proposals(keep_tail)
-            self._tell_role()
+            self._announce_role()
 
     def _give_up_proposals(self, keep_tail: bool) -> None:
         for proposal in [*self.awaiting, *self.tail]:
@@ -235,24 +234,25 @@ class SimConsensus:
         if not keep_tail:
             self.tail.clear()
 
-    def _tell_role(self) -> None:
-        self._later(0.0, self._told_role, self.role, self.term, self.leader_id)
+    def _announce_role(self) -> None:
+        self._later(0.0, self._deliver_role, self.role, self.term, self.leader_id)
 
-    def _told_role(self, role: Role, term: int, leader_id: str | None) -> None:
+    def _deliver_role(self, role: Role, term: int, leader_id: str | None) -> None:
         if self.alive:
             self._on_role(role, term, leader_id)
 
     # -- reading ---------------------------------------------------------------------------------
 
     async def read_index(self, timeout_ms: int) -> int:
-        """Ask a majority. Who was replaced hears of it, who is cut off hears nothing."""
+        """Confirms leadership with a majority. A deposed leader learns its new role, and a
+        partitioned member times out."""
         await asyncio.sleep(ROUND_TRIP_S)
         if not self._ledger.is_effective(self):
             if self.node_id in self._ledger.isolated or not self._ledger.has_quorum():
                 await asyncio.sleep(timeout_ms / 1000)
                 raise ReadError(ReadFailure.NO_QUORUM)
             self._heard()
-            await asyncio.sleep(0)  # the role is told in a turn of its own
+            await asyncio.sleep(0)  # The role callback runs in the next loop iteration.
         return self.applied_index
 
     # -- the rest of the interface ---------------------------------------------------------------
@@ -274,7 +274,7 @@ class SimConsensus:
         return member is not None and member.alive and not is_cut
 
     def _meta(self, peer: str) -> dict[str, str]:
-        """What it said when it connected last."""
+        """Returns the metadata that the peer sent when it last connected."""
         member = self._ledger.members.get(peer)
         return member._config.meta if member is not None else {}
 

@@ -1,8 +1,8 @@
-"""What a quorum need not do while nobody dies, so that a year takes seconds.
+"""Skips replication work while no fault is near, so that a simulated year takes seconds.
 
-Followers apply the log only when it matters: when they lead, or somebody looks at them. The state
-is a function of the log, so nobody can tell. And while no fault is near, an entry is committed as
-soon as it is proposed: the time that this takes passes, but nobody waits for it.
+A follower applies the log only when it becomes the leader or its state is read. The state is a
+function of the log, so the delay cannot be observed. While no fault is near, an entry commits as
+soon as it is proposed: the clock advances by the commit latency, but no timer is needed.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from .replicated_log import Ledger
 if TYPE_CHECKING:
     from .running_loop import Passing
 
-REPLAYED_MAX = 100  # entries; for more, taking over another node's state is cheaper
-UPSET_S = 30.0  # after a fault
+REPLAYED_MAX = 100  # A follower that lags by more entries copies another node's state instead.
+UPSET_S = 30.0  # How long commits stay realistic after a fault.
 CALM_COMMIT_S = (0.001, 0.008)
-SLOW_PROBABILITY = 0.03  # of entries that take their time all the same
+SLOW_PROBABILITY = 0.03  # The share of entries that take the realistic path anyway.
 
 
 class CalmLedger(Ledger):
-    """In most years little happens. Around faults the quorum takes its time, as they shall strike
-    while something is on its way."""
+    """A replicated log that commits at once, except around faults. There it simulates latency, so
+    that faults hit entries in flight."""
 
     faults_expected = 0
     _calm_from_s = 0.0
@@ -37,7 +37,7 @@ class CalmLedger(Ledger):
         self._clock = clock
 
     def struck(self) -> None:
-        """By a fault, of which it recovers."""
+        """Records a fault, which turns on realistic commits for `UPSET_S`."""
         self._calm_from_s = self._clock.awake_s + UPSET_S
 
     def appended(self, member: SimConsensus) -> None:
@@ -62,7 +62,7 @@ class CalmLedger(Ledger):
 
 
 class LateConsensus(SimConsensus):
-    """One member. Delays between members are those of the leader alone."""
+    """A member that applies entries as they commit only while it is the leader."""
 
     _machine: LateState
     _is_catching_up = False
@@ -76,7 +76,7 @@ class LateConsensus(SimConsensus):
             super().learn(delay_s)
 
     def catch_up(self) -> None:
-        """To all that is committed, if this member can hear of it."""
+        """Applies all committed entries, unless this member is partitioned."""
         ledger = self._ledger
         is_current = self.applied_index == len(ledger.entries)
         if is_current or self.role is Role.LEADER or self._is_catching_up or not self.alive:

@@ -1,7 +1,7 @@
 """An asyncio loop whose time jumps to the next timer as soon as nothing is ready.
 
-No real sleeping, no threads, no sockets: what runs on it is a function of its inputs. It refuses to
-hang: a loop that waits for nothing, or that turns forever without time passing, is an error.
+It never sleeps and uses no threads or sockets, so runs are deterministic. A deadlock or a livelock
+raises an error instead of hanging.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ T = TypeVar("T")
 
 
 class StuckError(RuntimeError):
-    """Nothing can ever happen again, or everything happens without time passing."""
+    """The loop is deadlocked, or keeps running without time passing."""
 
 
 class _JumpingSelector(selectors.SelectSelector):
-    """Never waits: the time that the loop would wait for passes at once."""
+    """A selector that advances the clock by its timeout instead of waiting."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class _JumpingSelector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Starts at time 0.0; callbacks and timers keep asyncio's own order, so runs repeat."""
+    """A loop in virtual time that starts at 0.0 and keeps asyncio's order of callbacks."""
 
     def __init__(self) -> None:
         self.jumping = _JumpingSelector()
@@ -57,7 +57,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
-        """What a thread would do is done at once: no time passes meanwhile, and nobody waits."""
+        """Runs the function at once, without a thread and without time passing."""
         future: asyncio.Future[T] = self.create_future()
         try:
             future.set_result(func(*args))
@@ -73,7 +73,7 @@ def run_virtual(main: Coroutine[Any, Any, T]) -> T:
 
 
 def close(loop: VirtualLoop) -> None:
-    """End whatever is left, and give its memory back."""
+    """Cancels the remaining tasks, closes the loop and frees its memory."""
     loop.set_exception_handler(lambda *_: None)
     tasks = asyncio.all_tasks(loop)
     for task in tasks:

@@ -1,4 +1,4 @@
-"""Other values for names of modules and classes, and back."""
+"""Temporarily replaces attributes of modules and classes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 def replace(stack: ExitStack, owner: Any, name: str, value: Any) -> None:
-    """Until the end of `stack`."""
+    """Sets an attribute, and restores it when `stack` closes."""
     if name in vars(owner):
         stack.callback(setattr, owner, name, vars(owner)[name])
     else:

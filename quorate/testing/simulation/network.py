@@ -1,4 +1,4 @@
-"""Connections in memory, for all that runs on a simulated loop. Nothing leaves this process."""
+"""The in-memory network of a simulation. No connection leaves this process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from .running_loop import SimulatedLoop
 
 PORTS_FROM = 40_000
-UNANSWERED_S = 65.0  # by then every request of a client or a worker has run out of time
+UNANSWERED_S = 65.0  # Every request of a client or a worker has timed out by then.
 HOSTS = {"localhost": "127.0.0.1", "": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::1": "127.0.0.1"}
 
 NO_NETWORK = "a simulation has no network"
@@ -26,29 +26,31 @@ Address = tuple[str, int]
 
 
 class NoNetwork(ConnectionRefusedError):
-    """A simulation reaches its own servers only."""
+    """A connection was attempted to an address at which no simulated server listens."""
 
     def __init__(self, host: object, port: object) -> None:
         super().__init__(
             errno.ECONNREFUSED,
-            f"{NO_NETWORK}, so {host}:{port} cannot be reached: give the code that "
-            "calls it a stand-in, or serve one within the simulation",
+            f"{NO_NETWORK}, so {host}:{port} cannot be reached: mock the code that calls "
+            "it, or start a fake server inside the simulation",
         )
 
 
 class Network:
-    """Who listens where."""
+    """The table of simulated servers, and the connections to them."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self._loop = loop
         self._listening: dict[Address, Listener] = {}
-        self._dialled: dict[int, Address] = {}  # by the descriptor of a socket that is not used
+        # Keyed by the descriptor of a real socket that never connects.
+        self._dialled: dict[int, Address] = {}
         self._next_port = PORTS_FROM
-        self._unanswered: dict[Line, float] = {}  # callers behind a cut, and until when they count
+        # Clients whose request a partition has blocked, and when that request has timed out.
+        self._unanswered: dict[Line, float] = {}
         self.is_cut: Callable[[Process | None, Process | None], bool] = lambda one, other: False
 
     def find(self, host: Any, port: Any) -> list[Any]:
-        """As `getaddrinfo`."""
+        """Resolves an address like `getaddrinfo`."""
         name = host.decode() if isinstance(host, bytes) else host or ""
         name = HOSTS.get(name, name)
         if (name, int(port or 0)) not in self._listening:
@@ -79,7 +81,7 @@ class Network:
         return address
 
     def connect(self, factory: Any, address: Address) -> tuple[Line, Any]:
-        """A connection to a server, from here."""
+        """Connects the current process to a server."""
         where = HOSTS.get(address[0], address[0]), int(address[1])
         listener = self._reached(where)
         if listener is None:
@@ -100,11 +102,12 @@ class Network:
         return listener
 
     def miss(self, caller: Line) -> None:
-        """Its request, or the answer to it, does not get through a cut."""
+        """Records that a partition has blocked this client's request or its response."""
         self._unanswered.setdefault(caller, self._loop.clock.awake_s + UNANSWERED_S)
 
     def is_calm(self) -> bool:
-        """False while only its timeout can end a request, as that stands still during a leap."""
+        """Returns False while a blocked request waits for its timeout. Skipping time would not
+        advance that timeout."""
         if not self._unanswered:
             return True
         self._unanswered = {
@@ -117,7 +120,7 @@ class Network:
 
 
 class Listener:
-    """An `asyncio.Server`, as far as it is asked."""
+    """The part of `asyncio.Server` that simulated servers use."""
 
     def __init__(self, network: Network, address: Address, factory: Any) -> None:
         self._network = network
@@ -132,20 +135,20 @@ class Listener:
         self._network.close(self._address)
 
     def close_clients(self) -> None:
-        """Connections end by themselves."""
+        """Does nothing, because connections close by themselves."""
 
     def is_serving(self) -> bool:
         return True
 
     async def start_serving(self) -> None:
-        """It does."""
+        """Does nothing, because a listener serves from its creation."""
 
     async def wait_closed(self) -> None:
-        """It is."""
+        """Returns at once, because closing is immediate."""
 
 
 class Socket:
-    """What is asked of the socket behind a transport."""
+    """The part of a socket that users of a transport call."""
 
     family, type, proto = socket.AF_INET, socket.SOCK_STREAM, 6
 
@@ -165,10 +168,10 @@ class Socket:
 
 
 class Line(asyncio.Transport):
-    """One end of a connection. What it writes is read by the other in the loop's next turn."""
+    """One end of a connection. The other end reads written data in the next loop iteration."""
 
     other: Line
-    is_caller = False  # it is the end that has opened the connection
+    is_caller = False  # True for the end that opened the connection.
 
     def __init__(self, loop: SimulatedLoop, context: contextvars.Context, address: Address) -> None:
         super().__init__({"socket": Socket(address), "peername": address, "sockname": address})
@@ -177,7 +180,7 @@ class Line(asyncio.Transport):
         self._process = context.get(PROCESS)
         self._protocol: Any = None
         self._arriving: list[bytes] = []
-        self._has_ended = False  # the other end has said all
+        self._has_ended = False  # The other end has sent EOF.
         self._is_due = self._is_held = False
         self._is_closing = self._is_lost = False
         if self._process is not None:
@@ -250,7 +253,7 @@ class Line(asyncio.Transport):
         return 0
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Nothing is held back."""
+        """Does nothing, because writes are never buffered."""
 
     # -- the end ---------------------------------------------------------------------------------
 
@@ -269,12 +272,13 @@ class Line(asyncio.Transport):
         self.other._break()
 
     def _break(self) -> None:
-        """The other end is gone."""
+        """Resets the connection, because the other end has aborted or died."""
         if not self._is_lost:
             self._is_closing = True
             error = ConnectionResetError(errno.ECONNRESET, "connection reset by peer")
             lose = partial(self._loop.call_soon, self._lose, error, context=self._context)
-            if self._is_due:  # as with sockets, who is woken by the last data has his turn first
+            # As with real sockets, a reader that the last data wakes runs before the reset.
+            if self._is_due:
                 self._loop.call_soon(lose, context=self._context)
             else:
                 lose()
@@ -282,9 +286,9 @@ class Line(asyncio.Transport):
     def _die(self) -> None:
         self._is_lost = self._is_closing = True
         self.other._break()
-        # Others may have it from a shared pool, and would wait for ever for its answer or its end.
+        # Another process may have this connection from a shared pool, and would wait forever.
         if self.is_caller:
-            with suppress(Exception):  # the code around it has ended in the middle of its work
+            with suppress(Exception):  # The protocol's owner was killed in the middle of its work.
                 self._context.copy().run(self._protocol.connection_lost, None)
 
     def _lose(self, error: Exception | None) -> None:

@@ -1,4 +1,4 @@
-"""A node as shipped, API and all, on a simulated log, disk and network."""
+"""The real node, including its API, on a simulated log, disk and network."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ALL_TIME_MS = 1 << 60
 
 
 class WorldClock:
-    """Every node's clock is right."""
+    """The simulation's clock, which all nodes share without skew."""
 
     def __init__(self, loop: SimulatedLoop, start_ms: int) -> None:
         self._passing = loop.clock
@@ -38,7 +38,8 @@ class WorldClock:
         return self._epoch_ms + self.elapsed_ms()
 
     def monotonic_ms(self) -> int:
-        """Without the time in which nothing happened: nobody was silent then."""
+        """Returns the time without skipped periods, so that they do not count as missed
+        heartbeats."""
         return round(self._passing.awake_s * 1000)
 
     def elapsed_ms(self) -> int:
@@ -46,22 +47,22 @@ class WorldClock:
 
 
 class RightClock(GuardedClock):
-    """Guards nothing, as a simulated clock never jumps."""
+    """A `GuardedClock` that checks nothing, because a simulated clock never jumps."""
 
     def __init__(self, clock: WorldClock) -> None:
         super().__init__(clock, ALL_TIME_MS, clock.elapsed_ms)
-        self.guard.is_vouched = True  # so nobody is asked before it leads
+        self.guard.is_vouched = True  # A new leader need not compare clocks with its peers.
         self.now_ms = clock.now_ms  # type: ignore[method-assign]
 
 
 class MemoryHistory(History):
-    """Keeps all in memory, without threads of its own, and once for all nodes."""
+    """A job history in memory that all nodes share. It has no background threads."""
 
     def __init__(self, path: Path, retention_ms: int, clock: Clock) -> None:
         super().__init__(path, retention_ms, clock)
         self._writer.join()
         self._upkeep.close()
-        self._newest = 0  # log entry
+        self._newest = 0  # The index of the newest entry that was added.
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
         if index > self._newest:
@@ -72,14 +73,14 @@ class MemoryHistory(History):
         """Nothing is written."""
 
     def skip_to(self, index: int, until_ms: int) -> None:
-        """Nothing is lacking: a snapshot is taken of what was applied here."""
+        """Does nothing: a snapshot leaves no gap, because all nodes share this history."""
 
     async def flushed(self, index: int) -> None:
         return
 
 
 class Disk:
-    """What a node still has after it was killed. `histories` has one, which all nodes share."""
+    """The data that survives a node's crash. `histories` holds the one shared history."""
 
     def __init__(self, histories: list[MemoryHistory]) -> None:
         self.histories = histories
@@ -87,7 +88,7 @@ class Disk:
 
 
 class SimulatedNode(Node):
-    """One life of a node."""
+    """One incarnation of a simulated node."""
 
     consensus: LateConsensus
 
@@ -132,7 +133,7 @@ class SimulatedNode(Node):
         await self.serving.start()
 
     def kill(self) -> None:
-        """As kill -9. Its disk has all that it has applied."""
+        """Crashes the node like kill -9. Its disk keeps everything that it has applied."""
         self._disk.snapshot = self.consensus.applied_index, list(self.raft.snapshot())
         self.process.kill()
         self.consensus.abort()
@@ -140,7 +141,8 @@ class SimulatedNode(Node):
     # -- time ------------------------------------------------------------------------------------
 
     def next_s(self) -> float:
-        """Until a timer of the replicated state is due, or a limit lets the next job start."""
+        """Returns the seconds until a replicated timer is due or a rate limit admits the next
+        job."""
         due_ms = self.raft.state.timers.wheel.next_due_ms()
         ahead_s = NEVER if due_ms is None else (due_ms - self.clock.now_ms()) / 1000
         opening = self.dispatcher._opening
@@ -149,7 +151,7 @@ class SimulatedNode(Node):
         return ahead_s
 
     def leapt(self) -> None:
-        """Time has passed while this leader slept."""
+        """Fires the leader's timers that became due during skipped time."""
         self.process.context.copy().run(self._look_at_clock)
 
     def _look_at_clock(self) -> None:
@@ -164,8 +166,8 @@ class SimulatedNode(Node):
 
 
 def _lived(wait: Callable[..., Awaitable[bool]]) -> Callable[..., Coroutine[Any, Any, bool]]:
-    """Whoever waits for a lock has a place in the replicated queue for as long as he said, so his
-    request has to end then, also if time has leapt."""
+    """Makes a lock request wait on the test's clock. Its place in the replicated wait queue expires
+    during skipped time, so the request must time out then too."""
 
     async def wait_on(*arguments: Any) -> bool:
         token = LIVES.set(True)
@@ -178,7 +180,7 @@ def _lived(wait: Callable[..., Awaitable[bool]]) -> Callable[..., Coroutine[Any,
 
 
 def settings_of(number: int, count: int, folder: Path) -> Settings:
-    """Of a node in a simulated cluster; number from 1."""
+    """Returns the settings of a simulated node. `number` counts from 1."""
     raft = [f"127.0.1.{each}:7001" for each in range(1, count + 1)]
     return Settings(
         http=f"127.0.1.{number}:8001",

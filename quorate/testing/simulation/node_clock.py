@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-EPOCH_MS = 1_750_000_000_000  # an arbitrary morning; nothing may depend on it
+EPOCH_MS = 1_750_000_000_000  # An arbitrary start time. Nothing may depend on it.
 
 
 class TrueTime:
-    """What a perfect clock shows. Days pass at once when the world lets them: nobody runs then."""
+    """The time of a perfect clock. `leap` skips a period in which nothing runs."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, epoch_ms: int = EPOCH_MS) -> None:
         self.loop = loop
@@ -22,7 +22,7 @@ class TrueTime:
 
 
 class SimClock:
-    """Follows virtual time; `jump` moves the wall clock of this node only."""
+    """One node's clock in virtual time. `jump` moves the wall clock of this node only."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, true: TrueTime | None = None) -> None:
         self._loop = loop

@@ -1,6 +1,5 @@
-"""Time as code within a simulation reads it: `time`, `datetime.now`, and what modules have imported
-from them. Other threads of the process see real time.
-"""
+"""Patches `time`, `datetime.now` and names imported from them, so that simulated code reads virtual
+time. Other threads of the process still see real time."""
 
 from __future__ import annotations
 
@@ -20,14 +19,15 @@ if TYPE_CHECKING:
     from .node import WorldClock
     from .stepped_threads import Turns
 
-# Of the standard library these alone know clocks by names of their own. Those of test runners stay.
+# Only these standard modules import clock functions by name. Test runners are not patched.
 OWN_NAMES = ("threading", "queue")
-OF_NOW = ("localtime", "gmtime", "ctime", "asctime", "strftime")  # unless they are told a time
+# These functions read the clock when they are given no time.
+OF_NOW = ("localtime", "gmtime", "ctime", "asctime", "strftime")
 RUNNERS = ("_pytest", "pytest", "pluggy", "xdist", "execnet", "hypothesis", "coverage")
 
 
 def virtual_time(stack: ExitStack, clock: WorldClock, turns: Turns) -> None:
-    """Until the end of `stack`."""
+    """Patches the clock functions until `stack` closes."""
     loop, real = turns.loop, {name: getattr(time, name) for name in OF_NOW}
 
     def now_s() -> float:
@@ -41,7 +41,7 @@ def virtual_time(stack: ExitStack, clock: WorldClock, turns: Turns) -> None:
         if turns.is_stepped():
             turns.pause(seconds)
         else:
-            loop.clock.awake_s += seconds  # it holds up all others
+            loop.clock.awake_s += seconds  # Sleeping in the loop's thread blocks everything else.
 
     virtual: dict[str, Callable[..., Any]] = {
         "time": now_s,
@@ -60,14 +60,14 @@ def virtual_time(stack: ExitStack, clock: WorldClock, turns: Turns) -> None:
     names: dict[int, Callable[..., Any]] = {}
     for name, call in virtual.items():
         known = getattr(time, name)
-        names[id(known)] = _here(turns, call, known)
+        names[id(known)] = _patched(turns, call, known)
         replace(stack, time, name, names[id(known)])
     for module, name, value in [*_imported(names)]:
         replace(stack, module, name, names[id(value)])
     _replace_now(stack, turns, now_s)
 
 
-def _here(
+def _patched(
     turns: Turns, virtual: Callable[..., Any], real: Callable[..., Any]
 ) -> Callable[..., Any]:
     @wraps(real)
@@ -78,7 +78,7 @@ def _here(
 
 
 def _imported(names: dict[int, Any]) -> Iterator[tuple[Any, str, Any]]:
-    """`from time import sleep` and the like."""
+    """Finds the module attributes that imports such as `from time import sleep` have created."""
     for title, module in [*sys.modules.items()]:
         package = title.partition(".")[0]
         if package in RUNNERS or (package in sys.stdlib_module_names and title not in OWN_NAMES):
@@ -91,8 +91,9 @@ def _imported(names: dict[int, Any]) -> Iterator[tuple[Any, str, Any]]:
 
 
 def _replace_now(stack: ExitStack, turns: Turns, now_s: Callable[[], float]) -> None:
-    """Code holds the class itself, so its methods change. `today` asks `time.time`."""
-    # Python lets nobody change a class that is written in C, but has its table.
+    """Patches `datetime.now` and `utcnow` in place, because code holds references to the class.
+    `today` calls `time.time`, so it needs no patch."""
+    # A class written in C rejects `setattr`, but the garbage collector exposes its dict.
     table = next((each for each in gc.get_referents(vars(datetime)) if type(each) is dict), None)
     if table is None or not hasattr(ctypes, "pythonapi"):
         return

@@ -1,6 +1,7 @@
-"""What a simulation changes in its process and puts back: clocks, chance, what others set up.
+"""Patches clocks, randomness, sockets and integrations for the duration of a simulation.
 
-It changes for the threads of the simulation only: a process that has run other tests has more.
+The patches apply only to the simulation's threads, because earlier tests may have left other
+threads running.
 """
 
 from __future__ import annotations
@@ -31,16 +32,16 @@ if TYPE_CHECKING:
     from .node import WorldClock
 
 ELSEWHERE = (
-    "there is no node at {} in a simulation. It has those of the Scheduler that simulated() was "
-    "given: declare all tasks with that one, ask by its `client`, or keep what another one submits "
-    "with quorate.testing.submitted(other)"
+    "a simulation has no node at {}. Only the Scheduler that was passed to simulated() "
+    "is connected: declare all tasks on that Scheduler and use its `client`, or record "
+    "the submissions of another Scheduler with quorate.testing.submitted(other)"
 )
 
 
 @contextmanager
 def undisturbed() -> Iterator[None]:
-    """Other tests may have set up Django, whose threads know no virtual time, or Sentry, which asks
-    each call for the context that a real worker gives it."""
+    """Disables integrations that other tests may have set up: Django, whose threads ignore virtual
+    time, and Sentry, which expects the context of a real worker."""
     with ExitStack() as stack:
         replace(stack, django_connections, "are_used", lambda: False)
         watchers = WATCHERS[:]
@@ -51,14 +52,14 @@ def undisturbed() -> Iterator[None]:
 
 @contextmanager
 def surroundings(clock: WorldClock, turns: Turns, seed: int) -> Iterator[None]:
-    """Code that reads a clock or draws at random gets what the seed says; no socket leads out."""
+    """Makes clocks and random numbers follow the seed, and blocks real sockets."""
     with ExitStack() as stack:
         stack.enter_context(undisturbed())
-        # Else a quarter of the time goes into looking for garbage among what stays.
+        # With the default thresholds, garbage collection takes a quarter of the time.
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(50_000, 20, 50)
         virtual_time(stack, clock, turns)
-        _seeded_chance(stack, turns, seed)
+        _seed_randomness(stack, turns, seed)
         stepped_threads(stack, turns)
         replace(
             stack, plain, "SimpleQueue",
@@ -78,8 +79,8 @@ def surroundings(clock: WorldClock, turns: Turns, seed: int) -> Iterator[None]:
         yield
 
 
-def _seeded_chance(stack: ExitStack, turns: Turns, seed: int) -> None:
-    """`random`, and what `uuid` and `secrets` draw from."""
+def _seed_randomness(stack: ExitStack, turns: Turns, seed: int) -> None:
+    """Seeds `random`, and the entropy source of `uuid` and `secrets`."""
     stack.callback(random.setstate, random.getstate())
     random.seed(seed)
     entropy, drawn = os.urandom, random.Random(f"entropy {seed}")
@@ -92,14 +93,15 @@ def _seeded_chance(stack: ExitStack, turns: Turns, seed: int) -> None:
 
 
 def _asks_only_here(turns: Turns) -> Callable[..., Any]:
-    """Nodes of another client would be tried for as long as if they were only away."""
+    """Makes a request to a node outside the simulation fail at once. The client would otherwise
+    retry as it does during an outage."""
     ask = Transport._ask
 
-    async def told(self: Transport, node: str, *args: Any, **options: Any) -> Any:
+    async def checked_ask(self: Transport, node: str, *args: Any, **options: Any) -> Any:
         outcome = await ask(self, node, *args, **options)
         is_own = f"//{NODES}" in node or not turns.is_here()
         if not is_own and NO_NETWORK in str(getattr(outcome, "error", "")):
             raise NonRetryable(ELSEWHERE.format(node))
         return outcome
 
-    return told
+    return checked_ask

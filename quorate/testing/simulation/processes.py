@@ -1,4 +1,5 @@
-"""What belongs to which simulated process, so that killing one ends all of it and nothing else."""
+"""Tracks which tasks and callbacks belong to each simulated process, so that a kill ends exactly
+those."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ T = TypeVar("T")
 
 
 class Process:
-    """A node or a worker. Whatever runs in its context is its own."""
+    """A simulated node or worker process. It owns everything that runs in its context."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -29,9 +30,9 @@ class Process:
         return asyncio.get_running_loop().create_task(work, context=self.context)
 
     def kill(self) -> None:
-        """As kill -9: no handler of cancellations runs, and nothing is awaited any more. Locks that
-        were held within `with` are free, as they would be those of another process. Code that
-        awaits while it ends is an error to whoever called it, and nobody logs that."""
+        """Kills the process like kill -9: no cancellation handler runs, and nothing is awaited any
+        more. Locks held in a `with` block are released. Errors from code that awaits while it is
+        closed are not logged."""
         self.is_dead = True
         with _silence():
             self._end()
@@ -42,7 +43,8 @@ class Process:
         while self.on_kill:
             self.on_kill.popitem()[0]()
         loop: Any = asyncio.get_running_loop()
-        if sys.version_info >= (3, 12):  # from here on aiohttp makes tasks that no factory sees
+        # From 3.12 on, aiohttp creates tasks without the task factory.
+        if sys.version_info >= (3, 12):
             for task in asyncio.all_tasks(loop):
                 if (variables := task.get_context()).get(PROCESS) is self:
                     self.drop(task, variables)
@@ -51,16 +53,16 @@ class Process:
                 handle.cancel()
 
     def drop(self, task: asyncio.Task[Any], variables: contextvars.Context) -> None:
-        """It is never heard of again."""
+        """Discards a task without letting it run again."""
         task._log_destroy_pending = False  # type: ignore[attr-defined]
-        asyncio._unregister_task(task)  # nobody may cancel it later
+        asyncio._unregister_task(task)  # Nothing may cancel the task later.
         task.get_loop().clock.killed[task] = self.name  # type: ignore[attr-defined]
         if (work := task.get_coro()) is not None:
-            with suppress(BaseException):  # code that awaits while it ends
+            with suppress(BaseException):  # The coroutine may await while it is closed.
                 variables.run(work.close)
         waiter = task._fut_waiter  # type: ignore[attr-defined]
         if waiter is not None and not isinstance(waiter, asyncio.Task):
-            waiter.cancel()  # what wakes it is dropped now, and not when the loop is real again
+            waiter.cancel()  # Drop its wake-up now, before the loop returns to real time.
 
 
 @contextmanager
@@ -76,16 +78,16 @@ def _silence() -> Iterator[None]:
 PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar(
     "simulated_process", default=None
 )
-# Whether code lives through all time, as tests and tasks do. Heartbeats and the like stand still
-# while nothing happens.
+# True for code whose clock includes skipped time, such as tests and tasks. The clock of heartbeats
+# and polls stands still while time is skipped.
 LIVES: contextvars.ContextVar[bool] = contextvars.ContextVar("simulated_lives", default=True)
 
 
 def inherited(
     variables: contextvars.Context | None, callback: object = None
 ) -> contextvars.Context | None:
-    """Whoever begins something without any variables stays in his process. To wake a task is not to
-    begin it: one without variables is older than the simulation, and so it is the test's."""
+    """Assigns an empty context to the current process. The exception is a callback that wakes a
+    task: a task with an empty context is older than the simulation, so it belongs to the test."""
     if variables is not None and not variables:
         is_woken = isinstance(getattr(callback, "__self__", None), asyncio.Task)
         variables.run(PROCESS.set, None if is_woken else PROCESS.get())
@@ -93,7 +95,8 @@ def inherited(
 
 
 def call_as(process: Process | None, call: Callable[[], T]) -> T:
-    """In a thread that serves many processes, a call dies with the one that has made it."""
+    """Runs a call on behalf of `process`, so that in a shared thread the call dies with that
+    process."""
     token = PROCESS.set(process)
     try:
         return call()
@@ -104,13 +107,13 @@ def call_as(process: Process | None, call: Callable[[], T]) -> T:
 def own_task(
     loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **options: Any
 ) -> asyncio.Task[Any]:
-    """A task factory: each task is known to its process."""
+    """A task factory that registers each task with its process."""
     variables = inherited(options.pop("context", None))
     if variables is None:
         variables = contextvars.copy_context()
     task = asyncio.Task(work, loop=loop, context=variables, **options)
     if (process := variables.get(PROCESS)) is not None:
-        if process.is_dead:  # by code that ends with it: no turn would ever begin or end this
+        if process.is_dead:  # The dying process created this task, which would never start or end.
             process.drop(task, variables)
             return task
         process.tasks[task] = variables

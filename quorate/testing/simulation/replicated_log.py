@@ -1,8 +1,9 @@
-"""The quorum's truth: one totally ordered log, who may append to it, and what a failover keeps.
+"""A stand-in for Raft: one totally ordered log, its leader, and the entries that survive a
+failover.
 
-Stands in for Raft with its promises and none of its messages: a committed entry stays, a new leader
-has all of them, of the old leader's uncommitted tail any prefix may survive, and a deposed leader
-that still believes in itself commits nothing. Consensus itself is tested elsewhere, on real code.
+It has Raft's guarantees and none of its messages. A committed entry stays, and a new leader has all
+committed entries. Any prefix of the old leader's uncommitted tail may survive. A deposed leader
+commits nothing. Consensus itself is tested elsewhere, on the real code.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """An entry on its way; `reachable` when some follower may hold it already."""
+    """An entry in flight. `reachable` is true if a follower may already hold it."""
 
     entry: bytes
     callback: ProposalCallback | None
@@ -32,7 +33,7 @@ class Proposal:
 
 
 class Ledger:
-    """All members of one cluster. Times in seconds of virtual time."""
+    """The shared log and the members of one cluster. Times are in seconds of virtual time."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: Random, size: int) -> None:
         self.loop = loop
@@ -43,11 +44,11 @@ class Ledger:
         self.leader: SimConsensus | None = None
         self.members: dict[str, SimConsensus] = {}
         self.isolated: set[str] = set()
-        self.stalled_until_s = 0.0  # nothing commits before
-        self.refusing_until_s = 0.0  # leaders are full and refuse some proposals
-        self.forgetting_until_s = 0.0  # leaders lose the answers of some proposals
-        self.slow_disks_until_s = 0.0  # every commit takes long
-        self.slow: dict[str, float] = {}  # extra delay of commits to a member
+        self.stalled_until_s = 0.0  # Nothing commits before this time.
+        self.refusing_until_s = 0.0  # Until then, leaders refuse some proposals.
+        self.forgetting_until_s = 0.0  # Until then, leaders lose some responses.
+        self.slow_disks_until_s = 0.0  # Until then, every commit is slow.
+        self.slow: dict[str, float] = {}  # The extra delay of commits, by member.
         self.elections = 0
         self._commit_timer: asyncio.Handle | None = None
         self._election: asyncio.TimerHandle | None = None
@@ -77,7 +78,7 @@ class Ledger:
     # -- committing ------------------------------------------------------------------------------
 
     def appended(self, member: SimConsensus) -> None:
-        """`member` has something in its tail."""
+        """Schedules a commit of the entries that `member` has appended."""
         if self._commit_timer is None and member.tail and self.is_effective(member):
             self._commit_timer = self.loop.call_later(self._latency_s(), self._commit)
 
@@ -117,7 +118,8 @@ class Ledger:
             self._election = self.loop.call_later(self.rng.uniform(*within_s), self._elect, None)
 
     def elect(self, target: str | None) -> bool:
-        """Depose the leader now, in favour of `target` or of anybody else."""
+        """Replaces the leader now with `target`, or with any member. Returns whether that
+        succeeded."""
         if self._election is not None:
             self._election.cancel()
         return self._elect(target)
@@ -131,7 +133,7 @@ class Ledger:
         if target is not None:
             candidates = [member for member in candidates if member.node_id == target]
         elif self.leader is not None and self.is_effective(self.leader):
-            return False  # the partition healed before anybody stood up
+            return False  # The partition healed before an election began.
         if not candidates:
             return False
         winner = self.rng.choice(candidates)
@@ -150,7 +152,7 @@ class Ledger:
         return True
 
     def _survivors(self) -> list[bytes]:
-        """What of the old leader's uncommitted tail the new leader has: any prefix."""
+        """Chooses the prefix of the old leader's uncommitted tail that the new leader has."""
         if self.leader is None:
             return []
         reached = []
@@ -187,7 +189,7 @@ class Ledger:
             self.appended(leader)
 
     def mend(self) -> None:
-        """Commits, answers and deliveries are as fast and sure as they can be from now on."""
+        """Ends all injected delays, refusals and lost responses."""
         self.stalled_until_s = self.refusing_until_s = self.forgetting_until_s = 0.0
         self.slow_disks_until_s = 0.0
         self.slow.clear()
@@ -209,6 +211,7 @@ class Ledger:
 
 
 def unsettled_outcome(rng: Random, proposal: Proposal) -> ProposalOutcome:
-    """How a deposed leader ends a proposal: refused only if it provably is in no log."""
+    """Returns the outcome of a deposed leader's proposal. It is REFUSED only if the entry is
+    provably in no log."""
     provable = not proposal.index and not proposal.survived and not proposal.reachable
     return ProposalOutcome.REFUSED if provable and rng.random() < 0.5 else ProposalOutcome.UNKNOWN

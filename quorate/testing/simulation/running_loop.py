@@ -1,9 +1,9 @@
-"""Gives the event loop that runs already, that of a test, virtual time and a network in memory.
+"""Gives a test's running event loop virtual time and an in-memory network.
 
-Time passes in two ways. While anything happens it jumps from timer to timer. While nothing does it
-leaps: tests and tasks live through the hours, and what keeps a cluster together (heartbeats, polls,
-long requests) stands still, for it would only say once more that all is well. So a quiet year costs
-nothing.
+Time passes in two ways. While the cluster is busy, the clock jumps from timer to timer ("awake"
+time). While it is idle, whole periods are skipped ("leaps"). Tests and tasks see both kinds of
+time. Heartbeats, polls and long requests see only awake time, because they would only confirm that
+nothing has changed. An idle year therefore costs nothing.
 """
 
 from __future__ import annotations
@@ -25,28 +25,29 @@ from .processes import LIVES, PROCESS, call_as, inherited, own_task
 if TYPE_CHECKING:
     from .stepped_threads import SteppedThreads
 
-NEAR_S = 0.02  # no leap passes over a timer so near, as an answer may hang on it
+# Time is not skipped while a timer is this near, because a response may depend on it.
+NEAR_S = 0.02
 LEAP_S_MIN = 0.05
 TURNS_MAX = 300_000
 NEVER = float("inf")
-NOTHING_LEFT = "nothing is left that could ever happen"
-TURNS = "everything turns without time passing, as in a loop of sleep(0)"
-BEGIN_S = 1000.0  # the same in each run, as sums of floats depend on it
-RESOLUTION_S = 1e-6  # sums of floats are less exact after a thousand years
-TIMERS_MAX = 1000  # before those that were cancelled are thrown away
+NOTHING_LEFT = "the simulation is deadlocked: no task can run, and no timer is set"
+TURNS = "the event loop keeps running without time passing, as in a loop of sleep(0)"
+BEGIN_S = 1000.0  # Fixed, because floating-point sums depend on the start time.
+RESOLUTION_S = 1e-6  # Allows for floating-point error after a thousand simulated years.
+TIMERS_MAX = 1000  # Cancelled timers are removed when the heap grows beyond this size.
 
 
 class SimulatedLoop(asyncio.SelectorEventLoop):
-    """Only `begin` makes one, of a loop of asyncio's own."""
+    """An event loop in virtual time. `begin` converts a running asyncio loop to this class."""
 
     clock: Passing
     network: Network
-    threads: SteppedThreads  # of `asyncio.to_thread`
-    before: tuple[list[asyncio.TimerHandle], bool]  # timers, and whether it debugged
+    threads: SteppedThreads  # The threads of `asyncio.to_thread`.
+    before: tuple[list[asyncio.TimerHandle], bool]  # The timers and the debug flag before `begin`.
     _ready: deque[asyncio.Handle]
 
     def _run_once(self) -> None:
-        """A turn. asyncio's own asks the system for events each time, and there are none."""
+        """Runs one iteration without the system call that asyncio makes for I/O events."""
         ready = self._ready
         self.clock.turn(ready)
         for _ in range(len(ready)):
@@ -89,18 +90,18 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
         return handle
 
     def handles(self) -> list[asyncio.Handle]:
-        """All that is to be called."""
+        """Returns all scheduled callbacks, both ready ones and timers."""
         timers = (*self.clock.awake.left(), *self.clock.lived.left())
         return [*self._ready, *(handle for _, handle in timers)]
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """They leave when their time comes."""
+        """Does nothing. A cancelled timer is dropped when it becomes due."""
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Callable[..., Any], *args: Any
     ) -> Any:
-        """Nodes and workers do it at once, as no time passes meanwhile. Functions of tests and
-        tasks may sleep."""
+        """Runs a function of a node or a worker at once. A function of a test or a task gets a
+        thread, because it may sleep."""
         if LIVES.get():
             call = partial(func, *args)
             if isinstance(executor, ThreadPoolExecutor):
@@ -134,9 +135,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
         return self.network.connect(protocol_factory, address)
 
     async def subprocess_exec(self, *args: Any, **options: Any) -> Any:
-        raise RuntimeError(
-            "a simulation starts no processes: give the code that does so a stand-in"
-        )
+        raise RuntimeError("a simulation cannot start processes: mock the code that starts one")
 
     subprocess_shell = subprocess_exec
 
@@ -147,7 +146,7 @@ def _is_of_request(callback: Any) -> bool:
 
 
 class Timers:
-    """Those of one kind of time, in the order in which they are due."""
+    """A heap of the timers of one clock."""
 
     def __init__(self) -> None:
         self._heap: list[tuple[float, int, asyncio.TimerHandle]] = []
@@ -156,13 +155,13 @@ class Timers:
 
     def add(self, when: float, handle: asyncio.TimerHandle) -> None:
         heapq.heappush(self._heap, (when, next(self._numbers), handle))
-        if len(self._heap) > self._size_max:  # most are of answers that came
+        if len(self._heap) > self._size_max:  # Most are cancelled timeouts of answered requests.
             self._heap = [each for each in self._heap if not each[2]._cancelled]
             heapq.heapify(self._heap)
             self._size_max = max(TIMERS_MAX, 2 * len(self._heap))
 
     def next_s(self) -> float:
-        """When the first is due."""
+        """Returns when the earliest timer is due."""
         heap = self._heap
         while heap and heap[0][2]._cancelled:
             heapq.heappop(heap)
@@ -178,7 +177,7 @@ class Timers:
 
 
 class Passing:
-    """How time passes while the loop has nothing to do."""
+    """The virtual clock, which advances when the loop has nothing to run."""
 
     def __init__(self, loop: SimulatedLoop, awake_s: float) -> None:
         self.awake_s = awake_s
@@ -186,18 +185,22 @@ class Passing:
         self.awake, self.lived = (
             Timers(),
             Timers(),
-        )  # the latter of code that lives through all time
-        self.of_test: WeakSet[asyncio.Task[Any]] = WeakSet()  # tasks of no simulated process
-        self.killed: WeakKeyDictionary[asyncio.Task[Any], str] = WeakKeyDictionary()  # with whom
+        )  # Timers in `lived` also count skipped time.
+        # Tasks that belong to no simulated process.
+        self.of_test: WeakSet[asyncio.Task[Any]] = WeakSet()
+        # Killed tasks, with the name of their process.
+        self.killed: WeakKeyDictionary[asyncio.Task[Any], str] = WeakKeyDictionary()
         self.turns = self.leaps = 0
-        self.next_s: Callable[[], float] = lambda: NEVER  # until the cluster has something to do
+        # Returns the seconds until the cluster has work.
+        self.next_s: Callable[[], float] = lambda: NEVER
         self.is_steady: Callable[[], bool] = lambda: True
         self.on_leap: list[Callable[[float], None]] = []
         self.on_stuck: Callable[[str], None] = lambda why: None
         self._still = 0
 
     def turn(self, ready: deque[asyncio.Handle]) -> None:
-        """Adds what is due; if nothing is, time passes until something is."""
+        """Adds the due timers to `ready`. If nothing is ready, first advances time to the next
+        timer."""
         self.turns += 1
         if ready:
             self._still += 1
@@ -223,7 +226,7 @@ class Passing:
             self.awake_s += wait_s
 
     def _leap(self, lived_s: float) -> bool:
-        """To whatever comes next; False if that is now."""
+        """Skips time up to the next event. Returns False if that event is too near."""
         ahead_s = min(lived_s, self.next_s())
         if ahead_s < LEAP_S_MIN:
             return False
@@ -238,7 +241,8 @@ class Passing:
 
 
 def begin(loop: asyncio.AbstractEventLoop) -> SimulatedLoop:
-    """From now on this loop's time is virtual. Raises RuntimeError for another kind of loop."""
+    """Switches the loop to virtual time. Raises RuntimeError unless it is asyncio's selector
+    loop."""
     if type(loop) is not asyncio.SelectorEventLoop:
         raise RuntimeError(
             f"simulated() needs asyncio's own event loop, and this one is a {type(loop).__name__}: "
@@ -252,14 +256,15 @@ def begin(loop: asyncio.AbstractEventLoop) -> SimulatedLoop:
     changed.network = Network(changed)
     for handle in sorted(older):
         changed.clock.awake.add(BEGIN_S + handle.when() - now_s, handle)
-    # Debugging refuses calls of other threads, which here take turns with this one.
+    # Debug mode rejects calls from other threads, which here take turns with the loop's thread.
     changed.before, known._scheduled, known._debug = (older, known._debug), [], False
     loop.set_task_factory(own_task)  # type: ignore[arg-type]
     return changed
 
 
 def end(loop: SimulatedLoop) -> None:
-    """Real time again. Timers of the simulation never fire; others keep their distance."""
+    """Returns the loop to real time. Timers of the simulation are cancelled, and older timers keep
+    their remaining delay."""
     known: Any = loop
     clock, (older, known._debug) = loop.clock, loop.before
     loop.set_task_factory(None)

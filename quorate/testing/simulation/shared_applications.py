@@ -1,5 +1,7 @@
-"""Real workers have a client each. Simulated ones share the objects of the application with each
-other and with the test, and none of these may die with the worker that happened to use it first.
+"""Lets simulated workers share the application's objects with each other and with the test.
+
+Real workers each have their own client. Here a shared object must not die with the worker that
+happened to use it first.
 """
 
 from __future__ import annotations
@@ -17,12 +19,12 @@ from .aiohttp_mocks import reach_nodes
 from .monkeypatching import replace
 from .processes import PROCESS, Process
 
-KEPT_S = 1e9  # connections, as most of the time in which one is idle is leapt over
+KEPT_S = 1e9  # The keep-alive timeout of connections. It is long because idle time is skipped.
 
 
 def clients_apart(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
-    """What a client has once for each event loop (connections, the task that sends submissions, the
-    one that waits for results) it has once for each process, as if that had a loop of its own."""
+    """Gives each simulated process its own copy of a client's per-loop state: the connections, the
+    task that sends submissions and the task that waits for results."""
     get, take_all = PerLoop.get, PerLoop.take_all
 
     def process_here() -> Process | None:
@@ -39,7 +41,8 @@ def clients_apart(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
         return owned[process]
 
     def take_own(self: PerLoop[Any]) -> list[tuple[asyncio.AbstractEventLoop, Any]]:
-        """Whoever closed the connections of another process would wait for one that may die."""
+        """Takes only this process's state. Closing another process's connections could wait
+        forever, because that process may die."""
         if (process := process_here()) is None:
             return take_all(self)
         owned = _by_process(self)
@@ -50,14 +53,15 @@ def clients_apart(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _by_process(things: PerLoop[Any]) -> dict[Process, Any]:
-    """It is kept in the client, as a table elsewhere would keep alive one that nobody closes."""
+    """Returns the state by process. It is stored in the client, because a global table would keep
+    unclosed clients alive."""
     owned: dict[Process, Any] = vars(things).setdefault("_by_process", {})
     return owned
 
 
 def known_sessions(stack: ExitStack) -> None:
-    """Sessions of a process that is killed are never closed, and aiohttp would complain later. They
-    stay open until the end of `stack`, as others may find one in a variable of the application."""
+    """Tracks the sessions of killed processes, which aiohttp would report as unclosed. They stay
+    open until `stack` closes, because other processes may share them."""
     begin = aiohttp.ClientSession.__init__
     orphans: list[aiohttp.ClientSession] = []
     stack.callback(_abandon, orphans)
@@ -79,8 +83,8 @@ def known_sessions(stack: ExitStack) -> None:
 
 
 def _known_connections(stack: ExitStack) -> None:
-    """One that a killed process was using goes back to its session, or aiohttp would complain of it
-    whenever the garbage is collected."""
+    """Closes the connections of a killed process, which aiohttp would otherwise report as unclosed
+    during garbage collection."""
     begin = Connection.__init__
 
     def init(self: Connection, *args: Any, **options: Any) -> None:

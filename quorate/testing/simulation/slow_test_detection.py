@@ -1,4 +1,4 @@
-"""A test that would run for hours says so as soon as that can be seen."""
+"""Stops a simulation early if it would take hours of real time."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ if TYPE_CHECKING:
     from .world import PastJob
 
 DAY_S = 86_400.0
-SEEN_MAX = 10_000  # jobs, of schedules that come too often for a day of them
-CURE = "simulate a shorter time or fewer jobs, or give simulated() a larger jobs_max"
+SEEN_MAX = 10_000  # Extrapolate after this many scheduled jobs, even before a day has passed.
+ADVICE = "simulate a shorter time or fewer jobs, or give simulated() a larger jobs_max"
 
 
 class Pace:
-    """How many jobs schedules will launch, by how many they did."""
+    """Extrapolates how many jobs schedules will launch, and enforces `jobs_max`."""
 
     def __init__(self, loop: SimulatedLoop, jobs_max: int, stop: Callable[[str], None]) -> None:
         self._loop = loop
@@ -26,15 +26,16 @@ class Pace:
         self._begun_s = self._left_s = 0.0
 
     def begin(self, seconds: float) -> None:
-        """The test lives on for so long."""
+        """Starts measuring a run of this many simulated seconds."""
         self._seen, self._begun_s, self._left_s = 0, self._loop.time(), seconds
 
     def look(self, jobs: Sequence[PastJob], launched: int) -> None:
-        """These have ended by now, and so many of schedules just did."""
+        """Checks the limit. `jobs` are all finished jobs, and `launched` counts the scheduled jobs
+        that have just finished."""
         if len(jobs) > self._jobs_max:
             (most, count), *_ = Counter(map(_source, jobs)).most_common(1)
-            told = f"more than {self._jobs_max:,} jobs have ended, {count:,} of them {most}"
-            self._stop(f"{told}: {CURE}")
+            problem = f"more than {self._jobs_max:,} jobs have ended, {count:,} of them {most}"
+            self._stop(f"{problem}: {ADVICE}")
         if not self._left_s:
             return
         clock = self._loop.clock
@@ -47,9 +48,9 @@ class Pace:
             days = round(self._left_s / DAY_S)
             self._stop(
                 f"schedules would launch about {expected:,} jobs within these {days} days, and "
-                f"jobs_max is {self._jobs_max:,}: {CURE}"
+                f"jobs_max is {self._jobs_max:,}: {ADVICE}"
             )
-        self._left_s = 0.0  # it was looked at
+        self._left_s = 0.0  # Extrapolate only once per run.
 
 
 def _source(job: PastJob) -> str:

@@ -1,4 +1,4 @@
-"""A simulation that does not get on says what it waits for, instead of hanging."""
+"""Detects a stalled simulation, and reports what it waits for instead of hanging."""
 
 from __future__ import annotations
 
@@ -21,33 +21,33 @@ if TYPE_CHECKING:
     from .running_loop import SimulatedLoop
     from .stepped_threads import Turns
 
-WAIT_S = 10.0  # of real time, in which a thread does nothing
-WORK_S = 30.0  # of a processor, for one that computes: machines may be busy
-YEARS_S = 2 * 366 * 86_400.0  # in which the test waits for one and the same thing
-SIGNAL = getattr(signal, "SIGURG", None)  # nobody minds it
+WAIT_S = 10.0  # The real time for which a thread may be idle.
+WORK_S = 30.0  # The CPU time for which a thread may compute. Wall time would depend on the load.
+YEARS_S = 2 * 366 * 86_400.0  # How long the test may wait for the same thing.
+SIGNAL = getattr(signal, "SIGURG", None)  # A signal that programs rarely use.
 Line = tuple[str, int, str]  # file, number, function
 
 
 class Stalls:
-    """Ends the task of a test that would wait for ever."""
+    """Cancels a test that would wait forever."""
 
     def __init__(self, loop: SimulatedLoop, turns: Turns, test: asyncio.Task[Any]) -> None:
         self.why = ""
         self._cancels = 0
-        self._cancelled_in = -1  # a turn of the loop
+        self._cancelled_in = -1  # The loop iteration of the latest cancellation.
         self._loop = loop
         self._turns = turns
         self._test = test
         self._ended = threading.Event()
         self._cpu_s = self._begun_cpu_s = self._idle_since_s = 0.0
         self._waiters: dict[int, object] = {}
-        self._next_look_s = YEARS_S
+        self._next_check_s = YEARS_S
         self._before: Any = None
 
     def begin(self) -> None:
         self._loop.clock.on_stuck = self.insist
-        self._loop.clock.on_leap.append(self._look_at_test)
-        self._turns.on_wait = self._look_at_function
+        self._loop.clock.on_leap.append(self._check_test)
+        self._turns.on_wait = self._check_function
         is_main = threading.current_thread() is threading.main_thread()
         if SIGNAL is not None and is_main:
             self._before = signal.signal(SIGNAL, _interrupt)
@@ -59,15 +59,15 @@ class Stalls:
             signal.signal(SIGNAL, self._before)
 
     def stop(self, why: str) -> None:
-        """The test gets a `Stuck`."""
+        """Cancels the test, so that it raises `Stuck` with this reason."""
         if not self.why:
             turning = self._turning() if why == TURNS else ""
-            where = _told(_awaited(self._test))
+            where = _describe(_awaited(self._test))
             self.why = f"{why}{turning}\n  the test waits here: {where}{self._died()}"
             self._cancel()
 
     def insist(self, why: str) -> None:
-        """As `stop`, and once more for a test that is stuck again while it cleans up."""
+        """Like `stop`, but also cancels a test that is stuck again during its cleanup."""
         if not self.why:
             self.stop(why)
         elif self._cancelled_in != self._loop.clock.turns:
@@ -79,15 +79,15 @@ class Stalls:
         return "" if name is None else f"\n  that task has died with {name}"
 
     def _turning(self) -> str:
-        """Whose turn it is."""
+        """Describes the task that keeps the loop busy."""
         for handle in self._loop._ready:
             task = getattr(handle._callback, "__self__", None)  # type: ignore[attr-defined]
             if isinstance(task, asyncio.Task) and task is not self._test:
-                return f": {_told(_awaited(task))}"
+                return f": {_describe(_awaited(task))}"
         return ""
 
     def _cancel(self) -> None:
-        """Not after the signal has ended the test."""
+        """Cancels the test, unless the signal has already ended it."""
         if self.why:
             self._cancels += 1
             self._cancelled_in = self._loop.clock.turns
@@ -98,7 +98,7 @@ class Stalls:
 
     @contextmanager
     def raising(self, note: Callable[[], str]) -> Iterator[None]:
-        """Raises Stuck if it is this that has ended the block."""
+        """Raises Stuck if this detector ended the block. Adds `note()` to any other exception."""
         try:
             yield
         except (asyncio.CancelledError, ThreadStopped):
@@ -115,11 +115,11 @@ class Stalls:
 
     # -- time passes, and the test does nothing ----------------------------------------------------
 
-    def _look_at_test(self, ahead_s: float) -> None:
+    def _check_test(self, ahead_s: float) -> None:
         clock = self._loop.clock
-        if clock.leapt_s < self._next_look_s:
+        if clock.leapt_s < self._next_check_s:
             return
-        self._next_look_s = clock.leapt_s + YEARS_S
+        self._next_check_s = clock.leapt_s + YEARS_S
         timed = {id(each) for _, timer in clock.lived.left() for each in timer._args or ()}
         waiters = {
             id(task): task._fut_waiter  # type: ignore[attr-defined]
@@ -127,13 +127,13 @@ class Stalls:
             if not task.done()
         }
         if waiters == self._waiters and not any(id(each) in timed for each in waiters.values()):
-            self.insist("the test has waited two years for one thing while all else went on")
+            self.insist("the test has waited two years of simulated time for the same thing")
         self._waiters = waiters
 
     # -- time does not pass ------------------------------------------------------------------------
 
-    def _look_at_function(self, waited_s: float) -> bool:
-        """Called while the loop waits for a thread; True if that is in vain."""
+    def _check_function(self, waited_s: float) -> bool:
+        """Checks the thread that the loop waits for. Returns True if that thread is stuck."""
         ident = self._turns.running
         cpu_s = _cpu_s(ident)
         if waited_s <= 1.0:
@@ -143,17 +143,20 @@ class Stalls:
         has_worked = cpu_s - self._begun_cpu_s >= WORK_S
         if waited_s - self._idle_since_s < WAIT_S and not has_worked:
             return False
-        where = _told(_lines(sys._current_frames().get(ident)))
+        where = _describe(_lines(sys._current_frames().get(ident)))
         if not has_worked:
-            why = "a plain function waits, and nothing else goes on meanwhile"
-            cure = "no function may wait for a lock that another one holds while it sleeps"
+            why = "a synchronous function is blocked, and nothing else can run meanwhile"
+            advice = "a function must not wait for a lock that a sleeping function holds"
         else:
-            why, cure = "a plain function does not end", "time stands still while it computes"
-        self.stop(f"{why}: {where}\n  {cure}")
+            why, advice = (
+                "a synchronous function does not return",
+                "simulated time stands still while it computes",
+            )
+        self.stop(f"{why}: {where}\n  {advice}")
         return True
 
     def _watch(self) -> None:
-        """In a thread of its own: async code may hold the event loop."""
+        """Watches from a separate thread for async code that blocks the event loop."""
         clock, home = self._loop.clock, self._turns.home
         turns, waited_s, cpu_s = -1, 0.0, 0.0
         while not self._ended.wait(1.0):
@@ -163,7 +166,7 @@ class Stalls:
             waited_s += 1.0
             worked_s = _cpu_s(home) - cpu_s
             if worked_s >= WORK_S or (waited_s >= WAIT_S and worked_s < waited_s / 100):
-                where = _told(_lines(sys._current_frames().get(home)))
+                where = _describe(_lines(sys._current_frames().get(home)))
                 self.why = f"async code blocks the event loop: {where}"
                 self._loop.call_soon_threadsafe(self._cancel)
                 signal.pthread_kill(home, SIGNAL)  # type: ignore[arg-type]
@@ -175,23 +178,23 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
 
 
 def _cpu_s(ident: int) -> float:
-    """Of a thread; of all where systems do not tell."""
+    """Returns a thread's CPU time, or that of the process if the system cannot measure threads."""
     clock_of: Callable[[int], int] | None = getattr(time, "pthread_getcpuclockid", None)
     try:
         return time.process_time() if clock_of is None else time.clock_gettime(clock_of(ident))
-    except OSError:  # it has ended
+    except OSError:  # The thread has ended.
         return 0.0
 
 
 def _lines(frame: FrameType | None) -> Iterator[Line]:
-    """From the innermost on."""
+    """Yields the lines of a call stack, innermost first."""
     while frame is not None:
         yield frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name
         frame = frame.f_back
 
 
 def _awaited(task: asyncio.Task[Any]) -> list[Line]:
-    """The chain of what a task awaits, from the innermost on."""
+    """Returns the chain of coroutines that a task awaits, innermost first."""
     lines: list[Line] = []
     work: Any = task.get_coro()
     while work is not None:
@@ -202,8 +205,8 @@ def _awaited(task: asyncio.Task[Any]) -> list[Line]:
     return lines
 
 
-def _told(lines: Iterator[Line] | list[Line]) -> str:
-    """The innermost line of the user's own."""
+def _describe(lines: Iterator[Line] | list[Line]) -> str:
+    """Formats the innermost line of the user's code."""
     known = [*lines]
     own = [line for line in known if _is_own(line[0])]
     if not known:

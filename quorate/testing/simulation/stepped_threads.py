@@ -1,7 +1,6 @@
-"""Plain functions of a simulation: each has its thread, and the event loop stands still until that
-ends or waits. So they may block, wait for calls of their context and submit jobs, and the story
-stays the same.
-"""
+"""Runs synchronous functions deterministically. Each has a thread, and the event loop stands still
+until that thread ends or waits. The functions may therefore block, call their context and submit
+jobs without changing the order of events."""
 
 from __future__ import annotations
 
@@ -20,11 +19,11 @@ if TYPE_CHECKING:
     from .running_loop import SimulatedLoop
 
 T = TypeVar("T")
-LOOK_S = 1.0  # between two looks, in real time, at a thread that does not come back
+LOOK_S = 1.0  # The real time between two checks of a thread that has not yielded.
 
 
 class Baton:
-    """What a thread waits for while others have their turn. `release` is for `Condition`."""
+    """The lock on which a thread waits for its turn. `Condition` wakes it through `release`."""
 
     __slots__ = ("_lock", "_turns", "is_given")
 
@@ -35,38 +34,39 @@ class Baton:
         self.is_given = False
 
     def take(self) -> None:
-        """In the thread."""
+        """Blocks the calling thread until its turn comes."""
         self._lock.acquire()
 
     def pass_on(self) -> None:
-        """From the event loop: the thread runs until it rests or ends."""
+        """Lets the thread run until it waits or ends. Call this from the event loop."""
         if not self.is_given:
             self.is_given = True
             self._turns.go_on(self._lock.release)
 
     def release(self) -> None:
-        """From any thread: its turn comes soon."""
+        """Schedules the thread's turn. Any thread may call this."""
         self._turns.loop.call_soon_threadsafe(self.pass_on)
 
 
 class Turns:
-    """Either the loop runs or one thread does."""
+    """Ensures that only the event loop or one thread runs at a time."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self.loop = loop
         self.home = threading.get_ident()
-        self.threads: dict[int, None] = {}  # that take turns with the loop, by their identity
-        self.on_wait: Callable[[float], bool] = lambda real_s: False  # True gives the thread up
+        self.threads: dict[int, None] = {}  # The ids of the threads that take turns with the loop.
+        # Returns True to abandon the thread.
+        self.on_wait: Callable[[float], bool] = lambda real_s: False
         self.is_over = False
-        self.running = 0  # the thread that had the last turn
-        self.is_waiting = False  # the loop, for it
+        self.running = 0  # The thread that had the last turn.
+        self.is_waiting = False  # Whether the loop waits for that thread.
         self._back = threading.Lock()
         self._back.acquire()
         self._resting: dict[Baton, None] = {}
 
     def is_here(self) -> bool:
-        """Whether the calling thread lives in the simulation. Others that the process has, such as
-        a library's that reports every ten seconds, go on in real time."""
+        """Returns whether the calling thread belongs to the simulation. Other threads, such as a
+        library's periodic reporter, run in real time."""
         ident = threading.get_ident()
         return ident == self.home or ident in self.threads
 
@@ -74,7 +74,7 @@ class Turns:
         return threading.get_ident() in self.threads
 
     def go_on(self, wake: Callable[[], object]) -> None:
-        """From the loop: wakes a thread, and returns when that rests or has ended."""
+        """Wakes a thread, and returns when it waits or has ended. Call this from the event loop."""
         self.is_waiting = True
         wake()
         waited_s = 0.0
@@ -85,7 +85,7 @@ class Turns:
         self.is_waiting = False
 
     def begin(self) -> None:
-        """In a thread that has its first turn."""
+        """Registers the calling thread at its first turn."""
         self.running = threading.get_ident()
         self.threads[self.running] = None
 
@@ -94,12 +94,12 @@ class Turns:
         self._give_back()
 
     def _give_back(self) -> None:
-        with suppress(RuntimeError):  # the loop has given this thread up
+        with suppress(RuntimeError):  # The loop has abandoned this thread.
             self._back.release()
 
     def rest(self, baton: Baton) -> None:
-        """From such a thread: others go on until it is woken. ThreadStopped at the end, and when
-        its worker is killed, so that it lets go of its locks."""
+        """Yields the calling thread's turn until `baton` wakes it. Raises ThreadStopped when the
+        simulation ends or the thread's worker is killed, so that the thread releases its locks."""
         process = PROCESS.get()
         self._check(process)
         self._resting[baton] = None
@@ -118,33 +118,33 @@ class Turns:
             raise ThreadStopped
 
     def begin_with(self, baton: Baton) -> bool:
-        """In a new thread, for its first turn; False if the simulation is over before that."""
+        """Waits for a new thread's first turn. Returns False if the simulation ends before it."""
         baton.take()
         self._resting.pop(baton, None)
         self.begin()
         return not self.is_over
 
     def new_thread(self) -> Baton:
-        """With which it will begin."""
+        """Returns the baton for a new thread's first turn."""
         baton = Baton(self)
         self._resting[baton] = None
         return baton
 
     def pause(self, seconds: float) -> None:
-        """`time.sleep` of such a thread."""
+        """Sleeps in virtual time. This replaces `time.sleep` in simulated threads."""
         baton = Baton(self)
         self.loop.call_later(max(seconds, 0.0), baton.pass_on)
         self.rest(baton)
 
     def close(self) -> None:
-        """Nobody waits for what still rests."""
+        """Wakes all waiting threads so that they end."""
         self.is_over = True
         while self._resting:
             self._resting.popitem()[0].pass_on()
 
 
 class SteppedThreads(JobThreads):
-    """Those of one worker, or of whatever calls `asyncio.to_thread`."""
+    """The threads of one simulated worker, or of `asyncio.to_thread`."""
 
     def __init__(self, turns: Turns) -> None:
         super().__init__()
@@ -168,11 +168,12 @@ class SteppedThreads(JobThreads):
     ) -> None:
         super()._tell(ended, value, error, waiter)
         if isinstance(error, ThreadStopped) and not ended.cancelled():
-            ended.exception()  # seen: nobody of a killed worker asks, and that would be logged
+            # Retrieve the exception, or asyncio would log it for a killed worker.
+            ended.exception()
 
 
 class SteppedQueue:
-    """In place of a SimpleQueue by which the loop tells a thread what to do."""
+    """Replaces the SimpleQueue through which the event loop sends work to a thread."""
 
     def __init__(self, turns: Turns) -> None:
         self._turns = turns
@@ -193,7 +194,7 @@ class SteppedQueue:
 
 
 class OwnLoop:
-    """In place of the thread that blocking calls of an application use."""
+    """Runs an application's blocking calls on the simulated loop instead of a loop thread."""
 
     is_alive = True
 
@@ -212,4 +213,4 @@ class OwnLoop:
     call = run
 
     def stop(self) -> None:
-        """It is the test's."""
+        """Does nothing, because the loop belongs to the test."""

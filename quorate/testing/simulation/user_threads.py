@@ -1,6 +1,5 @@
-"""Threads that users' code starts within a simulation, and what threads wait with: they take turns
-with the event loop, and wait in virtual time.
-"""
+"""Patches threading, so that threads which user code starts in a simulation take turns with the
+event loop and wait in virtual time."""
 
 from __future__ import annotations
 
@@ -27,12 +26,12 @@ from .stepped_threads import Baton
 if TYPE_CHECKING:
     from .stepped_threads import Turns
 
-BLOCKED_S = 10.0  # in real time
+BLOCKED_S = 10.0  # The real time for which the event loop may block on a thread.
 Call = tuple[concurrent.futures.Future[Any], Callable[[], Any], Process | None]
 
 
 def stepped_threads(stack: ExitStack, turns: Turns) -> None:
-    """Until the end of `stack`, what is called from the simulation takes turns."""
+    """Patches threads, conditions, thread pools and selectors until `stack` closes."""
     ended: WeakKeyDictionary[Thread, threading.Event] = WeakKeyDictionary()
     replace(stack, Condition, "wait", _stepped_wait(turns, Condition.wait))
     replace(stack, Thread, "start", _stepped_start(turns, Thread.start, ended))
@@ -45,7 +44,7 @@ def stepped_threads(stack: ExitStack, turns: Turns) -> None:
 
 
 def _stepped_wait(turns: Turns, real: Callable[..., bool]) -> Callable[..., bool]:
-    """Of a `Condition`, and so of an Event, a Queue, a Semaphore, a Future."""
+    """Wraps `Condition.wait`, on which Event, Queue, Semaphore and Future are built."""
 
     def wait(self: Any, timeout: float | None = None) -> bool:
         if not turns.is_here():
@@ -55,8 +54,8 @@ def _stepped_wait(turns: Turns, real: Callable[..., bool]) -> Callable[..., bool
                 return True
             if timeout is None:
                 raise RuntimeError(
-                    "async code waits for a thread, and in a simulation none goes on meanwhile: "
-                    "await asyncio.to_thread(...) instead"
+                    "async code is blocking on a thread, which cannot run meanwhile in a "
+                    "simulation: await asyncio.to_thread(...) instead"
                 )
             return False
         if not self._is_owned():
@@ -75,10 +74,10 @@ def _stepped_wait(turns: Turns, real: Callable[..., bool]) -> Callable[..., bool
                 timer.cancel()
         finally:
             self._acquire_restore(held)
-            is_told = baton not in self._waiters
-            if not is_told:
+            is_notified = baton not in self._waiters
+            if not is_notified:
                 self._waiters.remove(baton)
-        return is_told
+        return is_notified
 
     return wait
 
@@ -104,7 +103,7 @@ def _stepped_start(
                 over.set()
                 turns.end()
 
-        # A method, as those who trace threads wrap its function (Sentry does).
+        # This must be a bound method, because tracers such as Sentry wrap its function.
         self.run = MethodType(take_turns, self)  # type: ignore[method-assign]
         _outside(turns, partial(real, self))
         ended[self] = over
@@ -117,7 +116,8 @@ def _stepped_start(
 
 
 def _outside(turns: Turns, begin: Callable[[], None]) -> None:
-    """A new thread tells at once that it runs, before it waits for its turn."""
+    """Starts a thread while the caller waits in real time. A new thread signals that it has started
+    before it waits for its turn."""
     ident = threading.get_ident()
     is_stepped = ident in turns.threads
     turns.threads.pop(ident, None)
@@ -129,8 +129,8 @@ def _outside(turns: Turns, begin: Callable[[], None]) -> None:
 
 
 def _takes_turns(thread: Thread) -> bool:
-    """Others keep real time: those of nodes and workers, and a library's that sends something every
-    ten seconds for ever."""
+    """Returns whether a thread joins the simulation. The threads of nodes and workers, and the
+    daemon threads of libraries, do not."""
     if isinstance(thread, PoolThread):
         return True
     code = getattr(getattr(thread, "_target", None) or type(thread).run, "__code__", None)
@@ -150,11 +150,11 @@ def _stepped_join(
 
 
 class PoolThread(Thread):
-    """Of a ThreadPoolExecutor, which all processes may share: it belongs to none of them."""
+    """A thread of a ThreadPoolExecutor. Processes may share the pool, so none of them owns it."""
 
 
 class Calls:
-    """What a ThreadPoolExecutor has to do, in threads of the simulation."""
+    """Runs the calls of one ThreadPoolExecutor in simulated threads."""
 
     def __init__(self, pool: Any) -> None:
         if hasattr(pool, "_create_worker_context"):  # from Python 3.14 on
@@ -172,7 +172,7 @@ class Calls:
         self._waiting.append((future, call, PROCESS.get()))
         if self._free:
             self._free -= 1
-            # Its first turn has to come also if the caller is killed before that.
+            # The thread must start even if the caller is killed first.
             call_as(None, PoolThread(target=self._work, daemon=True).start)
         return future
 
@@ -199,9 +199,9 @@ def _answer(
     except ThreadStopped:
         if process is None or not process.is_dead:
             raise
-        # The thread goes on for others, and whoever shuts the pool down does not wait for this.
+        # The thread keeps serving other processes, and a shutdown must not wait for this call.
         call_as(process, partial(future.set_exception, concurrent.futures.CancelledError()))
-    except BaseException as error:  # whoever waits for it gets it
+    except BaseException as error:  # The future passes the exception on.
         future.set_exception(error)
     else:
         future.set_result(value)
@@ -238,7 +238,7 @@ def _stepped_shutdown(
 
 
 def _stepped_select(turns: Turns, real: Callable[..., Any]) -> Callable[..., Any]:
-    """Of the event loop that a plain function runs, by `asyncio.run`."""
+    """Wraps `select`, so that `asyncio.run` inside a synchronous function waits in virtual time."""
 
     def select(self: Any, timeout: float | None = None) -> Any:
         if timeout is None or timeout <= 0 or not turns.is_stepped():

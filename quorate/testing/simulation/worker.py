@@ -1,4 +1,4 @@
-"""The worker as shipped, without its watchdog, processes and containers."""
+"""The real worker, without its watchdog, processes and containers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class NoWatchdog:
-    """No task of a simulation blocks the loop for ever without being seen."""
+    """A watchdog that does nothing. The simulation detects a blocked event loop by itself."""
 
     mark = ""
 
@@ -35,13 +35,13 @@ class NoWatchdog:
         self.on_turn: Callable[[], None] = lambda: None
 
     def start(self) -> None: ...
-    def registered(self, *told: Any) -> None: ...
+    def registered(self, *details: Any) -> None: ...
     def groups(self, groups: set[int]) -> None: ...
     async def close(self) -> None: ...
 
 
 class SimulatedRunner(Runner):
-    """Jobs, and their time limits, live through all time; the rest of a worker does not."""
+    """A runner whose jobs and timeouts count skipped time, unlike the rest of the worker."""
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
@@ -61,7 +61,8 @@ class SimulatedRunner(Runner):
         super()._sweep()
 
     def next_stop_s(self) -> float:
-        """Until a job is out of time. Who was told to end has seconds for it, not a leap."""
+        """Returns the seconds until a job times out. Returns 0 while a job is stopping, so that its
+        grace period is not skipped."""
         if any(not run.interrupted for run in self._stopping.values()):
             return 0.0
         return self._next_stop_at - lived_s(self._loop) if self.running else NEVER
@@ -73,7 +74,7 @@ def lived_s(loop: asyncio.AbstractEventLoop) -> float:
 
 
 class SimulatedWorker(Worker):
-    """One process, as far as anybody can see."""
+    """A worker that runs as a simulated process."""
 
     make_watchdog = NoWatchdog  # type: ignore[assignment]
     make_runner = SimulatedRunner
@@ -94,7 +95,7 @@ class SimulatedWorker(Worker):
     def make_executors(
         self, tasks: Iterable[Task[Any]], tools: Tools, **options: Any
     ) -> dict[str, Executor]:
-        """Whatever a function's kind, it runs here."""
+        """Creates executors that run every kind of task inside the simulation."""
         simulate = Simulate(tools)
         simulate._random = random.Random(random.random())
         table: dict[str, Executor] = {"simulate": simulate, "http": Http(tools)}

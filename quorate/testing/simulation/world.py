@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 
     from ...application.app import Scheduler
 
-TOLD = 20  # lines of the story, in a failure
+EVENTS_SHOWN = 20  # How many lines of the event log a failure shows.
 BEGIN_S = END_S = 120.0
 NOT_CLOSED = "the block has ended, but the application's client does not close"
-PAUSE_S_MAX = 600.0  # between two looks whether all is done
-STRIKE_S = (0.0, 0.001, 0.01, 0.1, 1.0, 60.0)  # after a job has begun
+PAUSE_S_MAX = 600.0  # The longest interval between two checks in `settle`.
+STRIKE_S = (0.0, 0.001, 0.01, 0.1, 1.0, 60.0)  # The possible delays of a fault after a job starts.
 
 
 class PastJob(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,34 +56,36 @@ class PastJob(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class World:
-    """A cluster with an application's workers. All that is random comes from the seed."""
+    """A simulated cluster with an application's workers. All randomness comes from the seed."""
 
     def __init__(self, loop: SimulatedLoop, clock: WorldClock, seed: int) -> None:
         self.seed = seed
-        self.jobs: list[PastJob] = []  # in the order in which they have ended
-        self.story: deque[str] = deque(maxlen=100_000)  # what happened, a line each
+        self.jobs: list[PastJob] = []  # Finished jobs, in the order in which they ended.
+        self.story: deque[str] = deque(maxlen=100_000)  # The event log, one line per event.
         self.cluster: Cluster
         self.pace: Pace
         self._loop = loop
         self._clock = clock
         self._rng = Random(seed)
-        self._ambushes: list[Callable[[], None]] = []  # for when the next job begins
+        self._pending_faults: list[
+            Callable[[], None]
+        ] = []  # Faults that wait for the next job to start.
 
     # -- time ------------------------------------------------------------------------------------
 
     @property
     def now(self) -> datetime:
-        """The time of this world, in UTC, also for code that would ask `datetime.now`."""
+        """The simulated time in UTC. `datetime.now` returns the same time."""
         return datetime.fromtimestamp(self._clock.now_ms() / 1000, UTC)
 
     async def run(self, duration: Duration) -> None:
-        """Lives on for so long, as in "30d"."""
+        """Lets the simulation run for a duration such as "30d"."""
         seconds = to_seconds(duration)
         self.pace.begin(seconds)
         await asyncio.sleep(seconds)
 
     async def settle(self, timeout: Duration = "365d") -> None:
-        """Lives on until no job is left that runs or waits. TimeoutError after so long."""
+        """Runs until no job is running or waiting. Raises TimeoutError after `timeout`."""
         until, pause_s = self._loop.time() + to_seconds(timeout), 0.1
         while left := self._left():
             if self._loop.time() > until:
@@ -98,19 +100,19 @@ class World:
     # -- faults ----------------------------------------------------------------------------------
 
     def kill_worker(self) -> None:
-        """kill -9 of a worker, of one that runs jobs if there is any. Another takes its place."""
+        """Kills a worker like kill -9, preferably a busy one. A new worker replaces it."""
         workers = [*self.cluster.workers.values()]
         busy = [worker for worker in workers if worker.running]
         if workers:
             self.cluster.kill_worker(self._rng.choice(busy or workers))
 
     def kill_leader(self) -> None:
-        """kill -9 of the node that leads. It comes back within half a minute."""
+        """Kills the leader like kill -9. The node restarts within half a minute."""
         if (leader := self.cluster.leader()) is not None:
             self.cluster.kill_node(leader)
 
     def cut_leader(self, duration: Duration = "1m") -> None:
-        """No other node and no worker reaches the leader for so long."""
+        """Partitions the leader from all other nodes and workers for this duration."""
         leader = self.cluster.leader()
         if leader is not None:
             name = leader.settings.advertise
@@ -125,22 +127,25 @@ class World:
         self.cluster.ledger.heal(name)
 
     def plan(self, faults: Mapping[str, Duration]) -> None:
-        """Each once in its period, from a random moment on as soon as a job runs."""
+        """Schedules each fault once per period. It happens when the first job starts after a random
+        point in the period."""
         for name, period in faults.items():
             if name not in FAULTS:
-                raise ValueError(f"there is no fault {name!r}: {', '.join(FAULTS)}")
+                raise ValueError(f"there is no fault {name!r}: choose from {', '.join(FAULTS)}")
             seconds = to_seconds(period)
             if seconds < 1:
-                raise ValueError(f"{name} every {period!r} leaves no time to recover: 1 s or more")
+                raise ValueError(
+                    f"{name} every {period!r} leaves no time to recover: use 1 s or more"
+                )
             self._begin_period(name, seconds)
 
     def _begin_period(self, name: str, seconds: float) -> None:
         strike = getattr(self, name)
-        self.cluster.later(self._rng.uniform(0, seconds), self._lie_in_wait, strike)
+        self.cluster.later(self._rng.uniform(0, seconds), self._arm_fault, strike)
         self.cluster.later(seconds, self._begin_period, name, seconds)
 
-    def _lie_in_wait(self, strike: Callable[[], None]) -> None:
-        self._ambushes.append(strike)
+    def _arm_fault(self, strike: Callable[[], None]) -> None:
+        self._pending_faults.append(strike)
         self.cluster.ledger.faults_expected += 1
 
     def _strike(self, strike: Callable[[], None]) -> None:
@@ -150,7 +155,7 @@ class World:
     # -- what happens ----------------------------------------------------------------------------
 
     def tell(self, event: str) -> None:
-        """Adds a line to the story."""
+        """Adds a line to the event log, `story`."""
         at = self.now.isoformat(" ", "milliseconds").removesuffix("+00:00")
         self.story.append(f"{at} {event}")
 
@@ -165,16 +170,16 @@ class World:
         if ended := len(effects.jobs_finished):
             launched = sum(bool(past.schedule_id) for past in self.jobs[-ended:])
             self.pace.look(self.jobs, launched)
-        if effects.jobs_assigned and self._ambushes:
-            for strike in self._ambushes:
+        if effects.jobs_assigned and self._pending_faults:
+            for strike in self._pending_faults:
                 self.cluster.later(
                     self._rng.uniform(0, self._rng.choice(STRIKE_S)), self._strike, strike
                 )
-            self._ambushes.clear()
+            self._pending_faults.clear()
 
     def note(self) -> str:
-        """How to see it again."""
-        lines = "\n  ".join([*self.story][-TOLD:])
+        """Returns the seed and the latest events, with which a failure can be reproduced."""
+        lines = "\n  ".join([*self.story][-EVENTS_SHOWN:])
         return f"simulated with seed={self.seed}, at {self.now:%Y-%m-%d %H:%M:%S} UTC:\n  {lines}"
 
 
@@ -241,9 +246,9 @@ async def simulate(
                 world.plan(faults)
                 yield world
         finally:
-            cluster.stop()  # first, or schedules would go on firing with a client that is closed
+            cluster.stop()  # Stop first, or schedules would keep firing while the client is closed.
             stack.callback(loop.call_later(END_S, stalls.insist, NOT_CLOSED).cancel)
             with stalls.raising(world.note):
                 await client.close()
-                if app.client is not client:  # `app.close()` has made another one
+                if app.client is not client:  # `app.close()` has created a new client.
                     await app.client.close()

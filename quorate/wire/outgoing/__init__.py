@@ -98,10 +98,12 @@ class Outgoing:
                     answer.charset or "utf-8",
                 )
         except aiohttp.TooManyRedirects as error:
-            raise NotAllowed(f"leads nowhere: {len(error.history)} redirects") from error
+            raise NotAllowed(
+                f"was redirected too often ({len(error.history)} redirects)"
+            ) from error
         except (aiohttp.InvalidURL, aiohttp.NonHttpUrlClientError) as error:
             # These errors contain the URL, or part of a password.
-            raise NotAllowed("has an address that cannot be read") from error
+            raise NotAllowed("has an invalid URL") from error
         except ValueError as error:
             raise NotAllowed(f"is not a valid request: {error}") from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
@@ -152,8 +154,8 @@ class Outgoing:
 
     def _not_allowed(self, request: aiohttp.ClientRequest) -> NotAllowed:
         return NotAllowed(
-            f"leads to {request.url.host}, which is at none of the addresses that may be asked "
-            f"from here: {self._rules}"
+            f"goes to {request.url.host}, which does not resolve to an allowed address; "
+            f"the allowed addresses are: {self._rules}"
         )
 
     def _socket(self, found: aiohttp.AddrInfoType) -> socket.socket:
@@ -203,7 +205,10 @@ def _redirects() -> aiohttp.TraceConfig:
         answer, method = redirect.response, redirect.method.upper()
         if answer.status in (301, 302) and method not in ("GET", "HEAD"):
             place = answer.headers.get("Location", "nowhere")
-            raise NotAllowed(f"was answered {answer.status}: send it to {place}")
+            raise NotAllowed(
+                f"was redirected with status {answer.status}, which is followed only for GET "
+                f"and HEAD: send it to {place}"
+            )
 
     trace = aiohttp.TraceConfig()
     trace.on_request_redirect.append(refuse)

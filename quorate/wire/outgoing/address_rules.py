@@ -60,10 +60,14 @@ class AddressRules(NamedTuple):
                 networks.append(ip_network(word))
             except ValueError:
                 raise ValueError(
-                    f"{word!r} is no address: write any, public, or networks like 10.2.0.0/16"
+                    f"{word!r} is not a valid address or network: write any, public, or "
+                    "networks like 10.2.0.0/16"
                 ) from None
         if not scope and not networks:
-            raise ValueError("name the addresses: any, public, or networks like 10.2.0.0/16")
+            raise ValueError(
+                "the list of allowed addresses is empty: write any, public, or networks like "
+                "10.2.0.0/16"
+            )
         return cls(scope, tuple(networks))
 
     def __str__(self) -> str:

@@ -123,7 +123,7 @@ class Delivery:
 
     def _greeted(self, address: str, port: int) -> _Server:
         if self._is_over:
-            raise TimeoutError("there was no time left")
+            raise TimeoutError("the delivery timed out")
         line: socket.socket = socket.create_connection((address, port), CONNECT_SECONDS)
         self._line = line
         try:
@@ -161,7 +161,7 @@ class Delivery:
         if refused:
             details = "; ".join(f"{receiver}: {text}" for receiver, (_, text) in refused.items())
             is_final = all(code >= 500 and code != TOO_MANY for code, _ in refused.values())
-            others = "; the others have it" if self.taken else ""
+            others = "; the other recipients were accepted" if self.taken else ""
             raise MailNotSent(f"the mail server refuses {details}{others}", is_final)
 
 
@@ -171,7 +171,8 @@ def _addresses(host: str, port: int, rules: AddressRules) -> list[str]:
     allowed = [address for address in dict.fromkeys(found) if rules.allow(address)]
     if not allowed:
         raise MailNotSent(
-            f"{host} is at none of the addresses that may be asked from here: {rules}"
+            f"the mail server {host} does not resolve to an allowed address; the allowed "
+            f"addresses are: {rules}"
         )
     return allowed
 

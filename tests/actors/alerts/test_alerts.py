@@ -199,7 +199,7 @@ async def test_no_message_goes_where_none_may(tmp_path: Path) -> None:
         await client.channels.set("ops", "webhook", url=f"{place}hook")
         view = await client.channels.test("ops")
         assert not view.delivered
-        assert "at none of the addresses that may be asked" in view.detail
+        assert "does not resolve to an allowed address" in view.detail
         assert people.got.empty()
 
 

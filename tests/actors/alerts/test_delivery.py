@@ -60,7 +60,7 @@ async def test_an_incident_that_ends_while_pagerduty_is_throttled_pages_nobody()
             pass
         pager.is_throttled = False
         assert await ended(client) == [
-            "it was over before it could be told", "it was answered 202",
+            "the incident ended before its notification could be sent", "it was answered 202",
         ]  # fmt: skip
         assert pager.open == set()
         assert pager.pages == []
@@ -138,7 +138,7 @@ async def test_each_receiver_of_a_mail_gets_it_once() -> None:
         while not (found := [each async for each in client.alerts.incidents()]):
             pass  # each answer takes a moment
         message = found[0].job_ids[0]
-        assert await client.handle(message).result(20) == "the mail server has taken it"
+        assert await client.handle(message).result(20) == "the mail server accepted the message"
         assert [each.receivers for each in server.mails] == [[each] for each in receivers]
         ids = {each.message["Message-ID"] for each in server.mails}
         assert len(ids) == 1

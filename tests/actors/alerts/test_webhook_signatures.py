@@ -80,4 +80,4 @@ async def test_a_secret_that_no_library_reads_is_refused() -> None:
         await client.channels.set("ops", "webhook", url=f"{place}hook", secret="secret://hook")
         view = await client.channels.test("ops")
         assert view.delivered
-        assert "read a secret as base64, and this is none" in view.detail
+        assert "this secret is not base64" in view.detail

@@ -65,7 +65,7 @@ async def test_who_has_waited_for_an_hour_fails_and_says_why() -> None:
     await asyncio.sleep(2 * LOOK_S)
     assert [*dead] == first
     assert dead[first[0]].error_type == "expired"
-    assert "no worker of release new was there for 60 min" in dead[first[0]].error_message
+    assert "no worker of release new was connected for 60 min" in dead[first[0]].error_message
     assert jobs.get(later[0]) is not None
     await asyncio.sleep(HOUR_S / 2)
     assert [*dead] == first + later

@@ -276,7 +276,8 @@ async def test_what_nobody_has_is_told_once_and_asked_for_now_and_then() -> None
     world = await World(FakeHistory(Gap(1, 0, 20, 9)), members).run(HOUR_S)
     fetching.log.removeHandler(handler)
     assert [text for text in told if "no member" in text] == [
-        "no member has the history of log entries 5 to 9"
+        "no member has the finished jobs of log entries 5 to 9, "
+        "so they are missing from the history"
     ]
     assert world.fetcher.activity == "unavailable"
     assert world.history.lacks == [Gap(5, 0, 9, 9)]

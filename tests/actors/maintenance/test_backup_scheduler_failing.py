@@ -91,9 +91,10 @@ async def test_a_log_or_a_backup_that_cannot_be_written_is_told_with_the_cure(
         rig.raft.apply(1)
         await rig.turn()
         told = rig.backup_scheduler.warnings()
-        assert ["the log is not kept" in told[0], "no whole backup is written" in told[1]] == [
-            True
-        ] * 2
+        assert [
+            "the log cannot be archived" in told[0],
+            "full backup could not be written" in told[1],
+        ] == [True] * 2
         assert all(cure in one for one in told[:2])
     await rig.turn()
     assert rig.backup_scheduler.warnings() == []
@@ -109,7 +110,7 @@ async def test_what_another_node_has_written_ends_the_warning(
     with monkeypatch.context() as broken:
         broken.setattr(keeping, "write_file", lambda *_: Path("/nowhere").stat())
         await rig.turn()
-    assert "no whole backup" in rig.backup_scheduler.warnings()[0]
+    assert "full backup could not be written" in rig.backup_scheduler.warnings()[0]
     rig.raft.is_leader, other.raft.is_leader = False, True
     await other.turn()
     await rig.turn()
@@ -156,7 +157,7 @@ async def test_a_store_that_refuses_is_a_warning_until_it_takes_backups(
         broken.setattr(keeping, "Store", lambda _: Path("/nowhere").stat())
         await rig.sent()
     (told,) = rig.backup_scheduler.warnings()
-    assert told.startswith(f"nothing is sent to {STORE}: ") and "credentials" in told
+    assert told.startswith(f"backups cannot be uploaded to {STORE}: ") and "credentials" in told
     await rig.sent()
     assert rig.backup_scheduler.warnings() == []
 

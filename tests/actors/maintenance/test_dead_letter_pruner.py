@@ -49,7 +49,7 @@ async def test_one_queues_failures_push_out_none_of_anothers(
     assert letters(rig, "theirs") == theirs[100:]
     assert pruner.purged_total == 100
     (said,) = caplog.messages
-    assert said.endswith("keeps 100 of each queue and 1000 in all: 'theirs' 100")
+    assert said.endswith("keeps 100 per queue and 1000 in total: 'theirs' 100")
 
 
 @virtual

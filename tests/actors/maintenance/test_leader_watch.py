@@ -39,15 +39,15 @@ async def test_what_lasts_is_told_with_who_is_there_and_when_it_is_over(
     rig, watch = watched()
     await asyncio.sleep(PATIENCE_S + 0.1)
     told = (
-        "no leader for 3 s, so nothing is accepted: "
-        "2 of 3 voters are here, 2 are needed; not connected: c"
+        "no leader for 3 s, so no writes are accepted: "
+        "2 of 3 voters are connected, and 2 are needed; not connected: c"
     )
     assert caplog.messages == [told]
     await asyncio.sleep(AGAIN_S)
     assert len(caplog.messages) == 2
     assert watch.without_s() == pytest.approx(AGAIN_S + PATIENCE_S + 0.1)
     rig.log.become(Role.LEADER)
-    assert caplog.messages[2:3] == ["me leads, after 63.1 s without a leader"]
+    assert caplog.messages[2:3] == ["me is the leader, after 63.1 s without a leader"]
     rig.log.become(Role.FOLLOWER)
     watch.stop()
     await asyncio.sleep(2 * AGAIN_S)
@@ -62,7 +62,9 @@ async def test_a_node_that_nobody_has_added_says_how(
     monkeypatch.setattr(RaftState, "voters", lambda self: ())
     await asyncio.sleep(PATIENCE_S + 0.1)
     watch.stop()
-    assert caplog.messages[0].endswith("this node waits to be let in: quorate cluster add me")
+    assert caplog.messages[0].endswith(
+        "waiting to be added to the cluster: run quorate cluster add me"
+    )
 
 
 @virtual

@@ -125,7 +125,7 @@ async def test_any_member_can_hold_the_level() -> None:
     for rig, upgrader in (await leader(peer("b", held)), await leader(support=held)):
         await asyncio.sleep(2 * DELAY_S)
         assert rig.raft.feature_level == BASE_LEVEL
-        with pytest.raises(UpgradeRefused, match="holds it at 2"):
+        with pytest.raises(UpgradeRefused, match="limits the level to 2"):
             await upgrader.raise_now(None)
         await rig.resign()
 
@@ -138,12 +138,14 @@ async def test_by_hand_nothing_is_waited_for_and_every_obstacle_is_named() -> No
     with pytest.raises(UpgradeRefused) as caught:
         await upgrader.raise_now(None)
     assert caught.value.reasons == [
-        "b knows levels up to 2: upgrade it",
+        "b supports only feature levels up to 2: upgrade it",
         "c is not connected: start it, or remove it",
     ]
-    with pytest.raises(UpgradeRefused, match=f"me knows levels up to {HIGHEST_LEVEL}"):
+    with pytest.raises(
+        UpgradeRefused, match=f"me supports only feature levels up to {HIGHEST_LEVEL}"
+    ):
         await upgrader.raise_now(HIGHEST_LEVEL + 1)
-    with pytest.raises(UpgradeRefused, match="never goes back"):
+    with pytest.raises(UpgradeRefused, match="never be lowered"):
         await upgrader.raise_now(BASE_LEVEL - 1)
     rig.log.others = [peer("b", NEWER)]
     assert await upgrader.raise_now(None, is_trial=True) == HIGHEST_LEVEL
@@ -156,7 +158,7 @@ async def test_by_hand_nothing_is_waited_for_and_every_obstacle_is_named() -> No
 @virtual
 async def test_a_leader_of_the_older_release_does_not_say_that_all_is_done() -> None:
     _, upgrader = await leader(peer("b", NEWER), support=OLDER)
-    with pytest.raises(UpgradeRefused, match="me knows levels up to 2: upgrade it"):
+    with pytest.raises(UpgradeRefused, match="me supports only feature levels up to 2: upgrade it"):
         await upgrader.raise_now(None)
 
 

@@ -149,14 +149,14 @@ async def test_a_jump_is_refused_told_once_and_the_others_are_asked_at_once(
     assert rig.watch.gauges()["clock_jump_seconds"] == HOUR_S
     assert rig.watch.standing == "refused"
     [warning] = rig.watch.warnings()
-    assert "+3600.0 s off and refused" in warning
+    assert "+3600.0 s off and is being ignored" in warning
     errors = [r.getMessage() for r in caplog.records if r.levelno == logging.ERROR]
-    assert len(errors) == 1 and "jumped by +3600.0 s: refused" in errors[0]
+    assert len(errors) == 1 and "jumped by +3600.0 s: this node ignores" in errors[0]
     rig.machine.jump(-HOUR_MS)
     await asyncio.sleep(1.5)
     assert rig.watch.gauges()["clock_refused"] == 0
     assert rig.watch.warnings() == []
-    assert "followed again, it has returned" in caplog.records[-1].getMessage()
+    assert "wall clock again, because it has returned" in caplog.records[-1].getMessage()
     await rig.stop()
 
 
@@ -251,7 +251,7 @@ async def test_an_operators_word_holds_against_the_others() -> None:
     await asyncio.sleep(30)
     assert rig.off_ms() == HOUR_MS
     assert rig.watch.standing == "accepted"
-    assert "against the majority" in rig.watch.warnings()[0]
+    assert "differs from the clocks of the majority" in rig.watch.warnings()[0]
     await rig.stop()
 
 

@@ -163,5 +163,7 @@ async def test_traces_that_are_refused_for_good_are_told_to_be_lost(
     await asyncio.sleep(100)
     assert len(collector.asked_s) == 1
     told = [record.getMessage() for record in caplog.records if record.name == "quorate.traces"]
-    assert told == ["traces are not taken, they are left out: it was answered 400"]
+    assert told == [
+        "traces cannot be exported, so they are dropped: the collector responded with status 400"
+    ]
     await rig.resign()

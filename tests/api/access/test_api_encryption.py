@@ -29,7 +29,7 @@ async def test_dead_letters_of_several_tenants_are_replayed_with_their_own_paylo
     for change in ({"payload": 1}, {"queue": "mail"}):
         refused = await api("POST", "/v1/dlq/replay", {"ids": ids, **change})
         assert refused.code == "conflict", change
-        assert "change its jobs apart from others" in refused.json["detail"]
+        assert "jobs in a separate request" in refused.json["detail"]
     await api("POST", "/v1/dlq/replay", {"ids": ids})
     jobs = []
     while len(jobs) < len(ids):

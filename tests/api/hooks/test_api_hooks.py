@@ -121,7 +121,7 @@ async def test_a_hook_of_a_tenant_starts_jobs_there(tenants: Tenants, api: Api) 
         ({"secret": "short"}, "secret"),
         ({"secret": "secret://missing"}, "missing"),
         ({"sender": "pigeon"}, "sender"),
-        ({"events": ["*.paid"]}, "star behind it"),
+        ({"events": ["*.paid"]}, "followed by *"),
     ],
 )
 async def test_what_cannot_start_a_job_is_refused(api: Api, change: Any, told: str) -> None:

@@ -200,7 +200,7 @@ async def test_the_feature_level_is_shown_and_raised(api, node):
     raft.other_levels.append(MemberLevels("c", None))
     answer = await api("POST", "/v1/cluster/upgrade")
     assert (answer.status, answer.code) == (409, "upgrade_refused")
-    assert "b holds it at 2" in answer.json["detail"]
+    assert "b limits the level to 2" in answer.json["detail"]
     assert "c is not connected" in answer.json["detail"]
     raft.other_levels = []
     trial = await api("POST", "/v1/cluster/upgrade", {"dry_run": True})

@@ -75,7 +75,7 @@ async def test_a_report_of_what_ended(tmp_path: Path, monkeypatch: pytest.Monkey
                 pass
         cut = await client.reports.whole(limit=1)
         assert [row.failed for row in cut.items] == [1]
-        assert "rows that are left out: 1; a higher limit shows them" in cut.notes
+        assert "1 further rows are not shown; raise the limit to see them" in cut.notes
 
 
 async def test_jobs_that_came_back_have_not_ended(

@@ -155,7 +155,7 @@ async def test_a_worker_of_an_older_release_does_not_begin_functions_anew(
         jobs = api.node.raft.state.tables.jobs
         await until(lambda: jobs.row(int(function)).state != RUNNING)
         why = (await api.get(f"/v1/jobs/{function}/why"))["explanation"]
-        assert "start it with the one of the nodes" in why
+        assert "upgrade the worker to the release of the nodes" in why
     async with linked(api) as new:
         await new.register(speaks=["waking"])
         await new.send("credit", 1)

@@ -28,7 +28,7 @@ from cluster.consensus.snapshots.bootstrap import bootstrap, new_folder
 ABC = ("a:1", "b:1", "c:1")
 FOLDERS = {"a:1": "fa", "b:1": "fb", "c:1": "fc"}
 FIRST = first_members(ABC)
-LEFT_OVER = "left over from an earlier life"
+LEFT_OVER = "left over from an earlier incarnation"
 
 
 def restore(node: TestNode, *entries: bytes) -> None:

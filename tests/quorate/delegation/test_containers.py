@@ -167,7 +167,7 @@ async def test_a_stop_ends_the_container_and_a_leaving_worker_does_not(
 def test_a_worker_runs_containers_only_if_it_is_told_to() -> None:
     assert not Worker(nodes="http://127.0.0.1:1").runs_built_in("container")
     assert Worker(nodes="http://127.0.0.1:1", containers=RULES).runs_built_in("container")
-    with pytest.raises(ValueError, match="which images"):
+    with pytest.raises(ValueError, match="allowed images"):
         Worker(nodes="http://127.0.0.1:1", built_in_queues={"container": ["ops"]})
 
 

@@ -102,11 +102,11 @@ async def test_steps_are_given_and_weeks_take_no_time() -> None:
 
 
 async def test_what_a_test_gives_has_to_be_asked_for_and_to_fit() -> None:
-    with pytest.raises(AssertionError, match="gives 'plna', but the function has asked for 'plan'"):
+    with pytest.raises(AssertionError, match="has 'plna', but the function only reached 'plan'"):
         await run_task(refund, 2, steps={"plna": Plan(1)})
     with pytest.raises(AssertionError, match="has not waited for the events 'ok:4'"):
         await run_task(refund, 3, events=["ok:4"])
-    with pytest.raises(TypeError, match="'plan' is not what that step returns"):
+    with pytest.raises(TypeError, match="'plan' does not match that step's return type"):
         await run_task(refund, 2, steps={"plan": "all of it"})
     with pytest.raises(Declined):
         await run_task(refund, 2, steps={"plan": Declined("no card")})
@@ -130,7 +130,7 @@ async def test_what_a_worker_would_refuse_is_refused_in_a_test() -> None:
         with pytest.raises(QuorateError, match="'file' returned object, which cannot be saved"):
             await run(keep)
         returned = "x" * (4 << 20)
-        with pytest.raises(QuorateError, match="'file': the result has 4194306 bytes"):
+        with pytest.raises(QuorateError, match="'file': the step's result has 4194306 bytes"):
             await run(keep)
         with pytest.raises(QuorateError, match="did nothing, as it was never awaited"):
             await run(forget)
@@ -161,11 +161,11 @@ async def test_questions_are_answered_and_other_tasks_called() -> None:
     assert await run_task(approve, 7) == "nobody"
     assert await survives_interruptions(approve, 7, answers=said) == "booked True by test"
     assert len(paid) == 2
-    with pytest.raises(QuorateError, match="nobody can end this wait, as no worker runs the task"):
+    with pytest.raises(QuorateError, match="can never end, because the task was called directly"):
         await approve(7)
-    with pytest.raises(TypeError, match=r"gives for 'Pay 7\?' does not fit: .* true or false"):
+    with pytest.raises(TypeError, match=r"for 'Pay 7\?' does not match .* true or false"):
         await run_task(approve, 7, answers={"Pay 7?": {"ok": "yes"}})
-    with pytest.raises(AssertionError, match="`answers` gives 'Pay 8'"):
+    with pytest.raises(AssertionError, match="`answers` has 'Pay 8'"):
         await run_task(approve, 7, answers={"Pay 8": Approval(True)})
     with eager(app):
         handle = await approve.submit(7)
@@ -306,7 +306,7 @@ async def test_what_functions_send_and_submit() -> None:
             NotDurable, match=r"test_testing.py:\d+ in careless submits 'book' betw"
         ):
             await survives_interruptions(careless)
-        with pytest.raises(QuorateError, match="streams nothing: use `local_node`"):
+        with pytest.raises(QuorateError, match="does not support streams: use `local_node`"):
             assert not [piece async for piece in (await book.submit("read")).stream()]
 
 
@@ -363,9 +363,12 @@ async def waits_under_a_timer(ctx: Context) -> None:
     ("function", "told"),
     [
         (by_chance, r"'charge' \(test_testing.py:\d+ in by_chance\) gets .* calls uuid4"),
-        (named_by_chance, r"asks for 'charge / .*' \(test_testing.py:\d+ in named.* calls uuid4"),
-        (tells_the_time, r"test_testing.py:\d+ in tells_the_time calls time: do that in a step"),
-        (counts_aside, r"it returns 0 there, and returns 1 .* beside what they return"),
+        (named_by_chance, r"reaches 'charge / .*' \(test_testing.py:\d+ in named.* calls uuid4"),
+        (
+            tells_the_time,
+            r"test_testing.py:\d+ in tells_the_time calls time: move that into a step",
+        ),
+        (counts_aside, r"replay returns 0, but the first run returns 1.* side effects of steps"),
         (waits_under_a_timer, r"test_testing.py:\d+ in waits_under.* asyncio.timeout"),
     ],
 )
@@ -381,7 +384,7 @@ async def test_eager_functions_wait_for_events_of_their_test() -> None:
     with eager(app) as jobs:
         handle = await refund.submit(3)
         booked = await book.submit("it", depends_on=[handle.id])
-        with pytest.raises(QuorateError, match="waits for 'ok:3': bring it"):
+        with pytest.raises(QuorateError, match="waits for 'ok:3': provide it"):
             await handle.result()
         assert (await app.client.events.send("ok:3", True)).delivered == 1
         assert await handle.result() == SENT

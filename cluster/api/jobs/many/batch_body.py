@@ -156,7 +156,7 @@ def decode_batch(
 
 
 def _sent_alike(raw: bytes) -> CompactBatch:
-    message = "these jobs have to be sent apart"
+    message = "these jobs cannot be sent in the compact batch format, so send them as a plain list"
     if len(raw) > ALIKE_BYTES_MAX:
         raise ProblemError("validation", f"{message}: they have {len(raw)} bytes")
     try:
@@ -167,7 +167,7 @@ def _sent_alike(raw: bytes) -> CompactBatch:
             return CompactBatch(head, found.payloads)
     except (msgspec.DecodeError, RecursionError) as error:
         raise ProblemError("validation", f"{message}: {error}") from None
-    raise ProblemError("validation", f"{message}: they have {len(common)} bytes in common")
+    raise ProblemError("validation", f"{message}: their shared options have {len(common)} bytes")
 
 
 def _check_packed(raw: bytes) -> None:

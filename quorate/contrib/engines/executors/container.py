@@ -1,7 +1,7 @@
-"""The built-in task `container`: an image that Docker or Podman runs.
+"""The built-in task `container`, which runs an image with Docker or Podman.
 
-Whoever can start any container is root on that host, so a worker takes such jobs only if it is told
-which images they may name.
+Anyone who can start arbitrary containers is root on that host. A worker therefore takes such jobs
+only if it is configured with a list of allowed images.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _decoder = msgspec.json.Decoder(ContainerPayload)
 
 
 class ContainerJob(Delegated):
-    """Starts them by the worker's engine."""
+    """Runs jobs as containers on the worker's Docker or Podman engine."""
 
     looks_after = True
 
@@ -32,20 +32,21 @@ class ContainerJob(Delegated):
         self._tools = tools
 
     async def start(self, payload: bytes, get_context: GetContext) -> Any:
-        """Output: what the program has called its result, else as that of `command`."""
+        """Runs the container. Returns the result that its program reports, or else the same output
+        as the task `command`."""
         asked: ContainerPayload = read_payload(payload, _decoder, "container")
         rules, api = self._tools.containers, self._tools.container_engine()
         check_allowed(rules, asked)
         context = get_context()
 
-        def tell(text: str) -> None:
+        def report_progress(text: str) -> None:
             context.progress(message=text)
 
         try:
             where = await patiently(api.where)
         except asyncio.CancelledError:
-            raise asyncio.CancelledError from None  # where it waited tells nobody anything
-        engine = ContainerEngine(api, where, asked, rules, tell)
+            raise asyncio.CancelledError from None  # The traceback would tell the user nothing.
+        engine = ContainerEngine(api, where, asked, rules, report_progress)
         return await self.follow(context, engine, asked.payload, grace_seconds=asked.stop_seconds)
 
     async def left(self) -> Iterable[str]:

@@ -17,7 +17,7 @@ _decoder = msgspec.json.Decoder(DaskPayload)
 
 
 class DaskJob(Delegated):
-    """Of the scheduler that its worker names."""
+    """Runs jobs through the Dask scheduler that the worker is configured with."""
 
     looks_after = True
 
@@ -34,7 +34,8 @@ class DaskJob(Delegated):
         return cluster
 
     async def start(self, payload: bytes, get_context: GetContext) -> Any:
-        """Output: what the program has called its result, else as that of `command`."""
+        """Runs the program. Returns the result that it reports, or else the same output as the task
+        `command`."""
         from ..dask.engine import DaskEngine
 
         asked: DaskPayload = read_payload(payload, _decoder, "dask")

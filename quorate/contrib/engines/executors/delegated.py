@@ -1,7 +1,8 @@
-"""Jobs that another engine runs. They outlive the worker that watches them.
+"""The base class for jobs that an external engine runs. Such work outlives the worker that monitors
+it.
 
-A worker that leaves hands them back at once, also when it is drained: another one goes on watching,
-and nothing of the work is lost.
+A worker that stops or is drained hands these jobs back at once. Another worker then resumes
+monitoring, so no work is lost.
 """
 
 from __future__ import annotations
@@ -17,16 +18,19 @@ from ..base import GRACE_SECONDS, Engine, run
 
 
 class Delegated(Executor):
-    """`start` of each kind awaits `follow`, with an engine that knows what to run."""
+    """An executor that delegates to an external engine. A subclass's `start` builds the `Engine`
+    for the job and awaits `follow`."""
 
     looks_after = False
-    """Whether it implements `left` and `discard`, for work whose worker has died."""
+    """Whether the executor implements `left` and `discard`, which clean up after dead workers."""
 
     needs_result = False
-    """Whether every program that it runs reports a result, as the runner of functions does."""
+    """Whether every program must report a result, as the runner of functions does."""
 
     def __init__(self, tools: Tools) -> None:
-        self.staying: set[int] = set()  # they have a grace to end, and are not hanging in it
+        # Monitored jobs. They have their own grace period, so the worker must not treat them as
+        # hung.
+        self.staying: set[int] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_leaving = False
         tools.on_leaving.append(self._leave)
@@ -44,7 +48,8 @@ class Delegated(Executor):
         *,
         grace_seconds: float = GRACE_SECONDS,
     ) -> Any:
-        """`payload` is what the program gets by `quorate.attach()`."""
+        """Starts or reattaches to the work, and monitors it until it ends. The program receives
+        `payload` from `quorate.attach()`."""
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)
@@ -59,7 +64,7 @@ class Delegated(Executor):
             )
         except asyncio.CancelledError:
             if not self._is_leaving or context.cancelled:
-                raise asyncio.CancelledError from None  # where it waited tells nobody anything
+                raise asyncio.CancelledError from None  # The traceback would tell the user nothing.
             task.uncancel()
             raise RetryLater(0, "The worker is stopping. Another worker will take over.") from None
         finally:
@@ -67,8 +72,8 @@ class Delegated(Executor):
             self._tasks.discard(task)
 
     async def left(self) -> Iterable[str]:
-        """The names of all work that its engine has of jobs, whoever follows it."""
+        """Returns the names of all Quorate work on the engine, whichever worker monitors it."""
         return ()
 
     async def discard(self, name: str) -> None:
-        """No job waits for that one any more."""
+        """Removes work from the engine that no job waits for any more."""

@@ -1,5 +1,5 @@
-"""Runs the function of a task in a container or pod, or at Ray: as the built-in task of that name
-would, with a program that finds the function there."""
+"""Runs a task's function on an external engine, such as a container, a pod or Ray. It uses the
+engine's built-in task to start a Python program that imports and calls the function."""
 
 from __future__ import annotations
 
@@ -16,30 +16,33 @@ from ....executors.base import Executor, Tools
 from ....executors.process_child import find
 from .delegated import Delegated
 
-PROGRAM = ("-m", "quorate.delegation.inside")  # of the Python that is there
+PROGRAM = ("-m", "quorate.delegation.inside")  # Arguments for the Python interpreter on the engine.
 
 
 class DelegatedFunction(Executor):
-    """`job`: the executor of the built-in task."""
+    """Runs one task's function on an engine. `job` creates the executor of the engine's built-in
+    task."""
 
     def __init__(self, task: Task[Any], tools: Tools, job: Callable[[Tools], Delegated]) -> None:
         module = task.function.__module__
         found = sys.modules.get(module)
         if module == "__main__" or found is None or find(vars(found), task.name) is not task:
             raise TaskDefinitionError(
-                f"task {task.name} runs elsewhere, where it has to be found by importing {module}: "
-                "define it in a module, not in the program itself or a function"
+                f"task {task.name} runs on an external engine, which must find it by "
+                f"importing {module}: define it at the top level of a module, not in the "
+                "main script or inside a function"
             )
         self._job = job(tools)
         self._job.needs_result = True
         self.staying = self._job.staying
         program = [*PROGRAM, module, task.name]
-        if "image" in task.runs_in:  # it may have a program of its own
+        if "image" in task.runs_in:  # Override the image's own entrypoint.
             self._asked = {"entrypoint": "python", **task.runs_in, "command": program}
         else:
             self._asked = {**task.runs_in, "command": ["python", *program]}
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
-        """The payload is read there, as it stands: blanks at its end say how it was given."""
+        """Starts the program. The payload is passed as unchanged text, because its whitespace
+        carries flags (see `wire.parsing.payload_flags`)."""
         asked = {**self._asked, "payload": bytes(payload).decode()}
         return self._job.start(msgspec.json.encode(asked), get_context)

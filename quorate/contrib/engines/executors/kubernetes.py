@@ -1,4 +1,5 @@
-"""The built-in task `kubernetes`: a pod, as a Job of the namespace that its worker names."""
+"""The built-in task `kubernetes`, which runs a pod as a Kubernetes Job in the worker's configured
+namespace."""
 
 from __future__ import annotations
 
@@ -17,7 +18,8 @@ _decoder = msgspec.json.Decoder(KubernetesPayload)
 
 
 class KubernetesJob(Delegated):
-    """What its pods may do is decided by the cluster, for the worker's account."""
+    """Runs jobs as Kubernetes Jobs. The permissions of the worker's account limit what they may
+    do."""
 
     looks_after = True
 
@@ -35,16 +37,17 @@ class KubernetesJob(Delegated):
         return api
 
     async def start(self, payload: bytes, get_context: GetContext) -> Any:
-        """Output: what the program has called its result, else as that of `command`."""
+        """Runs the pod. Returns the result that its program reports, or else the same output as the
+        task `command`."""
         from ..kubernetes.engine import KubernetesEngine
 
         asked: KubernetesPayload = read_payload(payload, _decoder, "kubernetes")
         context = get_context()
 
-        def tell(text: str) -> None:
+        def report_progress(text: str) -> None:
             context.progress(message=text or "The program is running.")
 
-        engine = KubernetesEngine(self._api, asked, tell)
+        engine = KubernetesEngine(self._api, asked, report_progress)
         return await self.follow(context, engine, asked.payload, grace_seconds=asked.stop_seconds)
 
     async def left(self) -> Iterable[str]:

@@ -1,4 +1,4 @@
-"""The built-in task `ray`: a program at a cluster of Ray, by its Jobs API."""
+"""The built-in task `ray`, which runs a program on a Ray cluster through the Jobs API."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _decoder = msgspec.json.Decoder(RayPayload)
 
 
 class RayJob(Delegated):
-    """At the address that its worker names."""
+    """Runs jobs on the Ray cluster that the worker is configured with."""
 
     looks_after = True
 
@@ -34,7 +34,8 @@ class RayJob(Delegated):
         return api
 
     async def start(self, payload: bytes, get_context: GetContext) -> Any:
-        """Output: what the program has called its result, else as that of `command`."""
+        """Runs the program. Returns the result that it reports, or else the same output as the task
+        `command`."""
         from ..ray.engine import RayEngine
 
         asked: RayPayload = read_payload(payload, _decoder, "ray")
