@@ -1,7 +1,8 @@
 """The interface between the HTTP API (`cluster.api`) and the rest of a node.
 
 This module also defines the errors that the proposer and the worker registry raise, so that the API
-maps each error to an HTTP status in one place.
+maps each error to an HTTP status in one place. `Backlogs` tells the API which queues to throttle
+when memory runs short.
 """
 
 from __future__ import annotations
@@ -48,16 +49,16 @@ if TYPE_CHECKING:
     from cluster.settings import Settings
     from cluster.vitals import Vitals
 
-PAUSE_MS = 2_000
-IDLE_FACTOR = 20  # Scanning takes at most a twentieth of the time.
+BACKLOG_SCAN_PAUSE_MS = 2_000
+BACKLOG_SCAN_IDLE_FACTOR = 20  # Scanning takes at most a twentieth of the time.
 
 
-# Estimates which queues use most of the leader's memory.
-#
-# When memory runs short, submissions to those queues are rejected first. The estimate is refreshed
-# only during a shortage, with a pause between scans.
 class Backlogs:
-    """A node's cached estimate of the bytes in each queue's backlog."""
+    """A cached estimate of which queues use most of the leader's memory.
+
+    When memory runs short, submissions to those queues are rejected first. The estimate is
+    refreshed only during a shortage, with a pause between scans.
+    """
 
     def __init__(self) -> None:
         self._sizes: Counter[str] = Counter()
@@ -76,7 +77,7 @@ class Backlogs:
             self._sizes = await slices.run(backlogs(state))
             self._total = self._sizes.total()
         finally:
-            pause_ms = max(PAUSE_MS, IDLE_FACTOR * slices.worked_ms)
+            pause_ms = max(BACKLOG_SCAN_PAUSE_MS, BACKLOG_SCAN_IDLE_FACTOR * slices.worked_ms)
             self._due_ms, self._scan_task = clock.monotonic_ms() + pause_ms, None
 
     def is_large(self, queue: str, jobs: int) -> bool:

@@ -33,8 +33,6 @@ from .atomic_files import make_folder
 from .errors import BackupError
 from .unpacking import DAMAGED, opened
 
-YES, NO = b"yes", b"no"
-
 # In an object store, the name also has the last index.
 NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")
 # Matches inside the name of a renamed copy.
@@ -43,32 +41,7 @@ INDEX_MAX = 1 << 40  # Above any real index, so most random bytes cannot pass fo
 FILE_BYTES = 64 << 20
 
 
-# Tests whether a log entry directly follows a state, without changing that state.
-def follows(state: State, entry: bytes, digest: int) -> bool:
-    """Return whether applying `entry` gives the state this digest. The test runs in a forked
-    child, because a copy of millions of jobs may not fit in memory. Raises BackupError if the
-    child fails."""
-    reader, writer = os.pipe()
-    try:
-        child = os.fork()
-        if not child:
-            run_child(lambda: _try(state, entry, digest, writer), writer)
-    finally:
-        os.close(writer)
-    with os.fdopen(reader, "rb") as answers:
-        answer = answers.read(ERROR_BYTES)
-    if os.waitpid(child, 0)[1]:
-        message = answer.decode(errors="replace")
-        raise BackupError(
-            "the first entry after the restore target cannot be checked: "
-            f"{message or 'the child process was killed'}"
-        )
-    return answer == YES
-
-
-def _try(state: State, entry: bytes, digest: int, pipe: int) -> None:
-    apply(state, decode_batch(entry))
-    os.write(pipe, YES if state.digest == digest else NO)
+FOLLOWS, DOES_NOT_FOLLOW = b"yes", b"no"
 
 
 @dataclass(frozen=True)
@@ -409,3 +382,30 @@ def needed(files: list[KeptFile], after: int) -> list[Path]:
             found.append(file.path)
         following[file.writer] = file.first
     return found[::-1]
+
+
+def follows(state: State, entry: bytes, digest: int) -> bool:
+    """Return whether `entry` directly follows the state, that is, whether applying it gives this
+    digest. The state is not changed: the test runs in a forked child, because a copy of millions of
+    jobs may not fit in memory. Raises BackupError if the child fails."""
+    reader, writer = os.pipe()
+    try:
+        child = os.fork()
+        if not child:
+            run_child(lambda: _try(state, entry, digest, writer), writer)
+    finally:
+        os.close(writer)
+    with os.fdopen(reader, "rb") as answers:
+        answer = answers.read(ERROR_BYTES)
+    if os.waitpid(child, 0)[1]:
+        message = answer.decode(errors="replace")
+        raise BackupError(
+            "the first entry after the restore target cannot be checked: "
+            f"{message or 'the child process was killed'}"
+        )
+    return answer == FOLLOWS
+
+
+def _try(state: State, entry: bytes, digest: int, pipe: int) -> None:
+    apply(state, decode_batch(entry))
+    os.write(pipe, FOLLOWS if state.digest == digest else DOES_NOT_FOLLOW)

@@ -47,8 +47,6 @@ if TYPE_CHECKING:
     from cluster.history.readers import Readers
     from cluster.history.store import Store
 
-SLICE = 50  # ids looked up before other searches get a turn
-
 GATHER_SECONDS = 0.2  # how long the writer waits to batch more rows with the first
 BATCH_ROWS = 8192  # the writer stops waiting at this many rows
 BUFFER_ROWS_MAX = 500_000
@@ -61,91 +59,7 @@ log = logging.getLogger("quorate.history")
 _Waiter = tuple[asyncio.AbstractEventLoop, "asyncio.Future[None]"]
 
 
-# Checks in bulk which job ids the history file still holds.
-class PastIds:
-    """Checks job ids against the history file. Use it from the event loop."""
-
-    def __init__(self, readers: Readers) -> None:
-        self._readers = readers
-
-    async def known(self, job_ids: Sequence[int]) -> set[int]:
-        """Returns the ids that are in the file. Raises HistoryError."""
-        found = set[int]()
-        for start in range(0, len(job_ids), SLICE):
-            some = job_ids[start : start + SLICE]
-            found |= await self._readers.search(functools.partial(_known, job_ids=some))
-        return found
-
-
-def _known(store: Store, job_ids: Sequence[int]) -> set[int]:
-    found = set[int]()
-    sql = "SELECT id FROM chunk WHERE band = ? AND first_id <= ? AND last_id >= ?"
-    with store.moment():
-        for job_id in job_ids:
-            chunks = store.db.execute(sql, (job_id >> BAND_BITS, job_id, job_id)).fetchall()
-            if any(store.chunk(chunk_id).find(job_id) is not None for (chunk_id,) in chunks):
-                found.add(job_id)
-    return found
-
-
-# The write buffer: finished jobs that are not in the file yet, as one list per log entry.
-#
-# Adding a list takes constant time. The index by job id is built lazily, on lookup.
-class Buffer:
-    """Finished jobs that wait to be written. One thread adds and queries. Another thread may read
-    `lots` once adding has stopped."""
-
-    def __init__(self, lots: list[tuple[int, Sequence[Finished]]] | None = None) -> None:
-        self.lots = [] if lots is None else lots
-        self.rows = sum(len(finished) for _, finished in self.lots)
-        self._by_id: dict[int, tuple[int, Finished]] = {}  # covers the first `_indexed` lists
-        self._indexed = 0
-
-    def add(self, index: int, finished: Sequence[Finished]) -> None:
-        self.lots.append((index, finished))
-        self.rows += len(finished)
-
-    def then(self, later: Buffer) -> Buffer:
-        """Returns a new buffer with this buffer's rows followed by those of `later`."""
-        return Buffer(self.lots + later.lots)
-
-    def find(self, job_id: int) -> FinishedJob | None:
-        found = self._all().get(job_id)
-        return None if found is None else record_of(found[1], found[0])
-
-    def newest(self, query: Query, before_id: int) -> Iterator[FinishedJob]:
-        """Yields matching rows with ids below `before_id`, newest first."""
-        by_id = self._all()
-        for job_id in sorted((job_id for job_id in by_id if job_id < before_id), reverse=True):
-            index, finished = by_id[job_id]
-            state, spec = finished.job.state, finished.job.kind.spec
-            if query.accepts(STATUS[state], spec.queue, spec.name, spec.tags, finished.notes):
-                yield record_of(finished, index)
-
-    def runs(
-        self, schedule_id: str, nominal_ms: int | None, before_id: int
-    ) -> Iterator[FinishedJob]:
-        """Yields a schedule's jobs with ids below `before_id`."""
-        for job_id, (index, finished) in self._all().items():
-            extra = finished.job.extra
-            if (
-                extra is not None
-                and "" != extra.schedule_id == schedule_id
-                and job_id < before_id
-                and nominal_ms in (None, extra.nominal_ms)
-            ):
-                yield record_of(finished, index)
-
-    def _all(self) -> dict[int, tuple[int, Finished]]:
-        by_id = self._by_id
-        for index, lot in self.lots[self._indexed :]:
-            for finished in lot:
-                job_id = finished.job.id
-                other = by_id.get(job_id)
-                if other is None or other[0] <= index:
-                    by_id[job_id] = (index, finished)
-        self._indexed = len(self.lots)
-        return by_id
+IDS_PER_LOOKUP = 50  # Ids that are looked up before other searches get a turn.
 
 
 class History:
@@ -571,3 +485,89 @@ def _settle(
 
     with contextlib.suppress(RuntimeError):  # the loop is closed, so no caller is waiting
         loop.call_soon_threadsafe(settle)
+
+
+class PastIds:
+    """Checks in bulk which job ids the history file still holds. Use it from the event loop."""
+
+    def __init__(self, readers: Readers) -> None:
+        self._readers = readers
+
+    async def known(self, job_ids: Sequence[int]) -> set[int]:
+        """Returns the ids that are in the file. Raises HistoryError."""
+        found = set[int]()
+        for start in range(0, len(job_ids), IDS_PER_LOOKUP):
+            some = job_ids[start : start + IDS_PER_LOOKUP]
+            found |= await self._readers.search(functools.partial(_known, job_ids=some))
+        return found
+
+
+def _known(store: Store, job_ids: Sequence[int]) -> set[int]:
+    found = set[int]()
+    sql = "SELECT id FROM chunk WHERE band = ? AND first_id <= ? AND last_id >= ?"
+    with store.moment():
+        for job_id in job_ids:
+            chunks = store.db.execute(sql, (job_id >> BAND_BITS, job_id, job_id)).fetchall()
+            if any(store.chunk(chunk_id).find(job_id) is not None for (chunk_id,) in chunks):
+                found.add(job_id)
+    return found
+
+
+class Buffer:
+    """The write buffer: finished jobs that are not in the file yet, as one list per log entry.
+
+    Adding a list takes constant time, because the index by job id is built lazily on lookup. One
+    thread adds and queries. Another thread may read `lots` once adding has stopped.
+    """
+
+    def __init__(self, lots: list[tuple[int, Sequence[Finished]]] | None = None) -> None:
+        self.lots = [] if lots is None else lots
+        self.rows = sum(len(finished) for _, finished in self.lots)
+        self._by_id: dict[int, tuple[int, Finished]] = {}  # covers the first `_indexed` lists
+        self._indexed = 0
+
+    def add(self, index: int, finished: Sequence[Finished]) -> None:
+        self.lots.append((index, finished))
+        self.rows += len(finished)
+
+    def then(self, later: Buffer) -> Buffer:
+        """Returns a new buffer with this buffer's rows followed by those of `later`."""
+        return Buffer(self.lots + later.lots)
+
+    def find(self, job_id: int) -> FinishedJob | None:
+        found = self._all().get(job_id)
+        return None if found is None else record_of(found[1], found[0])
+
+    def newest(self, query: Query, before_id: int) -> Iterator[FinishedJob]:
+        """Yields matching rows with ids below `before_id`, newest first."""
+        by_id = self._all()
+        for job_id in sorted((job_id for job_id in by_id if job_id < before_id), reverse=True):
+            index, finished = by_id[job_id]
+            state, spec = finished.job.state, finished.job.kind.spec
+            if query.accepts(STATUS[state], spec.queue, spec.name, spec.tags, finished.notes):
+                yield record_of(finished, index)
+
+    def runs(
+        self, schedule_id: str, nominal_ms: int | None, before_id: int
+    ) -> Iterator[FinishedJob]:
+        """Yields a schedule's jobs with ids below `before_id`."""
+        for job_id, (index, finished) in self._all().items():
+            extra = finished.job.extra
+            if (
+                extra is not None
+                and "" != extra.schedule_id == schedule_id
+                and job_id < before_id
+                and nominal_ms in (None, extra.nominal_ms)
+            ):
+                yield record_of(finished, index)
+
+    def _all(self) -> dict[int, tuple[int, Finished]]:
+        by_id = self._by_id
+        for index, lot in self.lots[self._indexed :]:
+            for finished in lot:
+                job_id = finished.job.id
+                other = by_id.get(job_id)
+                if other is None or other[0] <= index:
+                    by_id[job_id] = (index, finished)
+        self._indexed = len(self.lots)
+        return by_id

@@ -28,15 +28,6 @@ from quorate.wire.parsing.text_encodings import decode_text
 from .addresses import SettingsError
 from .masking import HIDDEN
 
-# Maps a name's suffix to its parser and to the size of its unit, in seconds or bytes.
-_UNITS: dict[str, tuple[Callable[[str], float], float]] = {
-    "seconds": (parse_duration, 1.0),
-    "ms": (parse_duration, 0.001),
-    "days": (parse_duration, 86_400.0),
-    "bytes": (parse_size, 1.0),
-    "mb": (parse_size, 1024.0**2),
-}
-
 ENVIRONMENT_PREFIX = "QUORATE_"
 CONFIG_VARIABLE = "QUORATE_CONFIG"
 # Variables of the CLI and workers that would otherwise look like misspelled node settings.
@@ -54,17 +45,14 @@ _WORDS = {
 _UNFILLED = re.compile(r"\$[\w{(]|%\w+%")
 
 
-# Converts values such as `5min` or `2GiB` to the unit at the end of a setting's name.
-def in_unit_of(key: str, text: str) -> str | float | int:
-    """Convert text with a unit to a number; return other text unchanged. Raises ValueError."""
-    unit = _UNITS.get(key.rpartition("_")[2])
-    if unit is None or not text[-1:].isalpha() or text.lower().endswith(("nan", "inf", "infinity")):
-        return text
-    read, one = unit
-    if read is parse_size:  # Round up, so that a small size does not become 0 MiB.
-        return math.ceil(read(text) / one)
-    number = round(read(text) / one, 6)  # Remove floating-point error, so that 75ms gives 75.
-    return int(number) if number.is_integer() else number
+# Maps a name's suffix to its parser and to the size of its unit, in seconds or bytes.
+_UNITS: dict[str, tuple[Callable[[str], float], float]] = {
+    "seconds": (parse_duration, 1.0),
+    "ms": (parse_duration, 0.001),
+    "days": (parse_duration, 86_400.0),
+    "bytes": (parse_size, 1.0),
+    "mb": (parse_size, 1024.0**2),
+}
 
 
 class Layers:
@@ -271,3 +259,16 @@ def _metavar(key: str, base: Any) -> str:
     if key.endswith("_seconds"):
         return "SECONDS"
     return {int: "N", float: "N", Path: "PATH"}.get(base, "TEXT")
+
+
+def in_unit_of(key: str, text: str) -> str | float | int:
+    """Convert text such as `5min` or `2GiB` to the unit at the end of the setting's name. Return
+    other text unchanged. Raises ValueError."""
+    unit = _UNITS.get(key.rpartition("_")[2])
+    if unit is None or not text[-1:].isalpha() or text.lower().endswith(("nan", "inf", "infinity")):
+        return text
+    read, one = unit
+    if read is parse_size:  # Round up, so that a small size does not become 0 MiB.
+        return math.ceil(read(text) / one)
+    number = round(read(text) / one, 6)  # Remove floating-point error, so that 75ms gives 75.
+    return int(number) if number.is_integer() else number

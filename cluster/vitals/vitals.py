@@ -1,4 +1,5 @@
-"""The `Vitals` class, which combines a node's health monitors and exports their metrics."""
+"""The `Vitals` class, which combines a node's health monitors and exports their metrics. `Level`
+tracks one limited resource, and `RecentLines` keeps the latest log lines for diagnostics."""
 
 from __future__ import annotations
 
@@ -14,13 +15,6 @@ from .loopwatch import LoopWatch
 
 log = logging.getLogger("quorate.vitals")
 
-WARN_SHARE = 0.8
-REFUSE_SHARE = 0.9
-BACK_SHARE = 0.05  # Hysteresis: a condition clears only this far below its threshold.
-
-LINES_MAX = 1_000
-LINE_CHARACTERS_MAX = 2_000  # Longer lines lose their middle, as a traceback ends with the error.
-
 LOGGERS = "quorate"
 ENOUGH_LEFT_SHARE = 0.8
 LAST_SHARE = 0.97  # Above this share of the memory limit, all new work is refused.
@@ -32,91 +26,12 @@ LOOK_SHARE = 0.01  # Memory is measured at once after admitting this share of th
 LOOK_FACTOR = 50  # Walking the heap may take at most 1/50 of the time.
 
 
-# Tracks the use of a limited resource against a warning threshold and a refusal threshold.
-class Level:
-    """Tracks one resource, such as memory, and logs once when its use crosses a threshold.
+WARN_SHARE = 0.8
+REFUSE_SHARE = 0.9
+HYSTERESIS_SHARE = 0.05  # Hysteresis: a condition clears only this far below its threshold.
 
-    A `limit` of 0 means unlimited. Messages show amounts divided by `divisor`.
-    """
-
-    def __init__(self, what: str, divisor: int, limit: int, advice: str) -> None:
-        self.limit = limit
-        self.used = 0
-        self.is_warned = False
-        self.is_out = False
-        self._what = what
-        self._divisor = divisor
-        self._advice = advice
-
-    def note(self, used: int) -> None:
-        """Record the current use, and update `is_warned` and `is_out`."""
-        self.used = used
-        if not self.limit:
-            return
-        share = self.share
-        if share >= WARN_SHARE and not self.is_warned:
-            self.is_warned = True
-            log.warning("%s: %s", self.sentence(), self._advice)
-        elif share < WARN_SHARE - BACK_SHARE and self.is_warned:
-            self.is_warned = False
-            log.info("usage is back to normal: %s", self.sentence())
-        if share >= REFUSE_SHARE and not self.is_out:
-            self.is_out = True
-            log.error("%s: new work is refused", self.sentence())
-        elif share < REFUSE_SHARE - BACK_SHARE:
-            self.is_out = False
-
-    @property
-    def share(self) -> float:
-        """The fraction of the limit that is in use, or 0.0 without a limit."""
-        return self.used / self.limit if self.limit else 0.0
-
-    def sentence(self) -> str:
-        """Describe the current use and the limit in one sentence."""
-        used, limit = self.used // self._divisor, self.limit // self._divisor
-        return f"{used:,} of {limit:,} {self._what} are in use"
-
-
-# Keeps the node's most recent log lines in memory, for diagnostics.
-class RecentLines(logging.Handler):
-    """A logging handler that keeps formatted lines in a ring buffer.
-
-    Python prints warnings to stderr only if no handler is installed. This handler therefore
-    forwards them to `logging.lastResort` when the program has not configured logging.
-    """
-
-    def __init__(self, lines_max: int = LINES_MAX) -> None:
-        super().__init__()
-        self.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s %(message)s"))
-        self._lines: deque[str] = deque(maxlen=lines_max)
-
-    def emit(self, record: logging.LogRecord) -> None:
-        try:
-            line = self.format(record)
-        except Exception:  # As in all logging handlers, a bad log call must not raise.
-            self.handleError(record)
-            return
-        if len(line) > LINE_CHARACTERS_MAX:
-            half = LINE_CHARACTERS_MAX // 2
-            line = f"{line[:half]} ... {line[-half:]}"
-        self._lines.append(line)
-        last = logging.lastResort
-        if last is not None and record.levelno >= last.level and self._is_alone(record.name):
-            last.handle(record)
-
-    def _is_alone(self, name: str) -> bool:
-        """Return whether the logger has only `RecentLines` handlers and this one is the first, so
-        that several nodes in one process print a warning only once."""
-        logger: logging.Logger | None = logging.getLogger(name)
-        found: list[logging.Handler] = []
-        while logger is not None:
-            found += logger.handlers
-            logger = logger.parent if logger.propagate else None
-        return found[:1] == [self] and all(isinstance(one, RecentLines) for one in found)
-
-    def lines(self) -> list[str]:
-        """Return the buffered lines, oldest first."""
-        return list(self._lines)
+RECENT_LINES_MAX = 1_000
+LINE_CHARACTERS_MAX = 2_000  # Longer lines lose their middle, as a traceback ends with the error.
 
 
 class Vitals:
@@ -248,3 +163,89 @@ class Vitals:
             "loop_stalls": self.loop.stalls_total,
             "loop_longest_stall_seconds": round(self.loop.longest_s, 3),
         }
+
+
+class Level:
+    """Tracks a limited resource, such as memory, against a warning threshold and a refusal
+    threshold, and logs once when its use crosses one.
+
+    A `limit` of 0 means unlimited. Messages show amounts divided by `divisor`.
+    """
+
+    def __init__(self, what: str, divisor: int, limit: int, advice: str) -> None:
+        self.limit = limit
+        self.used = 0
+        self.is_warned = False
+        self.is_out = False
+        self._what = what
+        self._divisor = divisor
+        self._advice = advice
+
+    def note(self, used: int) -> None:
+        """Record the current use, and update `is_warned` and `is_out`."""
+        self.used = used
+        if not self.limit:
+            return
+        share = self.share
+        if share >= WARN_SHARE and not self.is_warned:
+            self.is_warned = True
+            log.warning("%s: %s", self.sentence(), self._advice)
+        elif share < WARN_SHARE - HYSTERESIS_SHARE and self.is_warned:
+            self.is_warned = False
+            log.info("usage is back to normal: %s", self.sentence())
+        if share >= REFUSE_SHARE and not self.is_out:
+            self.is_out = True
+            log.error("%s: new work is refused", self.sentence())
+        elif share < REFUSE_SHARE - HYSTERESIS_SHARE:
+            self.is_out = False
+
+    @property
+    def share(self) -> float:
+        """The fraction of the limit that is in use, or 0.0 without a limit."""
+        return self.used / self.limit if self.limit else 0.0
+
+    def sentence(self) -> str:
+        """Describe the current use and the limit in one sentence."""
+        used, limit = self.used // self._divisor, self.limit // self._divisor
+        return f"{used:,} of {limit:,} {self._what} are in use"
+
+
+class RecentLines(logging.Handler):
+    """A logging handler that keeps the node's most recent lines in a ring buffer, for diagnostics.
+
+    Python prints warnings to stderr only if no handler is installed. This handler therefore
+    forwards them to `logging.lastResort` when the program has not configured logging.
+    """
+
+    def __init__(self, lines_max: int = RECENT_LINES_MAX) -> None:
+        super().__init__()
+        self.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s %(message)s"))
+        self._lines: deque[str] = deque(maxlen=lines_max)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            line = self.format(record)
+        except Exception:  # As in all logging handlers, a bad log call must not raise.
+            self.handleError(record)
+            return
+        if len(line) > LINE_CHARACTERS_MAX:
+            half = LINE_CHARACTERS_MAX // 2
+            line = f"{line[:half]} ... {line[-half:]}"
+        self._lines.append(line)
+        last = logging.lastResort
+        if last is not None and record.levelno >= last.level and self._is_alone(record.name):
+            last.handle(record)
+
+    def _is_alone(self, name: str) -> bool:
+        """Return whether the logger has only `RecentLines` handlers and this one is the first, so
+        that several nodes in one process print a warning only once."""
+        logger: logging.Logger | None = logging.getLogger(name)
+        found: list[logging.Handler] = []
+        while logger is not None:
+            found += logger.handlers
+            logger = logger.parent if logger.propagate else None
+        return found[:1] == [self] and all(isinstance(one, RecentLines) for one in found)
+
+    def lines(self) -> list[str]:
+        """Return the buffered lines, oldest first."""
+        return list(self._lines)

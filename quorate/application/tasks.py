@@ -1,4 +1,5 @@
-"""`Task`, which wraps a function and submits jobs for it.
+"""`Task`, which wraps a function and submits jobs for it, and the detection of submissions that are
+never awaited.
 
 The function itself is unchanged, so a unit test can call the task directly.
 """
@@ -52,9 +53,9 @@ INTERRUPTIONS = frozenset({"timeout", "crash", "shutdown"})
 NO_TIMEOUT_SECONDS = 10 * 31_536_000.0  # A job with this timeout leaves the limit to its worker.
 
 
-# Logs an error when a call such as `task.submit()` is never awaited.
 class _Call(Coroutine[Any, Any, T]):
-    """A coroutine that remembers the file and line that created it."""
+    """A coroutine that logs an error, with the file and line that created it, if it is never
+    awaited."""
 
     __slots__ = ("_file", "_inner", "_is_begun", "_line", "_what")
 

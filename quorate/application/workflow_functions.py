@@ -49,9 +49,9 @@ On = Literal["success", "failure", "ended"]
 Plain = str | int | float | bool | None
 
 
-# The edges of a workflow's DAG: the dependencies of a step and their conditions.
 class Edge(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A dependency on a step, with the outcome or condition that satisfies it."""
+    """An edge of a workflow's DAG: a dependency on a step, with the outcome or condition that
+    satisfies it."""
 
     step: str
     on: On = "success"

@@ -25,41 +25,8 @@ if TYPE_CHECKING:
 
 Task = asyncio.Task[Any]
 
+
 SHORT_TIMER_SECONDS = 1.0  # A test waits in real time for a timer that ends within this time.
-
-
-class Timer(NamedTuple):
-    """An asyncio timer, such as `asyncio.timeout`, that prevents a waiting function from being
-    suspended. `place` is the source line that waits under it."""
-
-    seconds: float
-    place: str
-
-
-def first_timer(tasks: Iterable[asyncio.Task[Any]]) -> Timer:
-    """Returns the timer of these tasks that ends first. An unknown end counts as infinity."""
-    now = asyncio.get_running_loop().time()
-    found = Timer(math.inf, "")
-    for task in tasks:
-        for step in idle.steps_of(task):
-            if step is None:
-                continue
-            timers = [held for held in idle.variables_of(step) if idle.has_timer(held)]
-            if timers:
-                found = min(found, Timer(min(map(_when, timers)) - now, _place(step)))
-    return found
-
-
-def _when(held: Any) -> float:
-    owner = getattr(held, "__self__", held)
-    when = getattr(owner, "when", None)
-    return float(when()) if callable(when) else math.inf
-
-
-def _place(step: Any) -> str:
-    frame = getattr(step, "cr_frame", None) or getattr(step, "ag_frame", None) or step.gi_frame
-    code = frame.f_code
-    return f"{Path(code.co_filename).name}:{frame.f_lineno} in {code.co_name}"
 
 
 class NotDurable(AssertionError):
@@ -258,3 +225,37 @@ class ContextStub(Context):
     def request_shutdown(self) -> None:
         """Simulates that the job's worker is shutting down."""
         self.recorder.shutdown_requested = True
+
+
+class Timer(NamedTuple):
+    """An asyncio timer, such as `asyncio.timeout`, that prevents a waiting function from being
+    suspended. `place` is the source line that waits under it."""
+
+    seconds: float
+    place: str
+
+
+def first_timer(tasks: Iterable[asyncio.Task[Any]]) -> Timer:
+    """Returns the timer of these tasks that ends first. An unknown end counts as infinity."""
+    now = asyncio.get_running_loop().time()
+    found = Timer(math.inf, "")
+    for task in tasks:
+        for step in idle.steps_of(task):
+            if step is None:
+                continue
+            timers = [held for held in idle.variables_of(step) if idle.has_timer(held)]
+            if timers:
+                found = min(found, Timer(min(map(_when, timers)) - now, _place(step)))
+    return found
+
+
+def _when(held: Any) -> float:
+    owner = getattr(held, "__self__", held)
+    when = getattr(owner, "when", None)
+    return float(when()) if callable(when) else math.inf
+
+
+def _place(step: Any) -> str:
+    frame = getattr(step, "cr_frame", None) or getattr(step, "ag_frame", None) or step.gi_frame
+    code = frame.f_code
+    return f"{Path(code.co_filename).name}:{frame.f_lineno} in {code.co_name}"

@@ -1,6 +1,7 @@
 """Writes large outputs to the external store, and reads them into payloads that refer to them.
 
-All store access runs outside the event loop.
+All store access runs outside the event loop. While the store is unavailable, `StoreOutage` makes
+jobs wait instead of fail.
 """
 
 from __future__ import annotations
@@ -27,12 +28,6 @@ from .secrets import SecretReader
 
 T = TypeVar("T")
 
-
-NO_ANSWER = "the store of large outputs gives no answer"
-LOOK_SECONDS = 1.0
-HOLD_SECONDS = 60.0  # how long a finished job keeps its output and slot
-AGAIN_SECONDS = 10.0  # the delay of a deferred job
-
 logger = logging.getLogger("quorate.worker")
 
 MARKS = (SECRET_MARK, MARK, ORIGIN_MARK)  # markers that a worker resolves before a job runs
@@ -42,67 +37,10 @@ OUTPUT_BYTES_MAX = 4 << 20  # without a store; the cluster's limit is usually lo
 ANSWER_SECONDS = 10.0  # how long a starting worker waits for the store
 
 
-# Coordinates the jobs of a worker during an outage of the store for large outputs.
-#
-# One job probes the store while the others wait. Each probe costs seconds of retries in the store's
-# library, and a new connection costs half a second of CPU time.
-class StoreOutage:
-    """One worker's circuit breaker for the store. `is_on` is true during an outage."""
-
-    def __init__(self) -> None:
-        self.is_on = False
-        self._asking = asyncio.Lock()
-
-    async def read(self, work: Callable[[], T]) -> T:
-        """Runs a read. Raises RetryLater during an outage, because the job has not started yet."""
-        if self.is_on and self._asking.locked():
-            raise RetryLater(AGAIN_SECONDS, NO_ANSWER)
-        try:
-            async with self._asking if self.is_on else nullcontext():
-                return await self._ask(work)
-        except Unavailable as error:
-            raise RetryLater(AGAIN_SECONDS, error.message) from None
-
-    async def write(self, work: Callable[[], T]) -> T:
-        """Runs a write. The job's work is done, so it waits out an outage as long as it can, and
-        only then raises RetryLater."""
-        last = NO_ANSWER
-        if not self.is_on:
-            try:
-                return await self._ask(work)
-            except Unavailable as error:
-                last = error.message
-        try:
-            async with asyncio.timeout(_wait_limit_seconds()), self._asking:
-                while self.is_on:
-                    await asyncio.sleep(LOOK_SECONDS)
-                    with suppress(Unavailable):
-                        return await self._ask(work)
-        except TimeoutError:
-            raise RetryLater(AGAIN_SECONDS, last) from None
-        return await self.write(work)
-
-    async def _ask(self, work: Callable[[], T]) -> T:
-        try:
-            found = await run_apart(work)
-        except Unavailable as error:
-            if not self.is_on:
-                logger.warning("%s; jobs that need it wait", error.message)
-            self.is_on = True
-            raise
-        if self.is_on:
-            logger.info("the store of large outputs answers again")
-        self.is_on = False
-        return found
-
-
-def _wait_limit_seconds() -> float:
-    """Returns how long to wait for the store, which ends shortly before the current job's
-    timeout."""
-    get_context = CURRENT.get(None)
-    stop_at = get_context().stop_at if get_context is not None else 0.0
-    left = stop_at - time.monotonic() - LOOK_SECONDS if stop_at else HOLD_SECONDS
-    return min(left, HOLD_SECONDS)
+NO_ANSWER = "the store of large outputs gives no answer"
+LOOK_SECONDS = 1.0
+HOLD_SECONDS = 60.0  # how long a finished job keeps its output and slot
+AGAIN_SECONDS = 10.0  # the delay of a deferred job
 
 
 class OutputStore:
@@ -193,3 +131,66 @@ def bounded(output: bytes) -> bytes:
 def _too_large(output: bytes, bytes_max: int, advice: str = "") -> PayloadInvalid:
     told = f"the result has {len(output)} bytes of JSON; at most {bytes_max} are kept"
     return PayloadInvalid(told + advice)
+
+
+class StoreOutage:
+    """One worker's circuit breaker for the store. `is_on` is true during an outage.
+
+    One job probes the store while the others wait. Each probe costs seconds of retries in the
+    store's library, and a new connection costs half a second of CPU time.
+    """
+
+    def __init__(self) -> None:
+        self.is_on = False
+        self._asking = asyncio.Lock()
+
+    async def read(self, work: Callable[[], T]) -> T:
+        """Runs a read. Raises RetryLater during an outage, because the job has not started yet."""
+        if self.is_on and self._asking.locked():
+            raise RetryLater(AGAIN_SECONDS, NO_ANSWER)
+        try:
+            async with self._asking if self.is_on else nullcontext():
+                return await self._ask(work)
+        except Unavailable as error:
+            raise RetryLater(AGAIN_SECONDS, error.message) from None
+
+    async def write(self, work: Callable[[], T]) -> T:
+        """Runs a write. The job's work is done, so it waits out an outage as long as it can, and
+        only then raises RetryLater."""
+        last = NO_ANSWER
+        if not self.is_on:
+            try:
+                return await self._ask(work)
+            except Unavailable as error:
+                last = error.message
+        try:
+            async with asyncio.timeout(_wait_limit_seconds()), self._asking:
+                while self.is_on:
+                    await asyncio.sleep(LOOK_SECONDS)
+                    with suppress(Unavailable):
+                        return await self._ask(work)
+        except TimeoutError:
+            raise RetryLater(AGAIN_SECONDS, last) from None
+        return await self.write(work)
+
+    async def _ask(self, work: Callable[[], T]) -> T:
+        try:
+            found = await run_apart(work)
+        except Unavailable as error:
+            if not self.is_on:
+                logger.warning("%s; jobs that need it wait", error.message)
+            self.is_on = True
+            raise
+        if self.is_on:
+            logger.info("the store of large outputs answers again")
+        self.is_on = False
+        return found
+
+
+def _wait_limit_seconds() -> float:
+    """Returns how long to wait for the store, which ends shortly before the current job's
+    timeout."""
+    get_context = CURRENT.get(None)
+    stop_at = get_context().stop_at if get_context is not None else 0.0
+    left = stop_at - time.monotonic() - LOOK_SECONDS if stop_at else HOLD_SECONDS
+    return min(left, HOLD_SECONDS)

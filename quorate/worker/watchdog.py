@@ -22,8 +22,6 @@ from ..application.context import CURRENT
 from .running_attempt import Running
 from .watchdog_process import CALL, CALLS_MAX, LOOKS_PER_TTL, NAME_BYTES, TTL_SECONDS
 
-NO_CALL = bytes(CALL.size)
-
 logger = logging.getLogger("quorate.worker")
 
 PROGRAM = Path(__file__).with_name("watchdog_process.py")
@@ -32,46 +30,7 @@ KEYS_AT_ONCE = 100  # A pipe write of at most 4,096 bytes is atomic.
 RENEWALS_MAX = 5  # In an embedded Python, `sys.executable` may be a program that exits at once.
 
 
-# Records in shared memory which job each thread runs, so that the watchdog can read it.
-#
-# One call into C can hold the GIL forever, and then this process cannot report the guilty job.
-class ThreadCalls:
-    """A shared table with one row for each thread. It needs `memfd_create`, which only Linux
-    has."""
-
-    def __init__(self) -> None:
-        self.descriptor = -1  # for the watchdog
-        self._rows = count()
-        self._own = threading.local()
-        self._memory: mmap.mmap | None = None
-        if hasattr(os, "memfd_create"):
-            self.descriptor = os.memfd_create("quorate-calls")
-            os.truncate(self.descriptor, CALL.size * CALLS_MAX)
-            self._memory = mmap.mmap(self.descriptor, 0)
-
-    def run(self, function: Callable[[], Any]) -> Any:
-        """Calls the current job's function, and records the job in the thread's row meanwhile."""
-        own, memory = self._own, self._memory
-        try:
-            row, thread_id = own.place
-        except AttributeError:
-            row, thread_id = own.place = next(self._rows), threading.get_native_id()
-        if memory is None or row >= CALLS_MAX:
-            return function()
-        # Most jobs never need their Context, so it is not created just for this.
-        get_context, at = CURRENT.get(), row * CALL.size
-        job = getattr(get_context, "__self__", None)
-        if isinstance(job, Running):
-            name = job.kind.name
-        else:
-            job = get_context()
-            name = job.name
-        fields = (thread_id, *job.key, job.failures, job.stop_at, name.encode()[:NAME_BYTES])
-        memory[at : at + CALL.size] = CALL.pack(*fields)
-        try:
-            return function()
-        finally:
-            memory[at : at + CALL.size] = NO_CALL
+NO_CALL = bytes(CALL.size)
 
 
 class Watchdog:
@@ -218,3 +177,45 @@ class Watchdog:
         if process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 await asyncio.to_thread(process.wait, END_SECONDS)
+
+
+class ThreadCalls:
+    """Records in shared memory which job each thread runs, so that the watchdog can read it.
+
+    One call into C can hold the GIL forever, and then this process cannot report the guilty job.
+    The table has one row per thread. It needs `memfd_create`, which only Linux has.
+    """
+
+    def __init__(self) -> None:
+        self.descriptor = -1  # for the watchdog
+        self._rows = count()
+        self._own = threading.local()
+        self._memory: mmap.mmap | None = None
+        if hasattr(os, "memfd_create"):
+            self.descriptor = os.memfd_create("quorate-calls")
+            os.truncate(self.descriptor, CALL.size * CALLS_MAX)
+            self._memory = mmap.mmap(self.descriptor, 0)
+
+    def run(self, function: Callable[[], Any]) -> Any:
+        """Calls the current job's function, and records the job in the thread's row meanwhile."""
+        own, memory = self._own, self._memory
+        try:
+            row, thread_id = own.place
+        except AttributeError:
+            row, thread_id = own.place = next(self._rows), threading.get_native_id()
+        if memory is None or row >= CALLS_MAX:
+            return function()
+        # Most jobs never need their Context, so it is not created just for this.
+        get_context, at = CURRENT.get(), row * CALL.size
+        job = getattr(get_context, "__self__", None)
+        if isinstance(job, Running):
+            name = job.kind.name
+        else:
+            job = get_context()
+            name = job.name
+        fields = (thread_id, *job.key, job.failures, job.stop_at, name.encode()[:NAME_BYTES])
+        memory[at : at + CALL.size] = CALL.pack(*fields)
+        try:
+            return function()
+        finally:
+            memory[at : at + CALL.size] = NO_CALL

@@ -247,7 +247,7 @@ async def test_only_the_task_that_blocks_the_loop_is_named(
 ) -> None:
     """It has ended when the loop turns again, while its neighbours still run."""
     monkeypatch.setattr("quorate.worker.runner.BLOCKED_SECONDS", 0.1)
-    monkeypatch.setattr("quorate.worker.runner.RING_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.worker.runner.ALARM_SECONDS", 0.05)
     blocked = asyncio.Event()
 
     @app.task()

@@ -54,11 +54,13 @@ WORKER = WorkerSpec("notifications", SLOTS, (QUEUE,), (NOTIFY,), protocol="poll"
 log = logging.getLogger("quorate.alerts")
 
 
-# Sends notifications through one FIFO queue (lane) per channel. A slow server therefore delays no
-# other channel, and each channel's messages arrive in order.
 class Lanes:
-    """The send queues of all channels. `deliver` sends one message and returns its error, if any.
-    `put_off` defers unsent messages, after such an error or because their lane is full."""
+    """One FIFO send queue (lane) per channel, so that a slow server delays no other channel and
+    each channel's messages arrive in order.
+
+    `deliver` sends one message and returns its error, if any. `put_off` defers unsent messages,
+    after such an error or because their lane is full.
+    """
 
     def __init__(self, deliver: Deliver, put_off: PutOff) -> None:
         self._deliver = deliver

@@ -47,8 +47,6 @@ OF_TENANT_MAX = 100  # Open incidents per tenant.
 FULL_FOR_ALL, FULL_FOR_TENANT = 500, 800
 
 
-# Finds the subjects that have reached the threshold of a wildcard alert. Each subject is measured
-# once, however many alerts watch it.
 class Ranking:
     """The measured value of each subject, sorted by value. Subjects without a value are omitted."""
 
@@ -68,7 +66,9 @@ class Ranking:
 
 
 class Rankings:
-    """Caches the rankings for one round of alert evaluation."""
+    """Finds the subjects that have reached the threshold of a wildcard alert. It caches the
+    rankings for one round of evaluation, so each subject is measured once however many alerts watch
+    it."""
 
     def __init__(self, measures: Measures, slices: Slices) -> None:
         self._measures = measures
@@ -91,10 +91,10 @@ class Rankings:
         return ranking.reached(alert.limit, alert.subject.removesuffix(EACH))
 
 
-# Sets a new due time for check-ins that could not report because the cluster was down.
 async def expect_unheard(raft: RaftState, proposer: Proposer, clock: Clock) -> None:
-    """Propose the next due time of each such check-in. Raises the same errors as
-    `Proposer.propose`, and the next call handles the remaining check-ins."""
+    """Propose a new due time for each check-in that could not report because the cluster was
+    down. Raises the same errors as `Proposer.propose`, and the next call handles the remaining
+    check-ins."""
     state, slices = raft.state, Slices(clock)
     now_ms, days = max(clock.now_ms(), state.now_ms), views.calendar_days(state)
     unheard = [row for row in checkins(state).rows() if row.unheard]

@@ -26,8 +26,6 @@ from cluster.machine.tables import Job
 from cluster.machine.time.wheel import OVERDUE_GRACE_MS
 from cluster.raft_state import RaftState
 
-SLOT_MS = 10
-
 log = logging.getLogger("quorate.detector")
 
 CHECK_S = 0.25
@@ -38,37 +36,7 @@ HELD_MAX_MS = 900_000  # An overdue attempt that keeps running is failed after t
 NAMED_MAX = 20  # The most lost workers or jobs that one round names in the log.
 
 
-# A timer wheel for workers' liveness checks, so that the leader need not scan all workers.
-#
-# Each session is in the slot for the time at which it would count as lost. A heartbeat does not
-# move the session. When the slot is due, a session that is still alive moves to a later slot. So a
-# session costs one check per timeout period, however often it sends heartbeats.
-class Watch:
-    """Sessions by the time of their next liveness check, in monotonic milliseconds."""
-
-    def __init__(self, now_ms: int) -> None:
-        self._next = now_ms // SLOT_MS
-        self._slots: dict[int, list[Session]] = {}
-
-    def look_at(self, session: Session, due_ms: int) -> None:
-        """Schedule a check at or just after `due_ms`, unless an earlier check is scheduled."""
-        slot = max(-(-due_ms // SLOT_MS), self._next)
-        if session.look_slot is not None and self._next <= session.look_slot <= slot:
-            return
-        session.look_slot = slot
-        self._slots.setdefault(slot, []).append(session)
-
-    def due(self, now_ms: int) -> list[Session]:
-        """Remove and return the sessions whose check is due."""
-        found = []
-        last = now_ms // SLOT_MS
-        while self._next <= last:
-            for session in self._slots.pop(self._next, ()):
-                if session.look_slot == self._next:  # Otherwise it has moved to an earlier slot.
-                    session.look_slot = None
-                    found.append(session)
-            self._next += 1
-        return found
+WHEEL_SLOT_MS = 10
 
 
 class Detector(Actor):
@@ -90,7 +58,7 @@ class Detector(Actor):
         self._clock = clock
         self._ttl_ms = ttl_ms
         self._round_ms = 0
-        self._watch = Watch(0)
+        self._watch = LivenessTimers(0)
         # The attempts to fail, each with the worker that must be notified afterwards.
         self._overdue: dict[tuple[int, int], int] = {}
         # Overdue attempts that may still be running: (since when, worker id).
@@ -102,7 +70,7 @@ class Detector(Actor):
 
     async def on_start(self) -> None:
         self._round_ms = self._clock.monotonic_ms()
-        self._watch = Watch(self._round_ms)
+        self._watch = LivenessTimers(self._round_ms)
         self._overdue.clear()
         self._held.clear()
         self._stopping.clear()
@@ -202,7 +170,7 @@ class Detector(Actor):
         if self._active:
             away = session.sink is None
             due_ms = session.gone_since_ms if away else session.seen_ms
-            self._watch.look_at(session, due_ms + (session.grace_ms if away else self._ttl_ms))
+            self._watch.schedule(session, due_ms + (session.grace_ms if away else self._ttl_ms))
 
     async def _check_sessions(self) -> None:
         await self._adopt_workers()
@@ -214,7 +182,7 @@ class Detector(Actor):
             if self._why_lost(session, now_ms):
                 lost.append(session)
                 # Check again in case the removal is not committed.
-                self._watch.look_at(session, now_ms + STALL_MS)
+                self._watch.schedule(session, now_ms + STALL_MS)
             else:
                 self._schedule_check(session)
         if len(lost) > NAMED_MAX:
@@ -337,3 +305,36 @@ class Detector(Actor):
             f"the worker reported no result within timeout_seconds={timeout_s:g} plus a "
             f"grace period of {OVERDUE_GRACE_MS} ms",
         )  # fmt: skip
+
+
+class LivenessTimers:
+    """A timer wheel for workers' liveness checks, so that the leader need not scan all workers.
+
+    Each session is in the slot for the monotonic time at which it would count as lost. A heartbeat
+    does not move the session. When the slot is due, a session that is still alive moves to a later
+    slot. So a session costs one check per timeout period, however often it sends heartbeats.
+    """
+
+    def __init__(self, now_ms: int) -> None:
+        self._next = now_ms // WHEEL_SLOT_MS
+        self._slots: dict[int, list[Session]] = {}
+
+    def schedule(self, session: Session, due_ms: int) -> None:
+        """Schedule a check at or just after `due_ms`, unless an earlier check is scheduled."""
+        slot = max(-(-due_ms // WHEEL_SLOT_MS), self._next)
+        if session.look_slot is not None and self._next <= session.look_slot <= slot:
+            return
+        session.look_slot = slot
+        self._slots.setdefault(slot, []).append(session)
+
+    def due(self, now_ms: int) -> list[Session]:
+        """Remove and return the sessions whose check is due."""
+        found = []
+        last = now_ms // WHEEL_SLOT_MS
+        while self._next <= last:
+            for session in self._slots.pop(self._next, ()):
+                if session.look_slot == self._next:  # Otherwise it has moved to an earlier slot.
+                    session.look_slot = None
+                    found.append(session)
+            self._next += 1
+        return found

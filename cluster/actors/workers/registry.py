@@ -1,7 +1,9 @@
 """The leader's registry of workers, which handles registration, results and credit.
 
 It turns workers' reports into commands. Retries are decided here, because the log carries only
-decisions. The registry knows nothing of sockets, and sends to each worker through a `Sink`.
+decisions. The registry knows nothing of sockets, and sends to each worker through a `Sink`. It also
+detects workers that are lost together (`Outages`), and deprioritises workers that keep failing
+(`Deprioritiser`).
 """
 
 from __future__ import annotations
@@ -38,11 +40,6 @@ from cluster.machine.results import Registered, Rejected, Result, Settled
 from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
 
-KNOWN_MAX = 1_000  # lost workers
-
-FAILURES = 5  # Consecutive retryable failures that deprioritise a worker.
-LAST_S = 30.0
-
 log = logging.getLogger("quorate.workers")
 
 Attempts = list[tuple[int, int]]
@@ -52,72 +49,10 @@ AT_ONCE = 2_000  # Attempts to process before yielding to the event loop.
 SEND_AWAY_S = 0.2  # How long to wait for a new leader, so that workers can be redirected to it.
 
 
-# Detects workers that were lost at the same time. A job can crash only its own worker, so such a
-# loss is not blamed on any job.
-class Outages:
-    def __init__(self, reconnect_grace_ms: int) -> None:
-        # A job that crashed one worker reaches the next only after the reconnect grace period.
-        self._together_ms = reconnect_grace_ms // 2
-        self._last_ms = -reconnect_grace_ms
-        self.jobs: dict[int, int] = {}  # The job count of each recently lost worker.
+LOST_WORKERS_REMEMBERED = 1_000
 
-    def takes(self, session: Session, sessions: Iterable[Session], jobs: int) -> bool:
-        """Record a lost worker that had `jobs` jobs, and return whether those jobs are blameless.
-        They are if other workers were lost at the same time, or if the guilty job was already
-        failed."""
-        self.jobs[session.worker_id] = jobs + session.has_culprit
-        if len(self.jobs) > KNOWN_MAX:
-            del self.jobs[next(iter(self.jobs))]
-        at_ms, last_ms = _went_ms(session), self._last_ms
-        self._last_ms = at_ms
-        return (
-            session.has_culprit
-            or abs(at_ms - last_ms) < self._together_ms
-            or any(
-                other.sink is None
-                and other is not session
-                and abs(other.gone_since_ms - at_ms) < self._together_ms
-                for other in sessions
-            )
-        )
-
-
-def _went_ms(session: Session) -> int:
-    return session.gone_since_ms if session.sink is None else session.seen_ms
-
-
-# Temporarily deprioritises workers that fail jobs or lag.
-#
-# A worker with a full disk fails its jobs at once, so it always has free slots and would attract
-# most new jobs. A deprioritised worker still gets jobs when all others are full. If the jobs are at
-# fault, all workers are deprioritised, which changes nothing.
-class Troubles:
-    def __init__(self, failures: dict[int, int], follow: Callable[[Session], None]) -> None:
-        """`failures` counts consecutive failures by worker id, and is reset elsewhere on a success.
-        `follow` is called with a session whose priority has changed."""
-        self._failures = failures
-        self._follow = follow
-
-    def failed(self, session: Session, errors: Sequence[AttemptError]) -> None:
-        count = sum(error.retryable and not error.postpones for error in errors)
-        if not count:
-            return
-        count += self._failures.get(session.worker_id, 0)
-        self._failures[session.worker_id] = count
-        if count >= FAILURES:
-            self.lags(session)
-
-    def lags(self, session: Session) -> None:
-        if session.is_last:
-            return
-        session.is_last = True
-        self._follow(session)
-        asyncio.get_running_loop().call_later(LAST_S, self._ends, session)
-
-    def _ends(self, session: Session) -> None:
-        session.is_last = False
-        self._failures.pop(session.worker_id, None)
-        self._follow(session)
+DEPRIORITISE_AFTER_FAILURES = 5  # Consecutive retryable failures.
+DEPRIORITISED_S = 30.0
 
 
 class WorkerRegistry:
@@ -145,7 +80,7 @@ class WorkerRegistry:
         self._clock = clock
         self._live = live
         self._grace_ms = reconnect_grace_ms
-        self._troubles = Troubles(self.completions.failures, self.follow_offer)
+        self._deprioritiser = Deprioritiser(self.completions.failures, self.follow_offer)
         self.outages = Outages(reconnect_grace_ms)
         self._verdicts = Verdicts(raft, self._now_ms, rng or random.Random())
         self._wake: Callable[[], None] = lambda: None
@@ -251,7 +186,9 @@ class WorkerRegistry:
         attempts, because they exist only in this leader's memory."""
         held, seen_ms = self.held(worker_id), self.last_seen_ms(worker_id) or self._now_ms()
         session, texts = self.sessions.get(worker_id), self._live.log_texts(held)
-        if session is not None and self.outages.takes(session, self.sessions.values(), len(held)):
+        if session is not None and self.outages.record_loss(
+            session, self.sessions.values(), len(held)
+        ):
             seen_ms = 0
         commands = self._verdicts.of_loss(worker_id, reason, held, texts, seen_ms)
         await asyncio.gather(*map(self._proposer.propose, commands))
@@ -282,7 +219,7 @@ class WorkerRegistry:
         session.seen_ms = session.gone_since_ms = self._clock.monotonic_ms()
         session.blocked = session.seen_ms, seconds
         self.capacity.dismiss(session)  # A blocked worker would not read new jobs.
-        self._troubles.lags(session)
+        self._deprioritiser.deprioritise(session)
         if session.sink is not None:
             session.sink.heard()
         return True
@@ -399,7 +336,7 @@ class WorkerRegistry:
         """Commit failures with their retry times. Return the ids of the jobs that were rejected."""
         refused: list[int] = []
         if (session := self.sessions.get(worker_id)) is not None:
-            self._troubles.failed(session, errors)
+            self._deprioritiser.failed(session, errors)
             # Only the watchdog can report for a blocked worker.
             session.has_culprit |= session.blocked_seconds > 0
         for command in self._verdicts.commands(worker_id, errors):
@@ -536,3 +473,74 @@ class WorkerRegistry:
             self.capacity.dismiss(session)
         else:
             self.capacity.admit(session, row.spec)
+
+
+class Outages:
+    """Detects workers that were lost at the same time. A job can crash only its own worker, so such
+    a loss is not blamed on any job."""
+
+    def __init__(self, reconnect_grace_ms: int) -> None:
+        # A job that crashed one worker reaches the next only after the reconnect grace period.
+        self._together_ms = reconnect_grace_ms // 2
+        self._last_ms = -reconnect_grace_ms
+        self.jobs: dict[int, int] = {}  # The job count of each recently lost worker.
+
+    def record_loss(self, session: Session, sessions: Iterable[Session], jobs: int) -> bool:
+        """Record a lost worker that had `jobs` jobs, and return whether those jobs are blameless.
+        They are if other workers were lost at the same time, or if the guilty job was already
+        failed."""
+        self.jobs[session.worker_id] = jobs + session.has_culprit
+        if len(self.jobs) > LOST_WORKERS_REMEMBERED:
+            del self.jobs[next(iter(self.jobs))]
+        at_ms, last_ms = _lost_at_ms(session), self._last_ms
+        self._last_ms = at_ms
+        return (
+            session.has_culprit
+            or abs(at_ms - last_ms) < self._together_ms
+            or any(
+                other.sink is None
+                and other is not session
+                and abs(other.gone_since_ms - at_ms) < self._together_ms
+                for other in sessions
+            )
+        )
+
+
+def _lost_at_ms(session: Session) -> int:
+    return session.gone_since_ms if session.sink is None else session.seen_ms
+
+
+class Deprioritiser:
+    """Temporarily deprioritises workers that fail jobs or lag.
+
+    A worker with a full disk fails its jobs at once, so it always has free slots and would attract
+    most new jobs. A deprioritised worker still gets jobs when all others are full. If the jobs are
+    at fault, all workers are deprioritised, which changes nothing.
+    """
+
+    def __init__(self, failures: dict[int, int], follow: Callable[[Session], None]) -> None:
+        """`failures` counts consecutive failures by worker id, and is reset elsewhere on a success.
+        `follow` is called with a session whose priority has changed."""
+        self._failures = failures
+        self._follow = follow
+
+    def failed(self, session: Session, errors: Sequence[AttemptError]) -> None:
+        count = sum(error.retryable and not error.postpones for error in errors)
+        if not count:
+            return
+        count += self._failures.get(session.worker_id, 0)
+        self._failures[session.worker_id] = count
+        if count >= DEPRIORITISE_AFTER_FAILURES:
+            self.deprioritise(session)
+
+    def deprioritise(self, session: Session) -> None:
+        if session.is_last:
+            return
+        session.is_last = True
+        self._follow(session)
+        asyncio.get_running_loop().call_later(DEPRIORITISED_S, self._restore, session)
+
+    def _restore(self, session: Session) -> None:
+        session.is_last = False
+        self._failures.pop(session.worker_id, None)
+        self._follow(session)

@@ -47,7 +47,7 @@ class Session:
         self.gone_since_ms = now_ms if sink is None else 0
         self.grace_ms = grace_ms
         self.look_slot: int | None = None  # see `Watch`
-        self.is_last = False  # Gets jobs only when other workers are full. See `Troubles`.
+        self.is_last = False  # Gets jobs only when other workers are full. See `Deprioritiser`.
         self.is_kept = False  # Reserved for a single job. See `Quarantine`.
         self.has_culprit = False  # The watchdog has identified the job that blocks this worker.
         self.polls = False  # Grants credit for one poll at a time.

@@ -1,7 +1,8 @@
 """Computes forecasts in a forked child process, which sees the state as it was at the fork.
 
 The event loop pays only for the fork. One child runs at a time: identical requests share its
-result, and other requests are rejected at once. The child is killed when no caller is waiting.
+result, and other requests are rejected at once. The child also filters the forecast to what the
+caller may see, and is killed when no caller is waiting.
 """
 
 from __future__ import annotations
@@ -42,9 +43,6 @@ if TYPE_CHECKING:
     from cluster.history.store import Store
     from cluster.raft_state import RaftState
 
-LISTED_MAX = 1_000  # queues, and runs of schedules and workflows
-ELSEWHERE = "too little is known of the jobs that it waits for"
-
 TIME_S = 20.0  # for one forecast; a million jobs take about two seconds
 MORE_BYTES_MAX = 512 << 20  # memory that the child may use beyond the node's
 KEPT_S = 30.0  # longest cache time; the history's totals lag as much
@@ -56,32 +54,8 @@ GOOD = b"+"
 REFUSALS = {"-": UnknownPoolError, "?": UnknownNameError}
 
 
-# Filters a forecast to what the caller may see, and truncates it.
-#
-# This runs in the child process, so the event loop never handles tens of thousands of queues.
-def seen(told: Told, viewer: Viewer) -> Told:
-    """Returns the queues and runs that the viewer may see, most urgent first, with their total
-    backlog."""
-    sees = viewer.sees
-    queues = [each for each in told.queues if sees is None or sees.have(each.queue)]
-    runs = [each for each in told.runs if sees is None or all(map(sees.have, each.queues))]
-    for run in runs:
-        # the texts would reveal hidden task names
-        if sees is not None and not all(map(sees.have, run.needs)):
-            run.unknown, run.few = [ELSEWHERE] if run.unknown else [], []
-    waits = [0] * max((len(each.waits) for each in queues), default=0)
-    for each in queues:
-        waits = [*map(add, waits, map(add, each.waits, each.delayed))]
-    queues = [each for each in queues if each.most]
-    queues.sort(key=_urgency)
-    runs.sort(key=lambda each: (each.in_time is not False, each.start_ms))
-    for each in queues[:LISTED_MAX]:
-        each.left, each.waits, each.delayed = each.waits[-1], [], []
-    return replace(told, queues=queues[:LISTED_MAX], runs=runs[:LISTED_MAX], waiting=waits)
-
-
-def _urgency(each: QueueTold) -> tuple[bool, int, int]:
-    return each.empty_ms is not None, -each.waits[-1], -each.waiting
+LISTED_MAX = 1_000  # The most queues, and the most runs, that a forecast lists.
+HIDDEN_UNCERTAINTY = "too little is known of the jobs that it waits for"
 
 
 class ForecastError(Exception):
@@ -263,3 +237,29 @@ def _read_answer(reader: int, child: int) -> bytes:
         told = answer.read()
     os.waitpid(child, 0)
     return told
+
+
+def seen(told: Told, viewer: Viewer) -> Told:
+    """Returns the queues and runs that the viewer may see, most urgent first and truncated, with
+    their total backlog. This runs in the child process, so the event loop never handles tens of
+    thousands of queues."""
+    sees = viewer.sees
+    queues = [each for each in told.queues if sees is None or sees.have(each.queue)]
+    runs = [each for each in told.runs if sees is None or all(map(sees.have, each.queues))]
+    for run in runs:
+        # the texts would reveal hidden task names
+        if sees is not None and not all(map(sees.have, run.needs)):
+            run.unknown, run.few = [HIDDEN_UNCERTAINTY] if run.unknown else [], []
+    waits = [0] * max((len(each.waits) for each in queues), default=0)
+    for each in queues:
+        waits = [*map(add, waits, map(add, each.waits, each.delayed))]
+    queues = [each for each in queues if each.most]
+    queues.sort(key=_urgency)
+    runs.sort(key=lambda each: (each.in_time is not False, each.start_ms))
+    for each in queues[:LISTED_MAX]:
+        each.left, each.waits, each.delayed = each.waits[-1], [], []
+    return replace(told, queues=queues[:LISTED_MAX], runs=runs[:LISTED_MAX], waiting=waits)
+
+
+def _urgency(each: QueueTold) -> tuple[bool, int, int]:
+    return each.empty_ms is not None, -each.waits[-1], -each.waiting

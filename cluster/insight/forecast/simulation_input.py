@@ -36,11 +36,9 @@ MOMENTS = 1_440  # time buckets over the horizon; jobs due in the same bucket ar
 PARTS = 4  # batches into which a step's arrivals are split, unless they come in a burst
 
 
-# Predicts the keys, locks and priorities of future jobs by sampling the jobs that exist now.
-#
-# The history's totals do not record these properties.
-class Mix:
-    """The distribution of job kinds in each queue and task."""
+class JobMix:
+    """The distribution of job kinds in each queue and task. Sampling it predicts the keys, locks
+    and priorities of future jobs, which the history's totals do not record."""
 
     def __init__(self) -> None:
         self._seen: defaultdict[Lane, Counter[int]] = defaultdict(Counter)
@@ -125,7 +123,7 @@ class _Reader:
         matters = bool(tables.limits.keys or tables.breakers.open or keyed.placed)
         self._keyed = keyed.jobs if matters else {}
         self._turns = tables.turns.by_job
-        self._mix = Mix()
+        self._mix = JobMix()
         self.lots: list[Lot] = []
         self.due: Counter[str] = Counter()
         self.later: dict[str, dict[float, int]] = {}

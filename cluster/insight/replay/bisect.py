@@ -30,7 +30,6 @@ TOP_SUBMITTERS = 3
 SUSPECTS = 10
 
 
-# Counts who submitted jobs to a queue or task in the last ten minutes of a replay.
 class Arrived(NamedTuple):
     """The number of jobs that one submitter sent for a task. `by` is a person, a schedule or the
     cluster, and is empty without access control."""
@@ -41,7 +40,7 @@ class Arrived(NamedTuple):
 
 
 class Arrivals:
-    """Counts submissions per minute during a replay."""
+    """Counts who submitted jobs to a queue or task in the last ten minutes of a replay."""
 
     def __init__(self, state: State, about: Thing) -> None:
         self._state = state

@@ -32,31 +32,13 @@ from cluster.machine.commands import Batch, decode_batch
 from cluster.machine.state import State
 from cluster.step_store import StepStore
 
-EVERY_S = 0.5
 Entry = tuple[int, int | None, bytes]
 
 T = TypeVar("T")
 IDENTITY_FILE = "identity.json"
 
 
-# Shows the progress of a replay on the terminal.
-def told(entries: Iterator[Entry]) -> Iterator[Entry]:
-    """Yields the entries unchanged. On a terminal, shows the current entry's index and time on a
-    status line, which is cleared at the end."""
-    if not sys.stderr.isatty():
-        yield from entries
-        return
-    width, next_s = 0, time.monotonic() + EVERY_S
-    try:
-        for entry in entries:
-            if time.monotonic() > next_s:
-                line = f"log entry {entry[0]:,}, of {utc(stamp_ms(entry[2]))}"
-                print(f"\r{line.ljust(width)}", end="", file=sys.stderr, flush=True)
-                width, next_s = len(line), time.monotonic() + EVERY_S
-            yield entry
-    finally:
-        if width:
-            print(f"\r{' ' * width}\r", end="", file=sys.stderr, flush=True)
+PROGRESS_INTERVAL_S = 0.5
 
 
 class Start(Struct, frozen=True):
@@ -99,7 +81,7 @@ def replay(
     Calls `look` before each entry. Raises BackupError if an entry is missing or, in strict mode, a
     digest differs."""
     last = start.index
-    for index, digest, entry in told(record.entries(start.index)):
+    for index, digest, entry in with_progress(record.entries(start.index)):
         if following is not None and index > following.index:
             break
         step = Step(index, decode_batch(entry), digest)
@@ -234,3 +216,22 @@ def _load_backup(backup: Listed, scratch: Path) -> State:
 
 def _digest_of_backup(backup: Listed, scratch: Path) -> int:
     return digest_of(backup, scratch)[1]
+
+
+def with_progress(entries: Iterator[Entry]) -> Iterator[Entry]:
+    """Yields the entries unchanged, and shows the replay's progress on a terminal. The status line
+    has the current entry's index and time, and is cleared at the end."""
+    if not sys.stderr.isatty():
+        yield from entries
+        return
+    width, next_s = 0, time.monotonic() + PROGRESS_INTERVAL_S
+    try:
+        for entry in entries:
+            if time.monotonic() > next_s:
+                line = f"log entry {entry[0]:,}, of {utc(stamp_ms(entry[2]))}"
+                print(f"\r{line.ljust(width)}", end="", file=sys.stderr, flush=True)
+                width, next_s = len(line), time.monotonic() + PROGRESS_INTERVAL_S
+            yield entry
+    finally:
+        if width:
+            print(f"\r{' ' * width}\r", end="", file=sys.stderr, flush=True)

@@ -45,10 +45,9 @@ Writer = Callable[[], Iterable["Metric"]]
 Needs = dict[PoolKey, Need]
 
 
-# Measures how long new workers take to start, which sets how far ahead scaling looks for work.
 class Lead:
-    """Startup lead times by pool. They exist only in the leader's memory, so a failover resets
-    them."""
+    """Measures by pool how long new workers take to start, which sets how far ahead scaling looks
+    for work. The measurements exist only in the leader's memory, so a failover resets them."""
 
     def __init__(self) -> None:
         # when more workers were first wanted, or SATISFIED or MEASURED

@@ -1,4 +1,5 @@
-"""Applies the moves of durable functions, such as saving a step, opening a wait or suspending."""
+"""Applies the moves of durable functions, such as saving a step, opening a wait, suspending or
+restarting (continue-as-new). Also applies the commands that notify and answer questions."""
 
 from __future__ import annotations
 
@@ -60,7 +61,6 @@ UNCLAIMED = "\t"
 MOVES_PER_STEP = 500
 
 
-# Restarts an endless function with an empty journal (continue-as-new), to bound its size.
 def note_unclaimed(row: Function, attempt: int, number: int) -> Rejected | int:
     """Note that the event in the record of this number reached only a cancelled wait."""
     record = row.records[number - 1] if number <= len(row.records) else None
@@ -89,8 +89,9 @@ def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
 
 
 def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effects) -> None:
-    """Restart the function with a new payload. Open calls are cancelled, and completed calls will
-    never be undone, even if the function fails later."""
+    """Restart the function with a new payload and an empty journal (continue-as-new), which bounds
+    its size. Open calls are cancelled, and completed calls will never be undone, even if the
+    function fails later."""
     table = functions(state)
     at_once(cancel_calls(state, job.id, "began again without it", effects))
     state.tables.callers.let_go(job.id)
@@ -103,7 +104,6 @@ def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effect
     suspend_attempt(state, job, state.now_ms, effects)
 
 
-# Opens questions to people, creates their notification jobs, and records their answers.
 def ask(state: State, job: Job, wait: Wait, question: Question) -> Wait:
     """Store a new question, and return the wait with the id of that question set."""
     number = state.next_job_id  # Questions take their ids from the sequence of job ids.

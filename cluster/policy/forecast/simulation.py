@@ -18,85 +18,16 @@ from msgspec import Struct
 from .completion_time import Begun, last_end, later, twice, varies
 from .model_input import ENDLESS, Kind, Limit, Outlook, Part, Running
 
-TINY = 1e-9
-NEWS_PART = 0.2  # weight of the latest step in the moving average of starts
-URGENT_MAX = 0.9  # cap on the fraction of freed slots that more urgent jobs take
-URGENT_POWER = 1.3  # fitted to simulations of single jobs, with even and bursty arrivals
-
 STEPS_MAX, STEPS_MIN = 1_440, 240
 WORK_MAX = 250_000  # budget for steps times kinds, which takes a second or two
 SAMPLES = 96  # samples of each queue's backlog
 TURN_PART = 8  # With fair sharing, one turn takes at most 1/TURN_PART of the free slots.
 
 
-# Models capacity in a forecast: the slots of a pool, or the room under a limit.
-class Places:
-    """The capacity of one pool or limit. `changes` is the change of free capacity in each step."""
-
-    __slots__ = (
-        "begun", "changes", "free", "gate", "interval", "next_start", "pace", "paces", "tolerance"
-    )  # fmt: skip
-
-    def __init__(self, places: float, steps: int) -> None:
-        self.free = places
-        self.changes = [0.0] * (steps + 1)
-        self.gate = ""
-        self.interval = self.tolerance = self.next_start = 0.0
-        # By priority and kind: the starts in this step (`begun`), and their moving average
-        # (`pace`).
-        self.begun: Counter[tuple[float, int]] = Counter()
-        self.pace: dict[tuple[float, int], float] = {}  # empty while some slots are free
-        self.paces: dict[float, float] = {}  # `pace` summed by priority, as a cache
-
-    @classmethod
-    def of(cls, limit: Limit, steps: int, step_ms: float) -> Places:
-        found = cls(limit.jobs, steps)
-        found.gate = limit.gate
-        found.interval, found.tolerance = limit.interval_ms / step_ms, limit.tolerance_ms / step_ms
-        found.next_start = limit.free_ms / step_ms
-        return found
-
-    def _each(self, cost: int, late: float) -> float:
-        """Return the time between two starts. A late start is made up only within the burst
-        allowance."""
-        interval = self.interval * cost
-        return interval + max(late - max(self.tolerance - interval, 0.0), 0.0)
-
-    def starts(self, step: int, cost: int, late: float) -> float:
-        """Return how many jobs the rate allows in this step, if each starts `late`."""
-        if not self.interval or not cost:
-            return ENDLESS
-        left = step + 1 + self.tolerance - max(self.next_start, step)
-        return max(left // self._each(cost, late), 0.0)
-
-    def start(self, step: int, jobs: int, cost: int, late: float) -> None:
-        if self.interval and cost:
-            self.next_start = max(self.next_start, step) + self._each(cost, late) * jobs
-
-    def count(self) -> None:
-        """End a step. While all slots are busy, its starts measure how often a slot frees up."""
-        self.paces = {}
-        if self.free > TINY:
-            self.pace = {}
-        else:
-            for line in self.pace.keys() | self.begun.keys():
-                jobs = self.begun[line]
-                before = self.pace.get(line, jobs)
-                pace = self.pace[line] = before + (jobs - before) * NEWS_PART
-                self.paces[line[0]] = self.paces.get(line[0], 0.0) + pace
-        self.begun.clear()
-
-    def wait(self, line: tuple[float, int]) -> float:
-        """Return the mean wait for a slot of a job that only more urgent jobs can overtake.
-
-        Slots that its own kind frees do not count, because they are taken before its rate opens.
-        """
-        pace = sum(self.paces.values()) - self.pace.get(line, 0.0)
-        if pace <= 0:
-            return 0.0
-        urgent = sum(jobs for priority, jobs in self.paces.items() if priority < line[0])
-        others: float = (1 - min(urgent / pace, URGENT_MAX)) ** URGENT_POWER
-        return 1 / (pace * others)
+EPSILON = 1e-9
+LATEST_STEP_WEIGHT = 0.2  # The weight of the latest step in the moving average of starts.
+URGENT_MAX = 0.9  # cap on the fraction of freed slots that more urgent jobs take
+URGENT_POWER = 1.3  # fitted to simulations of single jobs, with even and bursty arrivals
 
 
 class QueueProjection(Struct):
@@ -146,7 +77,7 @@ class _Line:
 
     def __init__(self, kind: Kind, number: int, step_ms: float) -> None:
         self.kind, self.number = kind, number
-        self.runs = [max(run_ms / step_ms, TINY) for run_ms in kind.runs_ms]
+        self.runs = [max(run_ms / step_ms, EPSILON) for run_ms in kind.runs_ms]
         self.sorted_runs = sorted(self.runs)
         self.varies = varies(self.runs, kind.again)
         self.runs_twice: list[float] = []  # computed when a job of a part is first retried
@@ -190,7 +121,7 @@ class _Line:
     def repeated(self, attempts: int) -> int:
         """Return how many of these attempts are retried."""
         self.again += attempts * self.kind.again
-        found = int(self.again + TINY)
+        found = int(self.again + EPSILON)
         self.again -= found
         return found
 
@@ -361,17 +292,17 @@ class _Simulation:
                 room, gate = limit.free, limit.gate
             if (starts := limit.starts(step, cost, late)) < jobs:
                 jobs, gate = int(starts), limit.gate
-        if room <= TINY or not jobs:
+        if room <= EPSILON or not jobs:
             line.queue.held[gate] += 1
             return False
-        pool = next((each for each in line.pools if each.free > TINY), None)
+        pool = next((each for each in line.pools if each.free > EPSILON), None)
         if pool is None:
             return False
         room = min(room, pool.free)
         if line.kind.tenant >= 0 or line.kind.share >= 0:
             room = min(room, max(room / TURN_PART, 1.0))
         budget = room + line.credit
-        able = int(budget / line.first + TINY)
+        able = int(budget / line.first + EPSILON)
         if able < jobs:
             jobs, taken = able, room
             line.credit = budget - able * line.first
@@ -491,3 +422,73 @@ class _Simulation:
                 self._coming[max(int(due), step)].append((due, kind, jobs, number, 0.0))
         if not self._left[number]:
             self._end(number, 0, due + part.lasts_ms / self._step_ms, step)
+
+
+class Places:
+    """The capacity of one pool (its slots) or limit (the room under it). `changes` is the change of
+    free capacity in each step."""
+
+    __slots__ = (
+        "begun", "changes", "free", "gate", "interval", "next_start", "pace", "paces", "tolerance"
+    )  # fmt: skip
+
+    def __init__(self, places: float, steps: int) -> None:
+        self.free = places
+        self.changes = [0.0] * (steps + 1)
+        self.gate = ""
+        self.interval = self.tolerance = self.next_start = 0.0
+        # By priority and kind: the starts in this step (`begun`), and their moving average
+        # (`pace`).
+        self.begun: Counter[tuple[float, int]] = Counter()
+        self.pace: dict[tuple[float, int], float] = {}  # empty while some slots are free
+        self.paces: dict[float, float] = {}  # `pace` summed by priority, as a cache
+
+    @classmethod
+    def of(cls, limit: Limit, steps: int, step_ms: float) -> Places:
+        found = cls(limit.jobs, steps)
+        found.gate = limit.gate
+        found.interval, found.tolerance = limit.interval_ms / step_ms, limit.tolerance_ms / step_ms
+        found.next_start = limit.free_ms / step_ms
+        return found
+
+    def _each(self, cost: int, late: float) -> float:
+        """Return the time between two starts. A late start is made up only within the burst
+        allowance."""
+        interval = self.interval * cost
+        return interval + max(late - max(self.tolerance - interval, 0.0), 0.0)
+
+    def starts(self, step: int, cost: int, late: float) -> float:
+        """Return how many jobs the rate allows in this step, if each starts `late`."""
+        if not self.interval or not cost:
+            return ENDLESS
+        left = step + 1 + self.tolerance - max(self.next_start, step)
+        return max(left // self._each(cost, late), 0.0)
+
+    def start(self, step: int, jobs: int, cost: int, late: float) -> None:
+        if self.interval and cost:
+            self.next_start = max(self.next_start, step) + self._each(cost, late) * jobs
+
+    def count(self) -> None:
+        """End a step. While all slots are busy, its starts measure how often a slot frees up."""
+        self.paces = {}
+        if self.free > EPSILON:
+            self.pace = {}
+        else:
+            for line in self.pace.keys() | self.begun.keys():
+                jobs = self.begun[line]
+                before = self.pace.get(line, jobs)
+                pace = self.pace[line] = before + (jobs - before) * LATEST_STEP_WEIGHT
+                self.paces[line[0]] = self.paces.get(line[0], 0.0) + pace
+        self.begun.clear()
+
+    def wait(self, line: tuple[float, int]) -> float:
+        """Return the mean wait for a slot of a job that only more urgent jobs can overtake.
+
+        Slots that its own kind frees do not count, because they are taken before its rate opens.
+        """
+        pace = sum(self.paces.values()) - self.pace.get(line, 0.0)
+        if pace <= 0:
+            return 0.0
+        urgent = sum(jobs for priority, jobs in self.paces.items() if priority < line[0])
+        others: float = (1 - min(urgent / pace, URGENT_MAX)) ** URGENT_POWER
+        return 1 / (pace * others)

@@ -39,9 +39,9 @@ Row = tuple[str, int, int, int]  # reason, first, last, how many
 DROPPED = {"skip": CATCHUP_SKIP, "one": MERGED, "all": BOUND}
 
 
-# Compresses occurrences that are not launched into a few records: reason, first, last, count.
 class Records:
-    """Collects missed occurrences in order, merging consecutive ones that have the same reason."""
+    """Compresses missed occurrences into a few records of reason, first, last and count, by merging
+    consecutive ones that have the same reason."""
 
     __slots__ = ("_of_reason", "_rows")
 

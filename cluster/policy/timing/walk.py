@@ -1,4 +1,5 @@
-"""Iterates over a plan's occurrences by applying triggers, then calendars, windows and blackouts.
+"""Iterates over a plan's occurrences by applying triggers, then calendars, windows and blackouts,
+and finally a deterministic jitter.
 
 Every stage can start at any instant and yields the same sequence from there on, so a caller needs
 to remember only the last occurrence.
@@ -24,7 +25,7 @@ from quorate.wire.parsing.cron.errors import GaveUp
 from quorate.wire.parsing.cron.parse import Expression, depends_on_id, parse
 from quorate.wire.parsing.cron.zones import Zone, zone
 
-DAYS_MAX = 366  # in one jump
+DAYS_MAX = 366  # The most days that `resume_ms` skips in one jump.
 
 CACHE_ENGINES_MAX = 4096
 CACHE_NEXT_MAX = 16_384
@@ -38,12 +39,13 @@ T = TypeVar("T")
 Steps = Generator[None, None, T]  # other tasks may run at each yield
 
 
-# Lets the search for the next occurrence skip whole ranges of omitted instants.
-#
-# A schedule that fires every second has 86,400 instants on a holiday, too many to step through. A
-# jump stops at a change of the UTC offset, because a local time may repeat there.
 def resume_ms(plan: Plan, moment: Zone, hit: Hit, hash_id: str) -> int:
-    """Return the instant after which to continue from an omitted hit. Nothing runs in between."""
+    """Return the instant after which to continue from an omitted hit. Nothing runs in between.
+
+    This lets the search skip whole ranges: a schedule that fires every second has 86,400
+    instants on a holiday. A jump stops at a change of the UTC offset, because a local time may
+    repeat there.
+    """
     at_s = hit.at_ms // 1000
     upto_s = 0
     if hit.reason == "blackout":
@@ -101,9 +103,9 @@ def _covers(exception: Expression, trigger: Trigger, hash_id: str) -> bool:
     return times == DAY_S and not any(at_ms % 1000 for at_ms in instants)
 
 
-# Deterministic jitter for schedules: a hash of the schedule id and the nominal time.
 def jitter_ms(schedule_id: str, nominal_ms: int, bound_ms: int) -> int:
-    """Return the jitter of an occurrence, in [0, bound_ms)."""
+    """Return the jitter of an occurrence, in [0, bound_ms). It is a hash of the schedule id and the
+    nominal time, so it is deterministic."""
     if bound_ms < 1:
         return 0
     # With a single checksum, neighbouring instants would get similar results.

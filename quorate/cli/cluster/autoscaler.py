@@ -28,8 +28,8 @@ from ..output import complain
 if TYPE_CHECKING:
     from ...clients.client import Client
 
-TTL_SECONDS = 30.0  # A standby takes over this long after the active one dies.
-RENEWALS = 3  # per TTL
+LOCK_TTL_SECONDS = 30.0  # A standby takes over this long after the active one dies.
+LOCK_RENEWALS = 3  # per TTL
 LEAVE_SECONDS = 5.0
 
 PLACES = ("pool", "workers", "released")
@@ -38,9 +38,8 @@ COMMAND_SECONDS = 600.0
 _PLACE = re.compile(r"\{(\w+)\}")
 
 
-# Elects one active `quorate scaling run` per pool, while the others stand by. Two autoscalers with
-# different demand histories would undo each other's changes.
 def lock_of(pool: str) -> str:
+    """Returns the name of the lock that elects the pool's active autoscaler."""
     name = f"scaling {pool}"
     if len(name) <= LABEL_CHARACTERS_MAX:
         return name
@@ -48,11 +47,13 @@ def lock_of(pool: str) -> str:
 
 
 class Turns:
-    """Holds one cluster lock for each pool that this autoscaler manages."""
+    """Elects one active autoscaler per pool by holding a cluster lock for each pool. The others
+    stand by, because autoscalers with different demand histories would undo each other's
+    changes."""
 
     def __init__(self, client: Client, every_seconds: float) -> None:
         self._client = client
-        self._ttl_s = min(max(TTL_SECONDS, RENEWALS * every_seconds), TTL_SECONDS_MAX)
+        self._ttl_s = min(max(LOCK_TTL_SECONDS, LOCK_RENEWALS * every_seconds), TTL_SECONDS_MAX)
         self._owner = f"scaling run {socket.gethostname()}-{os.getpid()}-{secrets.token_hex(4)}"
         self._renewed_s: dict[str, float] = {}  # When each lock that we hold was last renewed.
         self._asked: set[str] = set()  # Locks that we may hold, since a response can be lost.
@@ -62,7 +63,7 @@ class Turns:
         """Acquires or renews the pool's lock, and returns whether to manage the pool. Raises
         Unavailable."""
         now_s = asyncio.get_running_loop().time()
-        if now_s < self._renewed_s.get(pool, float("-inf")) + self._ttl_s / RENEWALS:
+        if now_s < self._renewed_s.get(pool, float("-inf")) + self._ttl_s / LOCK_RENEWALS:
             return True
         self._renewed_s.pop(pool, None)
         self._asked.add(pool)

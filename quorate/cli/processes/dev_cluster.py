@@ -1,7 +1,7 @@
-"""Starts, monitors and stops the child processes of `quorate dev`.
+"""Starts, monitors and stops the child processes of `quorate dev`, and prints its welcome message.
 
 They write to pipes, so that each line can be printed with its process's name. The processes of
-`children.py` write to files instead.
+`child_processes.py` write to files instead.
 """
 
 from __future__ import annotations
@@ -27,9 +27,6 @@ from ..child_processes import end_all
 from ..options import json_value, variable
 from .reload import Sources
 
-WORKERS_SECONDS = 15.0  # A worker whose code is broken never registers.
-JOB_SECONDS = 60.0
-
 T = TypeVar("T")
 
 READY_SECONDS = 30.0
@@ -47,48 +44,8 @@ FLAGS = (
 )
 
 
-# Builds the message that `quorate dev` prints when ready: the first job's result and commands to
-# try next.
-async def first_steps(urls: list[str], workers: int, job: str | None) -> str:
-    """Runs `job` (TASK=JSON) if there is one, and returns what to print."""
-    task, payload = (job or "simulate").partition("=")[::2]
-    lines = []
-    async with Client(urls, retry_seconds=5) as client:
-        # Wait for the workers, or their startup logs would scroll this message away.
-        with suppress(QuorateError, TimeoutError):
-            async with asyncio.timeout(WORKERS_SECONDS):
-                while len(await client.workers.list()) < workers:  # noqa: ASYNC110
-                    await asyncio.sleep(0.1)
-        if job:
-            lines.append(await _run(client, task, payload))
-    return "\n".join([*lines, *_next_steps(urls[0], task, payload)])
-
-
-async def _run(client: Client, task: str, payload: str) -> str:
-    try:
-        arguments = (json_value(payload),) if payload else ()
-        view = await (await client.submit(task, *arguments)).wait(JOB_SECONDS)
-    except QuorateError as error:
-        return f"the first job, {task}: {error}"
-    return f"the first job, {task}, {view.status}: {view.error_message or view.output}"
-
-
-def _next_steps(url: str, task: str, payload: str) -> list[str]:
-    """Returns commands to try, with full paths: a second terminal may have another folder and no
-    active virtual environment."""
-    script = Path(sys.executable).with_name("quorate")
-    program = [str(script)] if script.exists() else [sys.executable, "-m", "quorate"]
-    is_found = url == DEFAULT_NODES[0] and "QUORATE_NODES" not in os.environ
-    nodes = [] if is_found else ["--nodes", url]
-    submit = ["submit", task, *(["--payload", payload] if payload else []), "--wait"]
-    return [
-        f"open {url} in a browser, and type in a second terminal:",
-        *(
-            f"  {shlex.join([*program, *command, *nodes])}"
-            for command in (submit, ["jobs", "list"], ["cluster", "status"])
-        ),
-        "Ctrl-C stops the cluster",
-    ]
+WORKER_START_SECONDS = 15.0  # A worker whose code is broken never registers.
+FIRST_JOB_SECONDS = 60.0
 
 
 async def lines_of(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:
@@ -312,3 +269,46 @@ class DevCluster:
     async def _end_all(self, group: dict[str, Process]) -> None:
         for process in await end_all(group.values(), STOP_SECONDS):
             print(f"quorate: pid {process.pid} did not stop; killed", file=sys.stderr)
+
+
+async def first_steps(urls: list[str], workers: int, job: str | None) -> str:
+    """Builds the message that `quorate dev` prints when it is ready: the result of `job`
+    (TASK=JSON), if there is one, and commands to try next."""
+    task, payload = (job or "simulate").partition("=")[::2]
+    lines = []
+    async with Client(urls, retry_seconds=5) as client:
+        # Wait for the workers, or their startup logs would scroll this message away.
+        with suppress(QuorateError, TimeoutError):
+            async with asyncio.timeout(WORKER_START_SECONDS):
+                while len(await client.workers.list()) < workers:  # noqa: ASYNC110
+                    await asyncio.sleep(0.1)
+        if job:
+            lines.append(await _run(client, task, payload))
+    return "\n".join([*lines, *_next_steps(urls[0], task, payload)])
+
+
+async def _run(client: Client, task: str, payload: str) -> str:
+    try:
+        arguments = (json_value(payload),) if payload else ()
+        view = await (await client.submit(task, *arguments)).wait(FIRST_JOB_SECONDS)
+    except QuorateError as error:
+        return f"the first job, {task}: {error}"
+    return f"the first job, {task}, {view.status}: {view.error_message or view.output}"
+
+
+def _next_steps(url: str, task: str, payload: str) -> list[str]:
+    """Returns commands to try, with full paths: a second terminal may have another folder and no
+    active virtual environment."""
+    script = Path(sys.executable).with_name("quorate")
+    program = [str(script)] if script.exists() else [sys.executable, "-m", "quorate"]
+    is_found = url == DEFAULT_NODES[0] and "QUORATE_NODES" not in os.environ
+    nodes = [] if is_found else ["--nodes", url]
+    submit = ["submit", task, *(["--payload", payload] if payload else []), "--wait"]
+    return [
+        f"open {url} in a browser, and type in a second terminal:",
+        *(
+            f"  {shlex.join([*program, *command, *nodes])}"
+            for command in (submit, ["jobs", "list"], ["cluster", "status"])
+        ),
+        "Ctrl-C stops the cluster",
+    ]

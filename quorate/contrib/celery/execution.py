@@ -56,39 +56,6 @@ SOON_SECONDS = 1.0
 DEFER_SECONDS_MAX = 3_600.0  # The longest wait of a finished task to send its successors.
 
 
-# Enforces a soft time limit by raising an exception that the task may catch.
-#
-# In the main thread, as in a pool process, a signal raises the exception and also interrupts a
-# blocking call. In other threads, the exception is raised at the next Python instruction.
-def call_within(seconds: float | None, function: Callable[[], Any]) -> Any:
-    """Calls the function, and raises SoftTimeLimitExceeded inside it after `seconds`."""
-    if not seconds:
-        return function()
-    if threading.current_thread() is threading.main_thread() and hasattr(signal, "setitimer"):
-        return _by_signal(seconds, function)
-    call = ThreadCall(function, SoftTimeLimitExceeded)
-    timer = threading.Timer(seconds, call.interrupt)
-    timer.daemon = True
-    timer.start()
-    try:
-        return call()
-    finally:
-        timer.cancel()
-
-
-def _by_signal(seconds: float, function: Callable[[], Any]) -> Any:
-    def on_alarm(number: int, frame: Any) -> None:
-        raise SoftTimeLimitExceeded
-
-    before = signal.signal(signal.SIGALRM, on_alarm)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
-    try:
-        return function()
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
-
-
 class Replaced(BaseException):
     """Ends a task whose replacement has already run. `value` is the replacement's result."""
 
@@ -482,3 +449,37 @@ def _errback_arguments(task: Task, message: Message) -> tuple[Any, ...] | None:
     error = exception_of(error_type, about.get("error_message") or "", [task.run.__module__])
     request = Request(id=task_id, task=about.get("name"), called_directly=False)
     return request, error, about.get("traceback")
+
+
+def call_within(seconds: float | None, function: Callable[[], Any]) -> Any:
+    """Enforces a soft time limit: calls the function, and raises SoftTimeLimitExceeded inside it
+    after `seconds`.
+
+    In the main thread, as in a pool process, a signal raises the exception and also interrupts a
+    blocking call. In other threads, the exception is raised at the next Python instruction.
+    """
+    if not seconds:
+        return function()
+    if threading.current_thread() is threading.main_thread() and hasattr(signal, "setitimer"):
+        return _by_signal(seconds, function)
+    call = ThreadCall(function, SoftTimeLimitExceeded)
+    timer = threading.Timer(seconds, call.interrupt)
+    timer.daemon = True
+    timer.start()
+    try:
+        return call()
+    finally:
+        timer.cancel()
+
+
+def _by_signal(seconds: float, function: Callable[[], Any]) -> Any:
+    def on_alarm(number: int, frame: Any) -> None:
+        raise SoftTimeLimitExceeded
+
+    before = signal.signal(signal.SIGALRM, on_alarm)
+    signal.setitimer(signal.ITIMER_REAL, seconds)
+    try:
+        return function()
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)

@@ -1,4 +1,5 @@
-"""Sends the signals of a worker's start and end, in Celery's order and in the same processes.
+"""Sends the signals of a worker's start and end, in Celery's order and in the same processes. It
+also reports the failures of tasks whose process has died.
 
 The main process sends `celeryd_init`, `worker_init`, the logging signals and `celeryd_after_setup`
 before it has an event loop. Pool processes are forked from that state, so they see what the
@@ -38,46 +39,6 @@ logger = logging.getLogger("quorate.celery")
 
 # The settings from Celery's command line as JSON, for pool processes that are not forked.
 SETTINGS_VARIABLE = "_QUORATE_CELERY_SETTINGS"
-
-
-# Calls `on_failure` and sends `task_failure` for tasks that cannot do so themselves, because their
-# process has died or was killed at the time limit.
-class Losses(Watcher):
-    """Watches for failed jobs in the main process of a worker that has a process pool."""
-
-    def __init__(self, app: Celery) -> None:
-        self._app = app
-
-    def failed(self, context: Context, error_type: str, message: str, outcome: Ended) -> None:
-        """Reports a crash or a timeout in a new thread, because receivers may block."""
-        task = self._app.tasks.get(context.name)
-        if task is not None and outcome == "failed" and error_type in (TIMEOUT, *LOST):
-            error = exception_of(error_type, message)
-            Thread(target=self._report, args=(task, context, error), daemon=True).start()
-
-    def _report(self, task: Task, context: Context, error: BaseException) -> None:
-        try:
-            client, thread = self._app.scheduler.sync_parts()
-            payload: Any = thread.call(client.jobs.get(context.job_id)).payload
-            request = request_of_job(task, msgspec.convert(payload, Message), context, Kept())
-            with running(task, request):
-                tell(task, request, Outcome(states.FAILURE, error, ExceptionInfo(error)))
-        except Exception:
-            logger.exception(
-                "%s: on_failure and task_failure could not be called for job %s",
-                task.name,
-                context.job_id,
-            )
-
-
-def are_heard(app: Celery) -> bool:
-    """Returns whether any task overrides `on_failure`, or `task_failure` has a receiver."""
-    from .app.task import Task
-
-    hooks = (type(task).on_failure for task in app.tasks.values())
-    return bool(signals.task_failure.receivers) or any(
-        hook is not Task.on_failure for hook in hooks
-    )
 
 
 class Lifecycle:
@@ -131,8 +92,8 @@ class Lifecycle:
         self._is_main_process = True
         await asyncio.to_thread(self.initialise, WorkerFlags())
         app.conf.tell_unused()
-        if self._has_processes and are_heard(app):
-            watch(Losses(app))
+        if self._has_processes and has_failure_handlers(app):
+            watch(LostTaskReporter(app))
         await limits.store(app)
         if app.conf.worker_pool == "solo" and not self._has_processes:
             await asyncio.to_thread(signals.worker_process_init.send, self._worker.hostname)
@@ -221,3 +182,43 @@ def close_django_connections() -> None:
                 connection.close_pool()
     if (cache := sys.modules.get("django.core.cache")) is not None:
         cache.close_caches()
+
+
+class LostTaskReporter(Watcher):
+    """Calls `on_failure` and sends `task_failure` for tasks that cannot do so themselves, because
+    their pool process has died or was killed at the time limit. It runs in the worker's main
+    process."""
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+
+    def failed(self, context: Context, error_type: str, message: str, outcome: Ended) -> None:
+        """Reports a crash or a timeout in a new thread, because receivers may block."""
+        task = self._app.tasks.get(context.name)
+        if task is not None and outcome == "failed" and error_type in (TIMEOUT, *LOST):
+            error = exception_of(error_type, message)
+            Thread(target=self._report, args=(task, context, error), daemon=True).start()
+
+    def _report(self, task: Task, context: Context, error: BaseException) -> None:
+        try:
+            client, thread = self._app.scheduler.sync_parts()
+            payload: Any = thread.call(client.jobs.get(context.job_id)).payload
+            request = request_of_job(task, msgspec.convert(payload, Message), context, Kept())
+            with running(task, request):
+                tell(task, request, Outcome(states.FAILURE, error, ExceptionInfo(error)))
+        except Exception:
+            logger.exception(
+                "%s: on_failure and task_failure could not be called for job %s",
+                task.name,
+                context.job_id,
+            )
+
+
+def has_failure_handlers(app: Celery) -> bool:
+    """Returns whether any task overrides `on_failure`, or `task_failure` has a receiver."""
+    from .app.task import Task
+
+    hooks = (type(task).on_failure for task in app.tasks.values())
+    return bool(signals.task_failure.receivers) or any(
+        hook is not Task.on_failure for hook in hooks
+    )

@@ -18,8 +18,6 @@ from .exceptions import ImproperlyConfigured, NotRegistered
 if TYPE_CHECKING:
     from .app import Celery
 
-OPTIONS = frozenset({"pydantic", "pydantic_strict", "pydantic_context", "pydantic_dump_kwargs"})
-
 logger = logging.getLogger("quorate.celery")
 
 Shared = list[tuple[Callable[..., Any], Mapping[str, Any]]]
@@ -27,26 +25,9 @@ SHARED: Shared = []
 IGNORED = frozenset({"compression"})  # the cluster compresses what it stores
 
 
-# Implements `@app.task(pydantic=True)`. Arguments that are annotated with a model are validated
-# into that model, and a returned model is converted to a dict.
-def with_models(function: Callable[..., Any], options: Mapping[str, Any]) -> Callable[..., Any]:
-    """Wraps the function so that it receives and may return Pydantic models."""
-    signature = header_of(function)
-    how = {"strict": options.get("pydantic_strict"), "context": options.get("pydantic_context")}
-    dump = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
-
-    @wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        given = signature.bind(*args, **kwargs)
-        hints = typing.get_type_hints(function)
-        for name, value in given.arguments.items():
-            model = next(filter(is_pydantic_model, members_of(hints.get(name))), None)
-            if model is not None and value is not None and not isinstance(value, model):
-                given.arguments[name] = model.model_validate(value, **how)
-        result = function(*given.args, **given.kwargs)
-        return result.model_dump(**dump) if is_pydantic_model(type(result)) else result
-
-    return call
+PYDANTIC_OPTIONS = frozenset(
+    {"pydantic", "pydantic_strict", "pydantic_context", "pydantic_dump_kwargs"}
+)
 
 
 class TaskRegistry(dict[str, Any]):
@@ -107,7 +88,7 @@ def make_task(app: Celery, function: Callable[..., Any], options: Mapping[str, A
     _check(name, given)
     base = given.pop("base", None) or app.Task
     is_bound = given.pop("bind", False)
-    of_models = {option: given.pop(option) for option in OPTIONS & given.keys()}
+    of_models = {option: given.pop(option) for option in PYDANTIC_OPTIONS & given.keys()}
     run = with_models(function, of_models) if of_models.get("pydantic") else function
     fields = {
         **{option: value for option, value in given.items() if option not in ("shared", "lazy")},
@@ -199,3 +180,24 @@ def shared_task(*args: Any, **options: Any) -> Any:
 
 
 __all__ = ["SHARED", "SharedTask", "Task", "TaskRegistry", "make_task", "shared_task"]
+
+
+def with_models(function: Callable[..., Any], options: Mapping[str, Any]) -> Callable[..., Any]:
+    """Implements `@app.task(pydantic=True)`. Arguments that are annotated with a model are
+    validated into that model, and a returned model is converted to a dict."""
+    signature = header_of(function)
+    how = {"strict": options.get("pydantic_strict"), "context": options.get("pydantic_context")}
+    dump = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        given = signature.bind(*args, **kwargs)
+        hints = typing.get_type_hints(function)
+        for name, value in given.arguments.items():
+            model = next(filter(is_pydantic_model, members_of(hints.get(name))), None)
+            if model is not None and value is not None and not isinstance(value, model):
+                given.arguments[name] = model.model_validate(value, **how)
+        result = function(*given.args, **given.kwargs)
+        return result.model_dump(**dump) if is_pydantic_model(type(result)) else result
+
+    return call

@@ -1,4 +1,5 @@
-"""The backend for `django.tasks`, which submits each enqueued task as a Quorate job."""
+"""The backend for `django.tasks`, which submits each enqueued task as a Quorate job. It can defer a
+submission until the caller's transactions have committed."""
 
 from __future__ import annotations
 
@@ -25,33 +26,6 @@ from .task_payloads import Call, find_task, job_priority, name_in, new_id
 from .tasks_api import BaseTaskBackend, InvalidTaskBackend, TaskResultDoesNotExist, signal
 
 JOB_ID_DIGITS_MAX = 18
-
-
-# Runs a callback after the caller's open Django transactions have committed.
-def open_transactions() -> list[str]:
-    """Returns the aliases of the databases with an open transaction. Transactions of Django's
-    `TestCase` count only if there are no others, and then only one of them."""
-    open_ones = [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
-    own = [
-        each.alias
-        for each in open_ones
-        if any(not getattr(block, "_from_testcase", False) for block in each.atomic_blocks)
-    ]
-    of_tests = sorted((each.alias for each in open_ones), key=lambda name: name != DEFAULT_DB_ALIAS)
-    return own or of_tests[:1]
-
-
-def after_commit(aliases: list[str], do: Callable[[], None]) -> None:
-    """Calls `do` once all these databases have committed, and never if one rolls back."""
-    left = set(aliases)
-
-    def committed(alias: str) -> None:
-        left.discard(alias)
-        if not left:
-            do()
-
-    for alias in aliases:
-        transaction.on_commit(lambda alias=alias: committed(alias), using=alias)
 
 
 class TaskBackend(BaseTaskBackend):
@@ -197,3 +171,29 @@ class TaskBackend(BaseTaskBackend):
 
 def _aware(moment: datetime) -> datetime:
     return timezone.make_aware(moment) if timezone.is_naive(moment) else moment
+
+
+def open_transactions() -> list[str]:
+    """Returns the aliases of the databases with an open transaction. Transactions of Django's
+    `TestCase` count only if there are no others, and then only one of them."""
+    open_ones = [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
+    own = [
+        each.alias
+        for each in open_ones
+        if any(not getattr(block, "_from_testcase", False) for block in each.atomic_blocks)
+    ]
+    of_tests = sorted((each.alias for each in open_ones), key=lambda name: name != DEFAULT_DB_ALIAS)
+    return own or of_tests[:1]
+
+
+def after_commit(aliases: list[str], do: Callable[[], None]) -> None:
+    """Calls `do` once all these databases have committed, and never if one rolls back."""
+    left = set(aliases)
+
+    def committed(alias: str) -> None:
+        left.discard(alias)
+        if not left:
+            do()
+
+    for alias in aliases:
+        transaction.on_commit(lambda alias=alias: committed(alias), using=alias)

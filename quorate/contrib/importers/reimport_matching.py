@@ -24,6 +24,15 @@ from .import_plan import ABOUT, OFF, Planned
 if TYPE_CHECKING:
     from ...wire.schedules import ScheduleView
 
+SOURCE = "imported-from:"
+LEFT = "it left"  # starts the stored note of a schedule that an import has paused
+ALIKE = 0.6  # the similarity at which two commands count as the same
+ALIKE_CHARACTERS_MAX = 1_000
+NAME_CHARACTERS_MAX = 40  # of an id that is made of a comment or command
+
+Key = Callable[[Mapping[str, Any]], Any]
+
+
 CONTENT = "imported-as:"  # followed by a hash of the name and a short hash of each part
 HASH_CHARACTERS = 4  # 24 bits; all parts together have to fit into a tag
 ABSENT = "." * HASH_CHARACTERS
@@ -37,60 +46,6 @@ PARTS = (
     ("end_at",), ("max_executions",), ("on_success",), ("queue_timeout_seconds",), ("dst",),
 )  # fmt: skip
 _KNOWN = frozenset(name for part in PARTS for name in part)
-
-SOURCE = "imported-from:"
-LEFT = "it left"  # starts the stored note of a schedule that an import has paused
-ALIKE = 0.6  # the similarity at which two commands count as the same
-ALIKE_CHARACTERS_MAX = 1_000
-NAME_CHARACTERS_MAX = 40  # of an id that is made of a comment or command
-
-Key = Callable[[Mapping[str, Any]], Any]
-
-
-# A fingerprint of an imported entry, stored as a tag of its schedule.
-#
-# The next import compares fingerprints to see what changed in the source, and updates only those
-# parts. Changes that were made by hand in the meantime, such as a calendar or more retries, are
-# kept.
-def content(each: Planned) -> str:
-    """The fingerprint tag of an entry."""
-    assert each.body.keys() <= _KNOWN, each.body.keys() - _KNOWN
-    hashes = "".join(_of_part({n: each.body[n] for n in part if n in each.body}) for part in PARTS)
-    return f"{name_tag(each.name)}-{hashes.rstrip('.')}"
-
-
-def name_tag(name: str) -> str:
-    """The prefix of the fingerprint tag of an entry with this name."""
-    return f"{CONTENT}{short_hash(name)[:8]}"
-
-
-def name_part(tag: str) -> str:
-    return tag.rpartition("-")[0]
-
-
-def changes(before: str, after: str, body: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields that differ between two fingerprints, with their values in `body`, or None if they
-    were removed. Without an old fingerprint, only timing, task and payload are updated."""
-    old, new = (tag.rpartition("-")[2] for tag in (before, after))
-    found: dict[str, Any] = {}
-    for at, part in enumerate(PARTS if old else PARTS[:3]):
-        here = slice(at * HASH_CHARACTERS, (at + 1) * HASH_CHARACTERS)
-        if (old[here] or ABSENT) != (new[here] or ABSENT):
-            found |= {name: body.get(name) for name in part}
-    return found
-
-
-def short_hash(value: Any) -> str:
-    return _digest(value, 6).hex()
-
-
-def _of_part(fields: Mapping[str, Any]) -> str:
-    return b64encode(_digest(fields, 3), b"_+").decode() if fields else ABSENT
-
-
-def _digest(value: Any, size: int) -> bytes:
-    raw = msgspec.json.encode(value, order="deterministic")
-    return blake2b(raw, digest_size=size).digest()
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
@@ -386,3 +341,49 @@ _PREFIXES = frozenset([
     *("nice", "ionice", "flock", "env", "sudo", "sh", "bash", "exec", "if", "then", "command"),
     *("timeout", "chronic", "php", "python", "python3", "perl", "ruby", "node"),
 ])  # fmt: skip
+
+
+def content(each: Planned) -> str:
+    """Returns an imported entry's fingerprint, which is stored as a tag of its schedule.
+
+    The next import compares fingerprints to see what changed in the source, and updates only those
+    parts. Changes that were made by hand in the meantime, such as a calendar or more retries, are
+    kept.
+    """
+    assert each.body.keys() <= _KNOWN, each.body.keys() - _KNOWN
+    hashes = "".join(_of_part({n: each.body[n] for n in part if n in each.body}) for part in PARTS)
+    return f"{name_tag(each.name)}-{hashes.rstrip('.')}"
+
+
+def name_tag(name: str) -> str:
+    """The prefix of the fingerprint tag of an entry with this name."""
+    return f"{CONTENT}{short_hash(name)[:8]}"
+
+
+def name_part(tag: str) -> str:
+    return tag.rpartition("-")[0]
+
+
+def changes(before: str, after: str, body: Mapping[str, Any]) -> dict[str, Any]:
+    """The fields that differ between two fingerprints, with their values in `body`, or None if they
+    were removed. Without an old fingerprint, only timing, task and payload are updated."""
+    old, new = (tag.rpartition("-")[2] for tag in (before, after))
+    found: dict[str, Any] = {}
+    for at, part in enumerate(PARTS if old else PARTS[:3]):
+        here = slice(at * HASH_CHARACTERS, (at + 1) * HASH_CHARACTERS)
+        if (old[here] or ABSENT) != (new[here] or ABSENT):
+            found |= {name: body.get(name) for name in part}
+    return found
+
+
+def short_hash(value: Any) -> str:
+    return _digest(value, 6).hex()
+
+
+def _of_part(fields: Mapping[str, Any]) -> str:
+    return b64encode(_digest(fields, 3), b"_+").decode() if fields else ABSENT
+
+
+def _digest(value: Any, size: int) -> bytes:
+    raw = msgspec.json.encode(value, order="deterministic")
+    return blake2b(raw, digest_size=size).digest()

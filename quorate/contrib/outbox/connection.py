@@ -25,9 +25,6 @@ from .table import MYSQL, POSTGRESQL, SQLITE, DatabaseError, told
 if TYPE_CHECKING:
     from .databases import Database
 
-PATIENCE_SECONDS = 5.0
-PAUSE_MIN_SECONDS, PAUSE_MAX_SECONDS, PAUSE_GROWS = 0.000_05, 0.005, 1.01
-
 LOCK_SECONDS = 2.0
 STATEMENT_SECONDS = 8.0
 IDLE_SECONDS = 10.0  # between two statements of a transaction
@@ -36,23 +33,8 @@ MYSQL_IDLE_SECONDS = 30  # MySQL cannot limit idle transactions, only idle conne
 SQLITE_STEPS = 100_000  # of its virtual machine, between two checks of the clock
 
 
-# Retries a statement until a SQLite database is unlocked.
-#
-# SQLite's own busy handler backs off to ten attempts a second. A program that writes back to back
-# frees the lock for only a tenth of a millisecond, so it would starve a relay for seconds.
-def execute_retrying_locks(cursor: Any, statement: str, values: Sequence[Any]) -> None:
-    """Executes a statement, retrying while the database is locked. A locked attempt has no
-    effect."""
-    give_up_at, pause_seconds = time.monotonic() + PATIENCE_SECONDS, PAUSE_MIN_SECONDS
-    while True:
-        try:
-            cursor.execute(statement, values)
-            return
-        except sqlite3.OperationalError as error:
-            if "locked" not in str(error) or time.monotonic() > give_up_at:
-                raise
-        time.sleep(pause_seconds)
-        pause_seconds = min(pause_seconds * PAUSE_GROWS, PAUSE_MAX_SECONDS)
+SQLITE_BUSY_SECONDS = 5.0
+PAUSE_MIN_SECONDS, PAUSE_MAX_SECONDS, PAUSE_GROWS = 0.000_05, 0.005, 1.01
 
 
 class Locked(DatabaseError):
@@ -222,3 +204,22 @@ class Watchdog:
             # This also ends a connection of which a forked child has inherited a copy.
             with suppress(OSError):
                 link.shutdown(socket.SHUT_RDWR)
+
+
+def execute_retrying_locks(cursor: Any, statement: str, values: Sequence[Any]) -> None:
+    """Executes a statement, and retries while the SQLite database is locked. A locked attempt has
+    no effect.
+
+    SQLite's own busy handler backs off to ten attempts a second. A program that writes back to back
+    frees the lock for only a tenth of a millisecond, so it would starve a relay for seconds.
+    """
+    give_up_at, pause_seconds = time.monotonic() + SQLITE_BUSY_SECONDS, PAUSE_MIN_SECONDS
+    while True:
+        try:
+            cursor.execute(statement, values)
+            return
+        except sqlite3.OperationalError as error:
+            if "locked" not in str(error) or time.monotonic() > give_up_at:
+                raise
+        time.sleep(pause_seconds)
+        pause_seconds = min(pause_seconds * PAUSE_GROWS, PAUSE_MAX_SECONDS)

@@ -7,7 +7,7 @@ import asyncio
 from actor_rig import FakeSink, Rig, virtual
 
 from cluster.actors.services import AttemptError
-from cluster.actors.workers.registry import FAILURES, LAST_S
+from cluster.actors.workers.registry import DEPRIORITISE_AFTER_FAILURES, DEPRIORITISED_S
 
 
 async def fail(rig: Rig, worker_id: int, sink: FakeSink, count: int) -> None:
@@ -36,12 +36,12 @@ async def test_who_fails_gets_what_others_have_no_room_for_until_a_while_has_pas
     rig = Rig()
     await rig.lead([rig.dispatcher])
     bad_id, bad = await rig.worker(100)
-    await fail(rig, bad_id, bad, FAILURES)
+    await fail(rig, bad_id, bad, DEPRIORITISE_AFTER_FAILURES)
     good_id, good = await rig.worker(10)
     assert await shares(rig, [bad, good], 10) == [0, 10]
     assert await shares(rig, [bad, good], 5) == [5, 0]
     rig.registry.grant(good_id, 10)
-    await asyncio.sleep(LAST_S)
+    await asyncio.sleep(DEPRIORITISED_S)
     assert await shares(rig, [bad, good], 5) == [5, 0]  # it has most room, as ever
     await rig.resign()
 
@@ -51,12 +51,12 @@ async def test_a_success_in_between_clears_it() -> None:
     rig = Rig()
     await rig.lead([rig.dispatcher])
     worker_id, sink = await rig.worker(100)
-    await fail(rig, worker_id, sink, FAILURES - 1)
+    await fail(rig, worker_id, sink, DEPRIORITISE_AFTER_FAILURES - 1)
     await rig.submit()
     await asyncio.sleep(0.1)
     job = sink.jobs[-1]
     await rig.registry.complete(worker_id, [job.job_id], [job.attempt], None, None)
-    await fail(rig, worker_id, sink, FAILURES - 1)
+    await fail(rig, worker_id, sink, DEPRIORITISE_AFTER_FAILURES - 1)
     _, other = await rig.worker(10)
     assert await shares(rig, [sink, other], 3) == [3, 0]
     await rig.resign()
@@ -74,5 +74,5 @@ async def test_a_worker_whose_interpreter_is_blocked_gets_nothing_until_it_speak
     rig.registry.seen(worker_id)
     assert await shares(rig, [sink, other], 1) == [3, 0]
     await rig.registry.leave(worker_id)
-    await asyncio.sleep(LAST_S + 1)  # nobody misses it
+    await asyncio.sleep(DEPRIORITISED_S + 1)  # nobody misses it
     await rig.resign()

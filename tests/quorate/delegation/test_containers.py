@@ -16,7 +16,7 @@ from docker_server import DockerServer, docker_at
 
 from quorate.contrib.engines import base
 from quorate.contrib.engines.containers.api import EngineApi, require_engine
-from quorate.contrib.engines.containers.engine import HUB, login_headers
+from quorate.contrib.engines.containers.engine import DOCKER_HUB, login_headers
 from quorate.contrib.engines.containers.spec import ContainerRules
 from quorate.errors import NonRetryable, PayloadInvalid, QuorateError, RetryLater
 from quorate.executors import BUILT_IN, Tools
@@ -299,7 +299,7 @@ def logins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         "*) echo 'credentials not found in native keychain'; exit 1 ;;\nesac\n"
     )
     helper.chmod(0o755)
-    auths = {HUB: b"ann:p:w", "https://old.test/v2/": b"bob:x", "localhost": b"eve:y"}
+    auths = {DOCKER_HUB: b"ann:p:w", "https://old.test/v2/": b"bob:x", "localhost": b"eve:y"}
     config = {
         "auths": {key: {"auth": base64.b64encode(text).decode()} for key, text in auths.items()},
         "credHelpers": {"ecr.test": "test", "gone.test": "that-is-not-installed"},
@@ -314,7 +314,10 @@ def logins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("image", "login"),
     [
-        ("docker.io/acme/private", {"username": "ann", "password": "p:w", "serveraddress": HUB}),
+        (
+            "docker.io/acme/private",
+            {"username": "ann", "password": "p:w", "serveraddress": DOCKER_HUB},
+        ),
         ("acme/private", {"username": "ann"}),
         ("name.with.dots", {"username": "ann"}),
         ("old.test/app", {"username": "bob"}),

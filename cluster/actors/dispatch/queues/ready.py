@@ -66,7 +66,6 @@ NEWS_MAX = 1_000
 LANES_KEPT_MIN = 1_000  # Above this many lanes, the empty ones are dropped.
 
 
-# Groups and sorts ready jobs that are not simply appended, after an undo or for a rebuild.
 def needs_of(keyed: Mapping[int, KeyRow], job_id: int) -> Needs:
     row = keyed.get(job_id)
     return (False, None) if row is None else (True, row.wants)
@@ -96,9 +95,9 @@ def all_by_moment(state: State) -> Iterator[list[JobEntry]]:
         yield sorted(by_moment[moment], key=attrgetter("id"))
 
 
-# Holds the lanes of jobs with worker requirements: one lane per distinct set of requirements.
-class Placed(dict[Wants, KeyedLane]):
-    """The lanes of one queue and task, by their worker requirements."""
+class RequirementLanes(dict[Wants, KeyedLane]):
+    """The lanes of one queue and task for jobs with worker requirements: one lane per distinct set
+    of requirements."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -132,9 +131,9 @@ class Placed(dict[Wants, KeyedLane]):
             self._gone_max = max(self._left // 2, STALE_ROWS_MIN)
 
 
-# A dictionary keyed by (queue, task) that can also be searched by either part alone.
 class LaneTable(dict[LaneKey, T]):
-    """Values by (queue, task). Deleting is not supported: build a new table instead."""
+    """A dictionary keyed by (queue, task) that can also be searched by either part alone. Deleting
+    is not supported: build a new table instead."""
 
     def __init__(self, rows: Iterable[tuple[LaneKey, T]] = ()) -> None:
         super().__init__()
@@ -165,15 +164,15 @@ class LaneTable(dict[LaneKey, T]):
         return map(self.__getitem__, self._tasks.get(control.name.rpartition(OF_TENANT)[2], ()))
 
 
-# Notifies listeners of the lanes whose first job has changed.
 class Listener(Protocol):
     """A subscriber, which finds changed lanes in `news`."""
 
     news: dict[AnyLane, None]
 
 
-class Served:
-    """The subscribed listeners. They are held weakly, so unused listeners disappear."""
+class LaneListeners:
+    """Notifies listeners of the lanes whose first job has changed. Listeners are held weakly, so
+    unused ones disappear."""
 
     def __init__(self) -> None:
         self._listeners: list[ref[Listener]] = []
@@ -198,7 +197,7 @@ class ReadyQueues:
 
     def __init__(self) -> None:
         self._lanes, self._keyed = LaneTable[Lane](), LaneTable[KeyedLane]()
-        self._placed = LaneTable[Placed]()  # Lanes of jobs with worker requirements.
+        self._placed = LaneTable[RequirementLanes]()  # Lanes of jobs with worker requirements.
         self._lanes_max = LANES_KEPT_MIN
         self._arrivals = Arrivals()
         self._controls = Controls()
@@ -214,7 +213,7 @@ class ReadyQueues:
         self.held_from: int | None = None
         self.version = 0
         self._news: list[AnyLane] = []  # Lanes whose first job may have changed.
-        self._served = Served()
+        self._served = LaneListeners()
 
     def watch(self, state: State, room: Room) -> None:
         """Start enforcing limits. `state` is the state whose effects will be fed in."""
@@ -427,7 +426,7 @@ class ReadyQueues:
 
     def _keyed_lane(self, key: tuple[str, str], wanted: Wants | None) -> KeyedLane:
         if wanted is not None:
-            lanes = self._placed.setdefault(key, Placed())
+            lanes = self._placed.setdefault(key, RequirementLanes())
             placed = lanes.get(wanted)
             if placed is None:
                 placed = lanes[wanted] = KeyedLane(*key, self._held, wanted)

@@ -1,4 +1,4 @@
-"""Runs a job as a Kubernetes Job with one pod."""
+"""Runs a job as a Kubernetes Job with one pod, and interprets that pod's status."""
 
 from __future__ import annotations
 
@@ -15,12 +15,6 @@ from ..http_api import Query, Reply
 from .api import KubernetesApi
 from .spec import LABELS, MAIN, KubernetesPayload, manifest_of
 
-# Waiting does not help with these: the job or the registry has to be changed.
-HOPELESS = ("InvalidImageName", "ErrImageNeverPull")
-NOT_PULLED = ("ErrImagePull", "ImagePullBackOff")
-FINAL = ("manifest unknown", "not found", "denied", "unauthorized", "invalid reference")
-CREATING = ("ContainerCreating", "PodInitializing", "")
-
 AGAIN_SECONDS = 5.0  # The delay before a disrupted pod is replaced.
 TAIL_SECONDS = 0.2  # The pause before a log that ended early is requested again. It doubles.
 TAIL_SECONDS_MAX = 5.0
@@ -34,71 +28,17 @@ NO_POD = "Kubernetes has not created the pod yet. A quota or an admission policy
 SELECTOR = ",".join(f"{name}={value}" for name, value in LABELS.items())
 
 
-# Interprets the status of a pod.
-class PodState(NamedTuple):
-    """`waits_for` says why the program has not started. `ended` is None until it has ended."""
-
-    name: str
-    has_begun: bool = False
-    waits_for: str = ""
-    is_hopeless: bool = False
-    ended: Ended | None = None
-    is_disrupted: bool = False  # The pod was preempted, or its node is gone.
-
-
-def state_of(pod: Mapping[str, Any], memory: int | str | None) -> PodState:
-    """`memory` is the pod's limit, for error messages."""
-    status = pod.get("status", {})
-    containers = status.get("containerStatuses") or []
-    states: list[Any] = [each["state"] for each in containers if each["name"] == MAIN]
-    state = states[0] if states else {}
-    conditions = {each["type"]: each for each in status.get("conditions") or []}
-    disruption = conditions.get("DisruptionTarget", {})
-    is_disrupted = disruption.get("status") == "True" and status.get("reason") != "Evicted"
-    ended = None
-    if "terminated" in state or status.get("phase") in ("Succeeded", "Failed"):
-        told = str(status.get("message") or disruption.get("message") or "")
-        ended = _end(state.get("terminated"), str(status.get("reason") or ""), told, memory)
-    waiting = state.get("waiting") or {}
-    return PodState(
-        pod["metadata"]["name"],
-        "running" in state or "terminated" in state,
-        _wait(waiting, conditions.get("PodScheduled", {})),
-        _is_hopeless(waiting),
-        ended,
-        is_disrupted,
-    )
-
-
-def _wait(waiting: Mapping[str, Any], scheduled: Mapping[str, Any]) -> str:
-    if scheduled.get("status") == "False":
-        return f"The pod cannot be scheduled: {scheduled.get('message') or scheduled.get('reason')}"
-    reason = waiting.get("reason", "")
-    if reason in CREATING:
-        return "The pod is being created."
-    return f"The pod cannot start: {reason}: {waiting.get('message', '')}".rstrip(": ")
-
-
-def _is_hopeless(waiting: Mapping[str, Any]) -> bool:
-    reason, message = waiting.get("reason", ""), str(waiting.get("message", "")).lower()
-    is_refused = reason in NOT_PULLED and any(each in message for each in FINAL)
-    return is_refused or reason in HOPELESS
-
-
-def _end(
-    terminated: Mapping[str, Any] | None, reason: str, message: str, memory: int | str | None
-) -> Ended:
-    told = terminated or {}
-    code, why = int(told.get("exitCode", 1)), str(told.get("reason", ""))
-    if why == "OOMKilled":
-        return Ended(code, f"The pod needed more memory than {memory or 'its node has'}")
-    if reason == "Evicted":
-        return Ended(code or 1, f"The pod was evicted: {message}")
-    if terminated is None or (code and (reason or message)):
-        return Ended(code or 1, ": ".join(["The pod failed", *filter(None, (reason, message))]))
-    if code and why not in ("Error", ""):  # Such as ContainerCannotRun.
-        return Ended(code, f"The program did not start: {why}: {told.get('message', '')}")
-    return Ended(code)
+# A pod that waits for one of these reasons will never start.
+PERMANENT_WAIT_REASONS = ("InvalidImageName", "ErrImageNeverPull")
+PULL_FAILURE_REASONS = ("ErrImagePull", "ImagePullBackOff")
+PERMANENT_PULL_ERRORS = (
+    "manifest unknown",
+    "not found",
+    "denied",
+    "unauthorized",
+    "invalid reference",
+)
+CREATING_REASONS = ("ContainerCreating", "PodInitializing", "")
 
 
 class KubernetesEngine:
@@ -339,3 +279,72 @@ def _good(reply: Reply) -> Any:
     if not reply.is_ok:
         raise EngineAway(f"Kubernetes answered {reply.status}: {reply.message}")
     return reply.body
+
+
+class PodState(NamedTuple):
+    """The status of a pod. `waits_for` says why the program has not started, and `ended` is None
+    until it has ended."""
+
+    name: str
+    has_begun: bool = False
+    waits_for: str = ""
+    is_hopeless: bool = False
+    ended: Ended | None = None
+    is_disrupted: bool = False  # The pod was preempted, or its node is gone.
+
+
+def state_of(pod: Mapping[str, Any], memory: int | str | None) -> PodState:
+    """Interprets a pod's status. `memory` is the pod's limit, for error messages."""
+    status = pod.get("status", {})
+    containers = status.get("containerStatuses") or []
+    states: list[Any] = [each["state"] for each in containers if each["name"] == MAIN]
+    state = states[0] if states else {}
+    conditions = {each["type"]: each for each in status.get("conditions") or []}
+    disruption = conditions.get("DisruptionTarget", {})
+    is_disrupted = disruption.get("status") == "True" and status.get("reason") != "Evicted"
+    ended = None
+    if "terminated" in state or status.get("phase") in ("Succeeded", "Failed"):
+        told = str(status.get("message") or disruption.get("message") or "")
+        ended = _end(state.get("terminated"), str(status.get("reason") or ""), told, memory)
+    waiting = state.get("waiting") or {}
+    return PodState(
+        pod["metadata"]["name"],
+        "running" in state or "terminated" in state,
+        _wait(waiting, conditions.get("PodScheduled", {})),
+        _is_hopeless(waiting),
+        ended,
+        is_disrupted,
+    )
+
+
+def _wait(waiting: Mapping[str, Any], scheduled: Mapping[str, Any]) -> str:
+    if scheduled.get("status") == "False":
+        return f"The pod cannot be scheduled: {scheduled.get('message') or scheduled.get('reason')}"
+    reason = waiting.get("reason", "")
+    if reason in CREATING_REASONS:
+        return "The pod is being created."
+    return f"The pod cannot start: {reason}: {waiting.get('message', '')}".rstrip(": ")
+
+
+def _is_hopeless(waiting: Mapping[str, Any]) -> bool:
+    reason, message = waiting.get("reason", ""), str(waiting.get("message", "")).lower()
+    is_refused = reason in PULL_FAILURE_REASONS and any(
+        each in message for each in PERMANENT_PULL_ERRORS
+    )
+    return is_refused or reason in PERMANENT_WAIT_REASONS
+
+
+def _end(
+    terminated: Mapping[str, Any] | None, reason: str, message: str, memory: int | str | None
+) -> Ended:
+    told = terminated or {}
+    code, why = int(told.get("exitCode", 1)), str(told.get("reason", ""))
+    if why == "OOMKilled":
+        return Ended(code, f"The pod needed more memory than {memory or 'its node has'}")
+    if reason == "Evicted":
+        return Ended(code or 1, f"The pod was evicted: {message}")
+    if terminated is None or (code and (reason or message)):
+        return Ended(code or 1, ": ".join(["The pod failed", *filter(None, (reason, message))]))
+    if code and why not in ("Error", ""):  # Such as ContainerCannotRun.
+        return Ended(code, f"The program did not start: {why}: {told.get('message', '')}")
+    return Ended(code)

@@ -63,12 +63,12 @@ WEEK_S = 7 * DAY_S
 NAME_CHARACTERS_MAX = 64
 
 
-# Suggests a time zone for a name that does not exist.
-#
-# Fuzzy matching misleads for abbreviations (CEST resembles EST). So common abbreviations have a
-# table, and other short names get no suggestion.
-def like(name: str, known: Iterable[str]) -> str:
-    """Returns the zone that was probably meant, or examples of zone names."""
+def suggest_zone(name: str, known: Iterable[str]) -> str:
+    """Suggests a time zone for a name that does not exist, or returns examples of zone names.
+
+    Fuzzy matching misleads for abbreviations (CEST resembles EST). So common abbreviations have a
+    table, and other short names get no suggestion.
+    """
     lower = name.lower()
     by_lower = {zone.lower(): zone for zone in known}
     if lower in by_lower:
@@ -222,7 +222,7 @@ def _file(*names: str) -> Traversable:
 def _unknown(name: str) -> str:
     if len(name) > NAME_CHARACTERS_MAX:
         return "the time zone is not an IANA name: write one like Europe/Berlin"
-    return f"there is no time zone {name!r}: write an IANA name like {like(name, _names())}"
+    return f"there is no time zone {name!r}: write an IANA name like {suggest_zone(name, _names())}"
 
 
 def _read(data: bytes) -> tuple[list[int], bytes]:
