@@ -147,7 +147,8 @@ async def hear_text(call: Call[None, Query]) -> None:
     places={**PLACES, "ending": Ending}, **HEARD,
 )  # fmt: skip
 async def hear_ending(call: Call[None, HearQuery]) -> None:
-    """For example, `backup.sh; curl -fsS .../$?` reports the exit code."""
+    """Records the start or the end of a run. For example, `backup.sh; curl -fsS .../$?` reports the
+    exit code."""
     await _record_ping(call, _signal(call.path("ending")))
 
 

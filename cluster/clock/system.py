@@ -36,7 +36,7 @@ def elapsed_ms() -> int:
 
 
 class ManualClock:
-    """A clock that stands still until it is told to move: tests and simulations."""
+    """A clock for tests and simulations, which advances only on request."""
 
     __slots__ = ("_monotonic_ms", "_now_ms")
 

@@ -1,7 +1,7 @@
 """Templates that an application declares with `@app.template()`.
 
 Parameters, with their types, bounds and defaults, are derived from the function. Workers store
-changed templates in the cluster when they start; see `declared`.
+changed templates in the cluster when they start; see `declaration_sync`.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ The cluster holds only a reference (claim check), which readers replace with the
     {"$stored": "s3://bucket/outputs/17-1-<32 hex digits>.json", "bytes": 6291456}
 
 References in payloads are untrusted. So only files with unguessable Quorate names are read, and
-only under the configured URL. Files are immutable. `worker.store_sweep` deletes a file once the
-cluster has forgotten its jobs.
+only under the configured URL. Files are immutable. `worker.store_garbage_collection` deletes a file
+once the cluster has forgotten its jobs.
 """
 
 from __future__ import annotations

@@ -407,7 +407,7 @@ class SyncStream(Generic[R]):
 
     @property
     def result(self) -> R:
-        """What the task returned, once the stream has ended."""
+        """Returns the task's result. The stream must have ended."""
         return self._stream.result
 
 

@@ -196,14 +196,14 @@ class Transport:
         return Line(session, self.credentials, following)
 
     def close_sockets(self) -> None:
-        """Closes a transport that only blocking calls have used, for good; idempotent."""
+        """Permanently closes a transport that only blocking calls have used. This is idempotent."""
         self._is_closed = True
         self._sockets.close()
         if self._following is not None:
             self._following.end()
 
     async def close(self) -> None:
-        """Closes the connections, for good; idempotent."""
+        """Permanently closes the connections. This is idempotent."""
         self.close_sockets()
         here = asyncio.get_running_loop()
         for loop, line in self._lines.take_all():
@@ -491,6 +491,7 @@ def _new_key(path: str, call_seconds: float) -> dict[str, str]:
 
 @lru_cache(maxsize=16)
 def _key_ttl(call_seconds: float) -> str:
-    """For how many seconds the nodes must remember a key that this client made up. Nobody repeats
-    it after the call, and a day of keys would fill the memory of a busy cluster."""
+    """Returns for how many seconds the nodes must remember an idempotency key that this client
+    generated. The key is not used after the call, and a day of keys would fill the memory of a busy
+    cluster."""
     return str(round(min(KEY_MARGIN_SECONDS + 2 * call_seconds, KEY_TTL_MAX_SECONDS)))

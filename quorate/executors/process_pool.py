@@ -27,7 +27,7 @@ LEAVE_SECONDS = 1.5  # for those hooks during a shutdown
 
 
 class Recycling(msgspec.Struct, frozen=True):
-    """When a healthy pool process is replaced, to bound leaks. 0 means never."""
+    """The limits at which a healthy pool process is replaced, to bound leaks. 0 means never."""
 
     jobs_max: int = 1000
     memory_max_bytes: int = 0  # checked after each job

@@ -283,7 +283,8 @@ class Run:
 
 
 async def _finished(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
-    """Gives back the messages of cancelled receives, as a worker does."""
+    """Runs the function, and then returns the messages of cancelled receives to the mailbox, as a
+    worker does."""
     try:
         return await work
     except SystemExit as exiting:

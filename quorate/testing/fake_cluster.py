@@ -802,7 +802,8 @@ def _requests_by_id(
 
 
 def _note_submissions(requests: Iterable[JobRequest]) -> None:
-    """For `survives_interruptions`, which reports jobs without a key that a replay would repeat."""
+    """Records jobs without a key, which a replay would submit again, for
+    `survives_interruptions`."""
     for request in requests:
         if request.unique_key is None:
             note_submission(request.name)

@@ -26,7 +26,7 @@ class Taken(NamedTuple):
 
 
 class Mailbox(Protocol):
-    """What a `MemoryStore` needs of a mailbox."""
+    """The mailbox interface that a `MemoryStore` uses."""
 
     def take(self, topics: Collection[str]) -> Taken | None:
         """Marks the oldest unread message of these topics as received."""

@@ -17,9 +17,9 @@ Each resource type has one module, named like its routes:
 * A list is a `Page[LockView]`, or `Items[LockView]` if it is not paginated. An object that programs
   read as a dict extends `ReadAsDict`.
 * Limits are part of the request types. If the state machine needs a limit too, it imports the
-  number from here or from `parsing.limits`.
-* Constraints across fields are declared as `RULES = Rules(not_both("at", "delay"))`. `rules`
-  derives the check and the schema. The server checks a body when it decodes it.
+  number from here or from `parsing.size_limits`.
+* Constraints across fields are declared as `RULES = Rules(not_both("at", "delay"))`.
+  `cross_field_rules` derives the check and the schema. The server checks a body when it decodes it.
 * In `cluster/api`, write `from quorate.wire import locks as wire` and `answer=wire.LockView`. Build
   responses with positional arguments if there may be thousands, and timestamps with
   `render.time_field`.

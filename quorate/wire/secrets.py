@@ -53,9 +53,9 @@ class SecretRequest(Request):
 
 
 class SecretView(Answer):
-    """Nobody can read the value again; workers get it with a job. `tasks` are the tasks that may
-    use the secret, ["*"] if it is not bound. `warning` is set while text in the payload of any task
-    can read the secret."""
+    """A stored secret. Its value cannot be read back; only workers get it, with a job. `tasks` are
+    the tasks that may use the secret, ["*"] if it is not bound. `warning` is set while text in the
+    payload of any task can read the secret."""
 
     name: str
     changed_at: Time | None = None

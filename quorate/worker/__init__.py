@@ -1,8 +1,8 @@
 """The worker, which receives jobs from the cluster, runs them in slots and reports their results.
 
-`Worker` connects three parts. A `Link` (stream.py or poll.py) talks to the cluster. The `Runner`
-(runner.py) runs each attempt through an executor. The `ReportQueue` (report_queue.py) holds
-outgoing reports.
+`Worker` connects three parts. A `Link` (websocket_link.py or long_poll_link.py) talks to the
+cluster. The `Runner` (runner.py) runs each attempt through an executor. The `ReportQueue`
+(report_queue.py) holds outgoing reports.
 
 Invariants:
 

@@ -96,7 +96,7 @@ class Runner(JobTasks):
 
     @property
     def free_slots(self) -> int:
-        """How many more jobs fit. It is negative if waiting jobs have resumed in reused slots."""
+        """The number of free slots. It is negative if waiting jobs have resumed in reused slots."""
         return self.slots - self.running_count + self._lent if self.accepting else 0
 
     def lend(self, count: int) -> None:
@@ -294,8 +294,8 @@ class Runner(JobTasks):
         self._sweep_due = now + SWEEP_SECONDS
 
     def _insist(self, run: Running, now: float) -> None:
-        """Interrupts an attempt again. It still counts as running, so that no retry starts beside
-        it."""
+        """Interrupts an attempt again. It still counts as running, so that no retry runs
+        concurrently."""
         if run.key[0] in run.kind.executor.staying:
             return
         if run.insisted_at == run.stop_since:

@@ -1,7 +1,7 @@
 """Sends completed steps to the leader over the worker's stream.
 
 Steps that end in the same loop iteration share a frame. Other moves, and those left unacknowledged
-by a lost link, go by HTTP requests (see steps.py).
+by a lost link, go by HTTP requests (see step_store.py).
 """
 
 from __future__ import annotations

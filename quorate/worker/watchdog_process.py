@@ -41,7 +41,7 @@ TTL_SECONDS = 10.0
 USELESS_LOOKS = 3 * LOOKS_PER_TTL
 CALLS_MAX = 1_000  # rows in the shared table of threads
 NAME_BYTES = 64
-# Thread, job, attempt, earlier failures, deadline and task name; see thread_calls.py.
+# Thread, job, attempt, earlier failures, deadline and task name; see watchdog.py.
 CALL = struct.Struct(f"=QQQQd{NAME_BYTES}s")
 
 

@@ -2,7 +2,7 @@
 
 Workers that offer the same queues and tasks form a pool. Even a very large cluster usually has few
 pools. A pool orders its workers by credit, highest first, and then by waiting time. So a lookup
-costs nothing for busy or unrelated workers. If there are many pools, `many_pools` indexes them.
+costs nothing for busy or unrelated workers. If there are many pools, `pool_index` indexes them.
 
 Workers that recently failed or lagged have separate pools (`is_last`), which get jobs only when the
 others are full.

@@ -1,7 +1,8 @@
 """/v1/secrets: values that jobs refer to by name, and that only their workers get.
 
 A worker asks for the secrets of a job when the job starts, and `granted_names` decides which it
-gets. `quorate.wire.parsing.references` explains how a payload tells references from users' text.
+gets. `quorate.wire.parsing.secret_references` explains how a payload tells references from users'
+text.
 """
 
 from __future__ import annotations

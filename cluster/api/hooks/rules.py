@@ -119,8 +119,9 @@ def _is_stored(services: Services, old: Rule, new: Rule) -> bool:
 
 
 def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
-    """For a worker, or a key for some queues. Raises ProblemError if the rule belongs to a tenant
-    other than the key's, or starts jobs in queues that the key is not for."""
+    """Checks that a worker's key, or a key restricted to queues, may store this rule. Raises
+    ProblemError if the rule belongs to another tenant, or starts jobs in queues that the key may
+    not use."""
     who = WHO.get()
     is_tenants_name = prefix_owner(name) in access_views.tenants(services.raft.state)
     if is_tenants_name and not who.tenant:

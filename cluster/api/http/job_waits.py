@@ -1,7 +1,7 @@
 """Answers `GET /v1/jobs/{id}?wait=` on a fast connection, which is how `result()` waits.
 
-The answer is that of `jobs.single.get_job`. A request that needs anything more, such as a refusal
-or the history on disk, is left to the ordinary server.
+The answer is that of `jobs.job_routes.get_job`. A request that needs anything more, such as a
+refusal or the history on disk, is left to the ordinary server.
 """
 
 from __future__ import annotations

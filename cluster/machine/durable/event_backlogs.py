@@ -2,7 +2,8 @@
 
 A function gets each event of a name once and in order, from the creation of its job on. The cluster
 cannot know which names a function will ask for later, so it keeps a backlog for every name. The
-rules for keeping and dropping events are in `retention`; this module only stores and indexes them.
+rules for keeping and dropping events are in `event_retention`; this module only stores and indexes
+them.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Backlog(Struct, array_like=True, gc=False):
     tenant: str
     events: list[PastEvent]
     size: int = 0  # of the events, in bytes
-    check_ms: int = 0  # when `retention.check` next examines the backlog
+    check_ms: int = 0  # when `event_retention.check` next examines the backlog
     is_overdue: bool = False  # the ttl of the first event has passed
     is_held: bool = False  # the first event must stay; this is decided anew at `check_ms`
     readers: dict[int, None] | None = None  # the jobs that have received an event of this name
@@ -83,7 +84,7 @@ class Backlogs:
         self._spare = SortedList()  # (tenant, topic, rank, name) of the spare backlogs
         self._topic_bytes: dict[tuple[str, str], int] = {}  # of the spare backlogs
         self._heaviest = SortedList()  # (tenant, -bytes, topic)
-        # Valid only while one bucket of timers fires: see `retention.check`.
+        # Valid only while one bucket of timers fires: see `event_retention.check`.
         self.oldest_job: tuple[tuple[int, int], int] | None = None
 
     def __len__(self) -> int:

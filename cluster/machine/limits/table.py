@@ -187,7 +187,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
         return min(room, left_ns // step_ns + 1) if left_ns >= 0 else 0
 
     def opens_ns(self, free_ns: int, cost: int = 1) -> int:
-        """When the rate lets the next job start."""
+        """The time at which the rate limit lets the next job start."""
         if not self.rate.count:
             return 0
         return free_ns - max(self.rate.tolerance_ns - cost * self.rate.interval_ns, 0)

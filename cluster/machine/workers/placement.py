@@ -74,7 +74,7 @@ def amount_text(amount: int) -> str:
 
 
 def has(labels: Mapping[str, str], resource: str) -> int:
-    """How much of a resource a worker with these labels has."""
+    """Return the amount of a resource that a worker with these labels offers."""
     return amount_of(labels.get(RESOURCE + resource, ""))
 
 

@@ -156,7 +156,8 @@ class Timers:
 
     @property
     def are_hidden(self) -> bool:
-        """Whether a timer may run that `idle.state_of` cannot see, because it was paused."""
+        """Whether a timer may run that `idle_detection.state_of` cannot see, because it was
+        paused."""
         return bool(self._waiters or self._paused)
 
     def around(self, task: Task) -> list[Timer]:

@@ -170,17 +170,18 @@ class Function:
 
     @property
     def open(self) -> int:
-        """How many calls have begun and not ended."""
+        """The number of `ctx` calls that have started and not ended."""
         return len(self._open)
 
     @property
     def known(self) -> int:
-        """How many journal records have ended, as far as this attempt knows."""
+        """The number of finished journal records that this attempt knows of."""
         return self._past.seen + self._past.own
 
     @property
     def told(self) -> int:
-        """How many waits were ended from outside, by an event or a child job for example."""
+        """The number of waits that were ended from outside, for example by an event or a child
+        job."""
         return self._past.told
 
     def silences(self, line: str = "") -> bool:
@@ -287,8 +288,8 @@ class Function:
                     self._context.log(line)
 
     async def _wait_for_room(self) -> None:
-        """Returns when the cluster can save another step. This is a wait like any other: it takes
-        no slot, and the function may leave its worker. Clean-up after a cancellation goes on."""
+        """Waits until the cluster has room to save another step. Like any wait, this takes no slot,
+        and the function may be suspended. Clean-up after a cancellation is not held back."""
         while (pause := self._past.room_pause_seconds) and not self._context.cancelled:
             since = self.store.time()
             await self.waits.until(since + pause)
@@ -583,8 +584,9 @@ class Function:
                     self.timers.fire(found[place])
 
     async def _await_cut_off(self, call: _Call) -> None:
-        """Waits to be cancelled. Returns if nothing is left that could cancel the call, as after a
-        deploy that has removed a timeout, or a retry of the step that had failed beside it."""
+        """Waits for the cancellation that an earlier attempt recorded for this call. Returns if
+        nothing is left that could cancel it, as after a deploy that removed a timeout, or after the
+        retry of a concurrent step that had failed."""
         loop, pause = asyncio.get_running_loop(), STUCK_SECONDS
         call.is_idle = True
         while True:
@@ -736,16 +738,16 @@ class Function:
     # -- cancellation of the job -----------------------------------------------------------------
 
     async def _announce_clean_up(self) -> None:
-        """From now on the cluster lets the function clean up when its job is cancelled. A cluster
-        below feature level 12 refuses this, and then cancels the job at once."""
+        """Tells the cluster that the function has clean-up steps to run when its job is cancelled.
+        A cluster below feature level 12 refuses this, and then cancels the job at once."""
         with suppress(StepRefused):
             await self.say(Said("clean_up", CLEAN_UP_NAME, began=self.known), is_result=False)
         self._past.has_clean_up = True
 
     @property
     def _is_cancel_due(self) -> bool:
-        """Whether the job is cancelled and the code still has to be told, with no replay to do
-        that."""
+        """Whether the job is cancelled, and the cancellation must be raised in the code now because
+        no replay will raise it."""
         if not self._past.cancellation or self._context.cancelled or self._is_finishing:
             return False
         if self._is_cancel_replayed:

@@ -24,7 +24,7 @@ ALL_ERRORS_MAX = 300  # of all groups and causes together
 
 
 class StepFailed(QuorateError):
-    """A step failed for good, and the class of its exception cannot be found in this process."""
+    """A step failed permanently, and the class of its exception cannot be found in this process."""
 
     code = "step_failed"
 

@@ -13,7 +13,8 @@ class Unsavable(Exception):
 
 
 class Place(NamedTuple):
-    """Where a value belongs: the step, and a path such as `HTTPStatusError.response`."""
+    """The location of a field in a saved error: the step, and a path such as
+    `HTTPStatusError.response`."""
 
     step: str
     path: str

@@ -322,8 +322,8 @@ def _flags(args: argparse.Namespace, queues: list[str] | None) -> WorkerFlags:
 
 
 def _fork_server(args: argparse.Namespace) -> ForkServer | None:
-    """None where forking is unsafe. A forked process would bring open files and connections into
-    the sandbox, and the system libraries of macOS crash after a fork."""
+    """Returns the fork server, or None where forking is unsafe. A forked process would bring open
+    files and connections into the sandbox, and the system libraries of macOS crash after a fork."""
     if args.sandbox or sys.platform == "darwin":
         return None
     from ...executors.fork_server import ForkServer

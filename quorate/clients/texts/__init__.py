@@ -2,7 +2,7 @@
 
 Python represents bytes that are not UTF-8, for example in a file name, as lone surrogates. Encoders
 reject those, so `safe` escapes them: "\\udce9" becomes six characters. `masking.Mask` hides
-secrets, and `hidden_records` applies the masks to logging.
+secrets, and `log_masking` applies the masks to logging.
 """
 
 from __future__ import annotations

@@ -5,8 +5,9 @@
 
 Celery itself is not needed. An unsupported feature raises an error where the program uses it.
 
-Each task call becomes a job whose payload is a `request.Message`. `graph.py` submits the jobs,
-`execution.py` runs them, and `lookup.py` translates their status into Celery's states.
+Each task call becomes a job whose payload is a `request.Message`. `canvas_submission.py` submits
+the jobs, `execution.py` runs them, and `state_lookup.py` translates their status into Celery's
+states.
 """
 
 from __future__ import annotations

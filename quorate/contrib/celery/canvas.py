@@ -1,8 +1,8 @@
 """Signatures: task calls that can be stored, sent and combined into chains, groups and chords.
 
 Every signature is a dict, so a task can receive one as an argument and restore it with
-`signature(...)`. `plans.py` reduces a canvas to a list of steps, which `graph.py` sends to the
-cluster and `local.py` runs eagerly.
+`signature(...)`. `canvas_plans.py` reduces a canvas to a list of steps, which
+`canvas_submission.py` sends to the cluster and `eager_execution.py` runs eagerly.
 """
 
 from __future__ import annotations

@@ -260,7 +260,7 @@ def call_with_details(
 
 
 def end_chain(sender: WorkerSender, message: Message, state: State) -> None:
-    """Gives the state to all steps after this message's task, because they will not run."""
+    """Stores this state for all later steps of the message's chain, because they will not run."""
     rest = plans.restored(decode(message.canvas.chain), sender.app)
     if task_ids := [task.id for task in plans.tasks_in(rest)]:
         with waiting_for_cluster():

@@ -2,9 +2,9 @@
 
 As in Celery, only the first step of a plan is submitted. Its message carries the remaining steps,
 and the worker that has run the task submits the next one. A task can therefore stop its chain,
-replace itself or add to its chord. Two kinds of internal jobs, which are in `builtin.py`, do what
-no task can: `celery.chord_unlock` waits for the header of a chord, and `celery.on_failure` handles
-a task that did not complete.
+replace itself or add to its chord. Two kinds of internal jobs, which are in `canvas_jobs.py`, do
+what no task can: `celery.chord_unlock` waits for the header of a chord, and `celery.on_failure`
+handles a task that did not complete.
 
 A job that a worker submits depends on the job that the worker is running, and has a unique key. So
 the next step starts only once the previous one is stored as completed, and it is submitted once

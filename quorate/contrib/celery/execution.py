@@ -107,7 +107,8 @@ def execute(
 
 
 def _hook(request: Request, hook: Callable[..., Any], *args: Any) -> None:
-    """In a worker, an exception in a hook is logged and does not change the task's outcome."""
+    """Calls a hook of the task. In a worker, an exception in the hook is logged and does not change
+    the task's outcome."""
     try:
         hook(*args)
     except Exception:

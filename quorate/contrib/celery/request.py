@@ -26,7 +26,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Canvas(msgspec.Struct, omit_defaults=True):
-    """What follows a task. The signatures are encoded as `plans.stored` returns them."""
+    """The steps and callbacks that follow a task. The signatures are encoded as
+    `canvas_plans.stored` returns them."""
 
     chain: list[Any] = []
     callbacks: list[Any] = []
@@ -47,7 +48,7 @@ class Message(msgspec.Struct, omit_defaults=True, kw_only=True, forbid_unknown_f
     about: dict[str, Any] | None = None  # Protocol 1: the outcome that an errback is called for.
     is_immutable: bool = False  # Protocol 1: the errback takes no further arguments.
     id: str | None = None  # A task id that was chosen before the job existed.
-    nonce: str | None = None  # Otherwise the random part of the task id: see `ids.py`.
+    nonce: str | None = None  # Otherwise the random part of the task id: see `task_ids.py`.
     root_id: str | None = None
     parent_id: str | None = None
     group: str | None = None
@@ -124,7 +125,7 @@ class Request:
 
     @property
     def _request_dict(self) -> dict[str, Any]:
-        """Where receivers of `task_received` look for headers."""
+        """The dict in which receivers of `task_received` look for headers."""
         return self.headers or {}
 
     def get(self, name: str, default: Any = None) -> Any:

@@ -1,6 +1,6 @@
 """The results of tasks: `AsyncResult`, `GroupResult`, and `EagerResult` for tasks that ran eagerly.
 
-A result asks the cluster through `lookup.py`. As in Celery, an unknown task id is PENDING.
+A result asks the cluster through `state_lookup.py`. As in Celery, an unknown task id is PENDING.
 """
 
 from __future__ import annotations
@@ -420,7 +420,7 @@ class EagerResult(AsyncResult):
         self._state = states.REVOKED
 
     def forget(self) -> None:
-        """Nothing is stored for an eager task."""
+        """Does nothing, because no result is stored for an eager task."""
 
 
 @contextmanager

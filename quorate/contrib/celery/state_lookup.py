@@ -1,6 +1,6 @@
 """Finds the job or record that decides the state of a task, and translates it into Celery's terms.
 
-`ids.py` explains how a task id leads to a job, and `records.py` where states are stored.
+`task_ids.py` explains how a task id leads to a job, and `state_records.py` where states are stored.
 """
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ class Lookup:
         return None if error is None else {"state": states.RETRY, "error": error}
 
     def revoke(self, *, terminate: bool) -> None:
-        """As in Celery, this does nothing to a task that has ended."""
+        """Revokes a task. As in Celery, this does nothing to a task that has ended."""
         self._store.run(self._revoke(terminate))
 
     async def _revoke(self, terminate: bool) -> None:

@@ -37,8 +37,8 @@ class Begun(msgspec.Struct):
 
 
 class Outcome(msgspec.Struct, omit_defaults=True):
-    """How a life ended. `failures` and `restarts` are the job's counts at that time; they change
-    once the cluster knows the outcome. `retry` is a boolean or a delay in seconds."""
+    """How one run on the engine ended. `failures` and `restarts` are the job's counts at that time;
+    they change once the cluster knows the outcome. `retry` is a boolean or a delay in seconds."""
 
     failures: int = 0
     restarts: int = 0

@@ -243,7 +243,8 @@ def _timing(
 
 
 def _relative(span: timedelta, timezone: str) -> dict[str, Any]:
-    """With `relative`, Celery rounds each run down to the interval's largest unit."""
+    """Converts a `relative` interval, for which Celery rounds each run down to the interval's
+    largest unit."""
     units = (timedelta(days=1), timedelta(hours=1), timedelta(minutes=1))
     unit = next((each for each in units if span >= each), span)
     if span == units[0]:
@@ -275,7 +276,7 @@ def _instant(value: Any) -> datetime:
 
 
 def _cron(fields: Sequence[Field], timezone: str) -> dict[str, Any]:
-    """In Celery all five fields must match."""
+    """Converts a Celery crontab, in which all five fields must match."""
     return in_zone(cron_line(fields, both_days=True), timezone, gap="shift", overlap="first")
 
 

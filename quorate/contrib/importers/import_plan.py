@@ -1,4 +1,5 @@
-"""What every reader returns: planned schedules and refused entries, each with its line."""
+"""The result of reading a source to import: planned schedules and refused entries, each with its
+line."""
 
 from __future__ import annotations
 

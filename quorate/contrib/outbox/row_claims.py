@@ -227,7 +227,8 @@ class Claims:
         return found
 
     def retry(self, ids: Sequence[int]) -> int:
-        """Gives refused rows another try, all of them without `ids`. Returns their number."""
+        """Lets refused rows be submitted again: those in `ids`, or all of them. Returns their
+        number."""
         chosen = f" AND id IN ({_listed(ids)})" if ids else ""
         with self._connection.transaction():
             return self._do(

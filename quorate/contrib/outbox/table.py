@@ -1,7 +1,7 @@
 """The table `quorate_outbox`: its schema, and the SQL dialect of each supported database.
 
-A row is a job that was written in a transaction of the application. `lanes` lists the states that
-the column `batch` can hold.
+A row is a job that was written in a transaction of the application. `deferred_rows` lists the
+states that the column `batch` can hold.
 """
 
 from __future__ import annotations

@@ -5,8 +5,9 @@
     copy("sqlite:///shop.db#orders", "duckdb:///warehouse.db#orders", by="id")
 
 A load (`loads`) reads a batch in cursor order (`reading`), transforms it and converts its values
-(`rows`, `kinds`), and commits it together with the cursor (`writing`). `stores` holds what differs
-between databases. DuckDB reads and writes all files (`files`, `csv_files`).
+(`row_conversion`, `column_types`), and commits it together with the cursor (`writing`).
+`database_connection` holds what differs between databases. DuckDB reads and writes all files
+(`files`, `csv_files`).
 """
 
 from .copying import copy, copy_async, start_anew

@@ -70,7 +70,7 @@ class MemoryHistory(History):
             super().add(index, finished)
 
     def _run(self) -> None:
-        """Nothing is written."""
+        """Does nothing, because this history is never written to disk."""
 
     def skip_to(self, index: int, until_ms: int) -> None:
         """Does nothing: a snapshot leaves no gap, because all nodes share this history."""

@@ -1,4 +1,5 @@
-"""What a test sees of a simulation: time, faults, and the jobs that have ended."""
+"""`World`, through which a test controls a simulation's time and faults, and reads its finished
+jobs."""
 
 from __future__ import annotations
 

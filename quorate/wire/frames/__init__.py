@@ -24,7 +24,7 @@ MEASURES = "measures"  # frame `measured`
 STEPS = "steps"  # frames `begin`, `begun`, `steps` and `saved`
 WAKING = "waking"  # Frame `woken`. Only workers with this capability get durable functions.
 WHOLE_LOGS = "whole_logs"  # The last field of frame `log`, which replaces earlier lines.
-# `traces`: see `quorate.wire.parsing.traces`.
+# `traces`: see `quorate.wire.parsing.trace_ids`.
 OF_NODES = (
     COLUMNS,
     CHECKPOINTS,

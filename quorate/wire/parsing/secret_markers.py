@@ -1,12 +1,12 @@
 """Explicit references to secrets in requests: `{secret:stripe:MARKER}` inside a payload's string.
 
-An application often puts other people's JSON into a payload, so a fixed form such as
-`{"$secret": "stripe"}` could be forged by anybody who can send it data. A reference therefore
-contains a random marker, which the sender chooses and names outside the body, in a header. Like a
-MIME boundary, the marker is trusted because the data's author cannot know it.
+An application often puts other people's JSON into a payload, so a fixed form such as `{"$secret":
+"stripe"}` could be forged by anybody who can send it data. A reference therefore contains a random
+marker, which the sender chooses and names outside the body, in a header. Like a MIME boundary, the
+marker is trusted because the data's author cannot know it.
 
-`resolved` rewrites such references to the stored spelling (see `references`), so the marker is
-never stored. The node does that for HTTP clients. The Python client does it before it sends a
+`resolved` rewrites such references to the stored spelling (see `secret_references`), so the marker
+is never stored. The node does that for HTTP clients. The Python client does it before it sends a
 request, which also works with older nodes, and then sends VERBATIM in the header.
 """
 

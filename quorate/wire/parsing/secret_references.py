@@ -3,7 +3,7 @@ r"""References to secrets in stored payloads.
 JSON has several spellings for the same string. A stored payload uses them to record who wrote a
 reference. All three spellings below decode to `secret://stripe`:
 
-    secret:\//stripe       explicit: the submitter asked for the secret (see `markers`)
+    secret:\//stripe       explicit: the submitter asked for the secret (see `secret_markers`)
     secret://stripe        text: the submitter sent this text, but may have it from anybody
     secret\u003a//stripe   quoted: the text is data, such as a webhook body, and is never expanded
 

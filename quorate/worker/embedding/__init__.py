@@ -1,8 +1,8 @@
 """Runs a node inside your own service: `async with quorate.embedded(app): ...`.
 
 `Embedded` starts a node, a client and a worker, and stops them in reverse order. Of the processes
-that share a data folder, only the holder of its lock hosts the node (see home.py). The others
-connect to it, and one of them takes over when the holder exits.
+that share a data folder, only the holder of its lock hosts the node (see data_folder.py). The
+others connect to it, and one of them takes over when the holder exits.
 """
 
 from __future__ import annotations

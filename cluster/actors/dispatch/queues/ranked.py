@@ -206,7 +206,7 @@ class RankedLane(Lane):
         return self._best
 
     def at_of(self, priority: float, entries: deque[Entry], job: Job) -> int:
-        """How many entries of a level come before this job."""
+        """Return how many entries of a priority level come before this job."""
         own = self._rank(job.kind.spec.priority, job, job.id)
 
         def rank(entry: Entry) -> HeadKey:

@@ -88,7 +88,7 @@ class RetryJobs(Struct, array_like=True, frozen=True, gc=False, tag=7):
 
 class RetryFunctions(RetryJobs, array_like=True, frozen=True, gc=False, tag=246):
     """A `RetryJobs` that also says how to treat a failed step after which other steps ran. For the
-    values see `durable/repeating.py`."""
+    values see `durable/retrying_steps.py`."""
 
     failed_steps: Count = REFUSE
 

@@ -13,7 +13,7 @@ from cluster.machine.model import PRIORITY_MAX, PRIORITY_MIN, JobSpec
 from cluster.plan import Ms
 
 ON_CONFLICT_RETURN, ON_CONFLICT_REJECT, ON_CONFLICT_REPLACE = 0, 1, 2
-# See `jobs/keys/following.py`.
+# See `jobs/keys/sequencing.py`.
 ON_CONFLICT_AFTER, ON_CONFLICT_IN_ORDER, ON_CONFLICT_IN_STRICT_ORDER = 3, 4, 5
 ON_CONFLICT_CACHE = 6  # The API turns this into a cache key; see `jobs/keys/unique.py`.
 FOLLOWING = frozenset((ON_CONFLICT_AFTER, ON_CONFLICT_IN_ORDER, ON_CONFLICT_IN_STRICT_ORDER))

@@ -66,7 +66,8 @@ class ContainerEngine:
     # -- begin -----------------------------------------------------------------------------------
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
-        """Also starts a container that a worker created just before it died."""
+        """Creates and starts the container. It also starts one that a worker created just before it
+        died."""
         state = await self._state(name)
         is_new, may_have_init = state is None, state is not None or self._api.has_init
         if state is None:

@@ -78,7 +78,8 @@ def forgetting() -> Callable[..., None]:
     """Returns the function that deletes a log on the scheduler."""
 
     def forget(name: str, dask_scheduler: Any) -> None:
-        """Dask has no public call for this, and would keep the events for ever."""
+        """Deletes a job's events from the scheduler. Dask has no public call for this, and would
+        keep them forever."""
         broker = getattr(dask_scheduler, "_broker", None)
         if broker is not None:
             broker._topics.pop(name, None)

@@ -256,7 +256,7 @@ def _token(user: Mapping[str, Any], cluster: Mapping[str, Any]) -> Callable[[], 
 
 
 def _cluster_info(cluster: Mapping[str, Any]) -> dict[str, Any]:
-    """What a plug-in with `provideClusterInfo` receives."""
+    """Returns the cluster details that a plug-in with `provideClusterInfo` receives."""
     names = ("server", "tls-server-name", "insecure-skip-tls-verify", "proxy-url")
     info = {name: cluster[name] for name in names if name in cluster}
     if authority := _content(cluster, "certificate-authority"):

@@ -59,7 +59,7 @@ def add(verbs: Commands) -> None:
 
 
 def run_import(args: Namespace) -> int:
-    """quorate schedules import"""
+    """Runs `quorate schedules import`."""
     from .import_files import sources
     from .importing import import_all
 
