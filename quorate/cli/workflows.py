@@ -32,6 +32,8 @@ def add(verbs: Commands) -> None:
         help="only workflows with this status, e.g. running, completed, failed",
     )
     option(listing, "--name", scope="workflows", help="only workflows with this name")
+    option(listing, "--search", scope="workflows", help="text in the name, key or arguments")
+    option(listing, "--template", scope="workflows", help="only workflows from this template")
     option(
         listing,
         "--limit",
@@ -143,6 +145,7 @@ def run_mark(args: Namespace) -> int:
 async def run_list(client: Client, args: Namespace) -> Shown:
     """Runs `quorate workflows list`."""
     filters = {"status": args.status, "name": args.name}
+    filters |= {"search": args.search, "template": args.template}
     items = await first_of(client, "/v1/workflows", filters, args.limit)
     return rows(items, COLUMNS)
 

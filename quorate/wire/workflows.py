@@ -379,6 +379,17 @@ class WorkflowSummary(_Workflow):
     step failed and compensations are running."""
 
     steps: dict[str, int] = {}
+    payload: Annotated[
+        JsonValue,
+        Meta(
+            description=(
+                "The arguments that it was started with: the payload of its first step that reads "
+                "no other step's result. Above 500 bytes it is truncated to a string, and above "
+                "64 KiB it is null."
+            )
+        ),
+    ] = None
+    template: Annotated[str | None, Meta(description="Its template, as name@version.")] = None
 
 
 class WorkflowView(_Workflow):

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from aiohttp import web
+from msgspec import Meta
 
+from cluster.actors.payloads.data_keys import KeyMissing
 from cluster.actors.services import Services
 from cluster.actors.time_slicing import Slices
+from cluster.api.access.decryption import plain
 from cluster.api.access.error_redaction import shown_cause
 from cluster.api.access.follow_ups import require_follow_ups
 from cluster.api.access.principals import WHO
@@ -25,7 +29,7 @@ from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.defaults import with_defaults
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.job_dependencies import require_links
-from cluster.api.jobs.lookup import decode_cursor, encode_cursor, find_job
+from cluster.api.jobs.lookup import beginning, decode_cursor, encode_cursor, find_job
 from cluster.api.jobs.submission import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
@@ -52,15 +56,26 @@ from cluster.machine.workflows.commands import (
 from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
 from quorate.wire import workflows as wire
 from quorate.wire.base import Page
+from quorate.wire.parsing.job_fields import Instant
+from quorate.wire.parsing.payload_trace import split_origin
 
 routes = Routes("workflows")
 
 LOOKUPS_MAX = 100  # The most outputs that one response reads from the history.
+LISTED_BYTES_MAX = 64 << 10  # A list neither shows nor searches a larger payload.
+PREVIEW_BYTES = 500
 
 
 class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     status: Literal["", wire.Status] = ""
     name: str = ""
+    search: Annotated[
+        str,
+        Meta(max_length=1_000, description="Text in the name, key or `payload`, in any case."),
+    ] = ""
+    template: Annotated[str, Meta(description="A template's name, or name@version.")] = ""
+    since: Annotated[Instant | None, Meta(description="Started at or after this time.")] = None
+    until: Annotated[Instant | None, Meta(description="Started before this time.")] = None
 
 
 @routes.add(
@@ -167,14 +182,48 @@ async def list_workflows(call: Call[None, WorkflowsQuery]) -> Page[wire.Workflow
     items: list[wire.WorkflowSummary] = []
     before_id, state = decode_cursor(query.cursor), call.services.raft.state
     seen, slices = WHO.get().seen, Slices(call.services.clock)
+    since_ms = round(query.since.timestamp() * 1000) if query.since else 0
+    until_ms = round(query.until.timestamp() * 1000) if query.until else math.inf
     for view in views.workflows(state, before_id, query.status, query.name, seen):
         await slices.step()
-        if view is None:
+        if view is None or not since_ms <= view.created_ms < until_ms:
+            continue
+        if (summary := _listed(call.services, view, query)) is None:
             continue
         if len(items) == query.limit:
             return Page(items, encode_cursor(int(items[-1].id)))
-        items.append(wire.WorkflowSummary(**head(view), steps=view.steps))
+        items.append(summary)
     return Page(items, None)
+
+
+def _listed(
+    services: Services, view: views.WorkflowSummary, query: WorkflowsQuery
+) -> wire.WorkflowSummary | None:
+    """Returns a workflow's entry in the list, or None if `template` or `search` excludes it."""
+    template = views.template_of(services.raft.state, view.id)
+    if query.template and query.template not in (template, template.rpartition("@")[0]):
+        return None
+    payload = _start_payload(services, view.id)
+    if query.search:
+        texts = (view.name, key_as_given(view.key), payload.decode(errors="replace"))
+        if not any(query.search.casefold() in text.casefold() for text in texts):
+            return None
+    preview = output_json(beginning(services, payload, PREVIEW_BYTES) if payload else None)
+    return wire.WorkflowSummary(
+        **head(view), steps=view.steps, payload=preview, template=template or None
+    )
+
+
+def _start_payload(services: Services, workflow_id: int) -> bytes:
+    """Returns the decrypted arguments of a workflow, or b"" if the list cannot show them. A key
+    that may not see payloads gets b"", so that it cannot learn them by searching."""
+    payload = views.start_payload(services.raft.state, workflow_id)
+    if not WHO.get().sees_payloads or len(payload) > LISTED_BYTES_MAX:
+        return b""
+    try:
+        return split_origin(plain(services, payload))[0]
+    except KeyMissing:
+        return b""  # One tenant's missing key must not hide the workflows of all others.
 
 
 @routes.add(

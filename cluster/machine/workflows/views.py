@@ -109,6 +109,24 @@ def workflows(
         yield _summary(state, flow) if flow is not None and is_wanted else None
 
 
+def start_payload(state: State, workflow_id: int) -> bytes:
+    """Return the arguments that a workflow was started with: the payload of its first step that
+    has one and reads no other step's result. Return b"" if there is no such step."""
+    flow = state.tables.workflows.by_id.get(workflow_id)
+    for plan in flow.plans if flow is not None else ():
+        if plan.has_job and not plan.inputs and not plan.texts[0].startswith(b"null"):
+            return plan.texts[0]
+    return b""
+
+
+def template_of(state: State, workflow_id: int) -> str:
+    """Return the template that a workflow was made from, as `name@version`, or an empty string."""
+    flow = state.tables.workflows.by_id.get(workflow_id)
+    plans = flow.plans if flow is not None else ()
+    tags = next((plan.spec.tags for plan in plans if plan.has_job), ())
+    return next((tag.partition(":")[2] for tag in tags[::-1] if tag.startswith("template:")), "")
+
+
 def end_of_key(state: State, key: str) -> tuple[str, Sequence[tuple[str, int]]]:
     """Return the final status of the workflow with this key, and the step and job ids that make up
     its result. This works after the workflow was evicted. Both are empty if the end is unknown."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from typing import Any, Literal
 
 from msgspec import UNSET, Raw
@@ -158,13 +159,26 @@ class Workflows(Resource[WorkflowView]):
         *,
         status: str | None = None,
         name: str | None = None,
+        search: str | None = None,
+        template: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
         limit: int | None = None,
         cursor: str | None = None,
         consistency: Consistency | None = None,
     ) -> Page[WorkflowSummary]:
-        """Returns one page of workflows, newest first."""
+        """Returns one page of workflows, newest first.
+
+        Args:
+            search: Text that occurs in the workflow's name, key or arguments, in any case.
+            template: The name of the template that it was made from, or `name@version`.
+            since: Only workflows that started at or after this time.
+            until: Only workflows that started before this time.
+        """
         filters = {"status": status, "name": name, "limit": limit, "cursor": cursor}
-        params = {**filters, "consistency": consistency}
+        params = {**filters, "search": search, "template": template, "consistency": consistency}
+        for bound, time in (("since", since), ("until", until)):
+            params[bound] = time.astimezone().isoformat() if time else None
         return await self._ask(Page[WorkflowSummary], "GET", "/v1/workflows", params=params)
 
     async def iterate(self, **filters: Any) -> AsyncIterator[WorkflowSummary]:
