@@ -66,7 +66,10 @@ async def test_jobs_schedules_and_workflows_are_made(api: Api) -> None:
             "day, a parameter of type date of template report@1: this must be a date",
         ),
         ({}, "day, a parameter of type date of template report@1: this parameter is required"),
-        ({"day": "2026-12-24", "dya": 1}, "there is no parameter dya: there are day, pages"),
+        (
+            {"day": "2026-12-24", "dya": 1},
+            "there is no parameter dya; the template's parameters are: day, pages",
+        ),
         ({"day": "2026-12-24", "pages": "3"}, "this must be an integer"),
     ],
 )

@@ -186,7 +186,7 @@ async def test_a_name_is_looked_at_where_it_leads_now() -> None:
         async with door("127.0.0.1/32", turning=turning) as outgoing:
             assert (await outgoing.send("GET", url)).status == 200
         async with door("127.0.0.1/32", turning=turning) as outgoing:
-            with pytest.raises(NotAllowed, match=r"leads to turning\.example, .*: 127.0.0.1/32"):
+            with pytest.raises(NotAllowed, match=r"goes to turning\.example, .*: 127.0.0.1/32"):
                 await outgoing.send("GET", url)
         assert site.met == {"127.0.0.1": 1}
 

@@ -50,7 +50,7 @@ async def test_two_jobs_whose_children_need_what_both_have(api: Api, held: Held)
     first, second = [await api.submit(**held.fields) for _ in range(2)]
     assert (await wait(api, one, job_id=first)).status == 204  # the other one may end
     said = await refusal(api, other, job_id=second)
-    assert said.startswith(f"job {second} needs {held.needs}; job {other} has one. Limits and")
+    assert said.startswith(f"job {second} needs {held.needs}; job {other} has one. A job keeps")
     assert (await wait(api, one, job_id=first)).status == 204  # one of them is told, not both
 
 

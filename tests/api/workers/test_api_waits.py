@@ -134,7 +134,9 @@ async def test_processes_keep_their_slots(api: Api) -> None:
     assert (await wait(api, one, job_id=child, keeps_slot=True)).status == 204
     assert (await wait(api, other, job_id=child)).status == 204  # somebody else gets its slot
     said = await refusal(api, other, job_id=child, keeps_slot=True)
-    assert said.startswith(f"job {child} needs a slot of a worker; job {other} has one. Limits and")
+    assert said.startswith(
+        f"job {child} needs a slot of a worker; job {other} has one. A job keeps"
+    )
     assert (await wait(api, one, job_id=child, keeps_slot=True)).status == 204  # that one fails
 
 
