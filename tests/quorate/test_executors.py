@@ -347,7 +347,7 @@ async def test_http_follows_a_redirect_only_if_the_request_stays_what_it_is(
         body = (await started(tools, "http", asked))["body"]
         assert (body["method"], body["body"]) == (method, "text")
     else:
-        with pytest.raises(NonRetryable, match=f"answered {code}: send it to /echo"):
+        with pytest.raises(NonRetryable, match=f"with status {code}, .*: send it to /echo"):
             await started(tools, "http", asked)
 
 
