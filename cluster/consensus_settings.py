@@ -74,6 +74,7 @@ def consensus_config(
             **support.meta(),
         },
         fsync=settings.fsync,
+        fast_paths=settings.fast_paths,
         heartbeat_ms=settings.heartbeat_ms,
         election_min_ms=settings.election_min_ms,
         election_max_ms=settings.election_max_ms,

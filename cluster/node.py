@@ -240,7 +240,9 @@ class Node:
         settings, clock, raft, proposer = self.settings, self.clock, self.raft, self.proposer
         registry, ready = self.registry, self.ready_queues
         self.dispatcher = Dispatcher(raft, proposer, registry, ready)
-        self.immediate = ImmediateDispatch(raft, proposer, registry, ready, self.dispatcher)
+        self.immediate = ImmediateDispatch(
+            raft, proposer, registry, ready, self.dispatcher, is_on=settings.fast_paths
+        )
         on_time = PromptLauncher(raft, proposer, clock, self.immediate)
         self.pruner = DeadLetterPruner(raft, proposer, settings.dead_letters_max)
         self.step_pruner = DeadStepPruner(raft, proposer, StepRoom(lambda: raft.state, settings))

@@ -78,6 +78,9 @@ class RaftState:
         self.state = State()
         self.support = support
         self.feature_level = self.state.level = level
+        self._fast_paths = config.fast_paths
+        if not self._fast_paths:
+            self.state.switch_off_fast_paths()
         self._on_fatal = config.on_fatal
         self.step_store = StepStore(config.data_dir, self._on_disk_broken)
         self._is_refused = self._is_broken = False
@@ -283,6 +286,8 @@ class RaftState:
         """Load a snapshot into a new state, in any thread. The returned function installs that
         state on the event loop, and in turn returns a function that frees the old state."""
         state = machine_snapshot.load(chunks, self.support.highest, self.step_store.spill_now)
+        if not self._fast_paths:
+            state.switch_off_fast_paths()
         prepared = [prepare(state) for prepare in self._preparing]
 
         def adopt() -> Callable[[], None]:

@@ -13,10 +13,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from itertools import count, islice
 
 from chaos.sim import mutations
+from chaos.sim.fast_paths import PATHS
+from chaos.sim.raft.world import Shape
 from chaos.sim.raft.world import run_seed as run_raft
 from chaos.sim.timetable import few, many
 from chaos.sim.world import run_seed as run_jobs
@@ -58,11 +60,24 @@ class Told:
     launched: int = 0  # occurrences of schedules
     recorded: int = 0  # and those that did not run
     moments: Sequence[str] = ()  # of workflows and locks at which leaders died
+    taken: Counter[str] = field(default_factory=Counter)  # how often each fast path was taken
+    fast_paths: str = "on"
 
 
 def tell(world: str, seed: int, options: argparse.Namespace, echo: bool = False) -> Told:
+    """Run a seed with fast paths on, off or both. Return the first run that fails, or the first."""
+    runs = []
+    for way in ("on", "off") if options.fast_paths == "both" else (options.fast_paths,):
+        runs.append(replace(_run(world, seed, options, echo, way == "on"), fast_paths=way))
+        if runs[-1].failures:
+            return runs[-1]
+    return runs[0]
+
+
+def _run(world: str, seed: int, options: argparse.Namespace, echo: bool, fast_paths: bool) -> Told:
     if world == "raft":
-        raft = run_raft(seed, options.seconds, frozenset(options.disable), echo)
+        shape = Shape(settings=(("fast_paths", fast_paths),))
+        raft = run_raft(seed, options.seconds, frozenset(options.disable), echo, shape)
         summary = (
             f"trace {raft.digest}, {raft.entries} entries, {raft.leaders} leaders,"
             f" {raft.acknowledged} acknowledged, {raft.reads} reads"
@@ -84,6 +99,7 @@ def tell(world: str, seed: int, options: argparse.Namespace, echo: bool = False)
         world == "limits",
         world == "batches",
         world == "undo",
+        fast_paths,
     )
     summary = (
         f"trace {jobs.digest}, {jobs.entries} entries, {jobs.elections} elections,"
@@ -92,8 +108,9 @@ def tell(world: str, seed: int, options: argparse.Namespace, echo: bool = False)
     if rolls:
         summary += ", {} changes of release, {} refused".format(*jobs.releases)
     return Told(
-        world, seed, jobs.failures, summary, jobs.tail, jobs.launched, jobs.recorded, jobs.moments
-    )
+        world, seed, jobs.failures, summary, jobs.tail, jobs.launched, jobs.recorded, jobs.moments,
+        jobs.taken,
+    )  # fmt: skip
 
 
 def _told_worlds() -> Iterator[str]:
@@ -118,6 +135,9 @@ def options_of(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--first", type=int, default=1, help="the first seed (1)")
     parser.add_argument("--jobs", type=int, default=1, help="processes (1)")
     parser.add_argument("--tail", type=int, default=0, help="print the last N events of a failure")
+    parser.add_argument(
+        "--fast-paths", choices=("on", "off", "both"), help="default: both, or on with --seed"
+    )
     raft = parser.add_argument_group("raft: consensus as shipped, machine and disks included")
     raft.add_argument("--seconds", type=float, default=12.0, help="virtual time of faults (12)")
     raft.add_argument("--disable", action="append", default=[], help="switch a guard off")
@@ -130,7 +150,9 @@ def options_of(arguments: list[str]) -> argparse.Namespace:
     jobs.add_argument("--minutes", type=float, default=2.0, help="virtual time of faults (2)")
     jobs.add_argument("--nodes", type=int, default=3, help="members of the cluster (3)")
     jobs.add_argument("--clients", type=int, default=3, help="concurrent users (3)")
-    return parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
+    options.fast_paths = options.fast_paths or ("both" if options.seed is None else "on")
+    return options
 
 
 def main() -> int:
@@ -149,12 +171,13 @@ def main() -> int:
 def run_world(world: str, options: argparse.Namespace) -> int:
     started_s = time.perf_counter()
     failed = seeds = launched = recorded = 0
-    moments: Counter[str] = Counter()
+    moments, taken = Counter[str](), Counter[str]()
     for told in tell_all(world, options):
         seeds += 1
         launched += told.launched
         recorded += told.recorded
         moments.update(told.moments)
+        taken.update(told.taken)
         if told.failures:
             failed += 1
             _describe(told, options)
@@ -164,6 +187,8 @@ def run_world(world: str, options: argparse.Namespace) -> int:
             break
     if moments:
         print("leaders died at", ", ".join(f"{name} ({n})" for name, n in sorted(moments.items())))
+    if taken:
+        print("fast paths taken:", ", ".join(f"{name} ({taken[name]})" for name in PATHS))
     seconds = time.perf_counter() - started_s
     seen = f", {launched:,} occurrences ran, {recorded:,} were written down" if launched else ""
     print(f"{world}: {seeds} seeds in {seconds:.0f} s{seen}, {failed} failed", flush=True)
@@ -193,6 +218,7 @@ def _describe(told: Told, options: argparse.Namespace) -> None:
         more += "".join(f" --disable {guard}" for guard in options.disable)
     else:
         more = f"--minutes {options.minutes} --nodes {options.nodes} --clients {options.clients}"
+    more += " --fast-paths off" * (told.fast_paths == "off")
     print(
         f"  replay: python -m chaos.sim --world {told.world} --seed {told.seed} {more}", flush=True
     )

@@ -138,7 +138,11 @@ class SimNode:
         clock = GuardedClock(self.clock, world.guard_ms) if world.guard_ms else self.clock
         self.guarded = clock
         config = ConsensusConfig(
-            self.id, self.id, tuple(i for i in world.node_ids if i != self.id), Path("/nowhere")
+            self.id,
+            self.id,
+            tuple(i for i in world.node_ids if i != self.id),
+            Path("/nowhere"),
+            fast_paths=world.fast_paths,
         )
         self.raft = self._make_raft(config, clock)
         self.ready_queues = ReadyQueues()
@@ -158,7 +162,12 @@ class SimNode:
         )
         self.dispatcher = Dispatcher(raft, self.proposer, self.registry, self.ready_queues)
         immediate = ImmediateDispatch(
-            raft, self.proposer, self.registry, self.ready_queues, self.dispatcher
+            raft,
+            self.proposer,
+            self.registry,
+            self.ready_queues,
+            self.dispatcher,
+            is_on=world.fast_paths,
         )
         self.submissions = Submissions(self.proposer, immediate)
         on_time = PromptLauncher(raft, self.proposer, clock, immediate)
@@ -180,7 +189,9 @@ class SimNode:
     def _make_raft(self, config: ConsensusConfig, clock: Clock) -> RaftState:
         make, rollout = cast(Any, self._make_consensus), self.world.rollout
         if rollout is None:
-            return RaftState(config, clock, self.id, make, level=HIGHEST_LEVEL)
+            raft = RaftState(config, clock, self.id, make, level=HIGHEST_LEVEL)
+            raft.state.tables.order_idle_queues()  # as raising the level would have done
+            return raft
         support = Support(rollout.releases[self.id])
         told = replace(config, meta=support.meta(), on_fatal=partial(rollout.refuses, self))
         return JudgedState(rollout, self, told, clock, self.id, make, support)

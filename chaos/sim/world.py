@@ -7,10 +7,12 @@ history. `trace` folds every event into a digest; two runs of a seed must agree 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -31,6 +33,7 @@ from chaos.sim.checkers import (
 )
 from chaos.sim.chronicle import Chronicle, live_through
 from chaos.sim.client import SimClient
+from chaos.sim.fast_paths import BothWays, counting, low_thresholds
 from chaos.sim.flows import FlowClient, Flows
 from chaos.sim.holds import ReallyHeld, SlowWorker
 from chaos.sim.limits import LABELS, KeyedClient, LimitsKept, Warden
@@ -44,7 +47,6 @@ from chaos.sim.timetable import CALENDAR, LEAD_MS, Scene, few
 from chaos.sim.worker import SimWorker
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.storage import blocks
 from cluster.machine.model import WorkerSpec
 from cluster.machine.workflows import map_items as items
 from quorate.testing.simulation.clock import TrueTime
@@ -78,6 +80,7 @@ class Report:
     releases: tuple[int, int] = (0, 0)  # changes of a node's release, refusals to go on with one
     tail: list[str] = field(default_factory=list)
     moments: list[str] = field(default_factory=list)  # of workflows and locks at which leaders died
+    taken: Counter[str] = field(default_factory=Counter)  # how often each fast path was taken
 
 
 class World(Chronicle):
@@ -96,9 +99,12 @@ class World(Chronicle):
         limits: bool = False,
         batches: bool = False,
         regrets: bool = False,
+        fast_paths: bool = True,
     ) -> None:
         super().__init__(loop, echo)
         self.seed = seed
+        self.fast_paths = fast_paths
+        self.taken = Counter[str]()
         self.rng = Random(seed)
         # Idle clusters, busy ones and overloaded ones have different bugs.
         self.wanders = wanders  # all clocks go wrong together, by hours and by years
@@ -137,6 +143,8 @@ class World(Chronicle):
             self.occurrences, Invariants(self), Histories(self), self._digests, self._agreement,
             self._punctual, self._queues, self.liveness,
         ]  # fmt: skip
+        if not rolls:  # Below the highest feature level, the state machine ignores the setting.
+            self.checkers.append(BothWays(self))
         self._has_flows = flows  # users of workflows and locks
         self._has_limits = limits
         self.held = ReallyHeld(self) if flows or limits else None
@@ -375,7 +383,7 @@ class World(Chronicle):
             self.seed, list(self.failures), self.digest.hexdigest(), len(self.ledger.entries),
             self.ledger.elections, submitted, *self.occurrences.totals(),
             (rollout.changes, rollout.refusals) if rollout is not None else (0, 0),
-            list(self.tail), self.moments(),
+            list(self.tail), self.moments(), self.taken,
         )  # fmt: skip
 
 
@@ -392,17 +400,16 @@ def run_seed(
     limits: bool = False,
     batches: bool = False,
     regrets: bool = False,
+    fast_paths: bool = True,
 ) -> Report:
     """Live through one history. The report lists what went wrong; empty is good."""
     loop = VirtualLoop()
     loop.set_task_factory(owned_task)
-    world = World(loop, seed, nodes, echo, stage, rolls, wanders, flows, limits, batches, regrets)
-    sizes = blocks.BLOCK_JOBS_MIN, items.READ_AT_ONCE
-    blocks.BLOCK_JOBS_MIN = items.READ_AT_ONCE = 2  # submissions and lists are small here
-    try:
+    world = World(
+        loop, seed, nodes, echo, stage, rolls, wanders, flows, limits, batches, regrets, fast_paths
+    )
+    with counting(world.taken), low_thresholds(), patch.object(items, "READ_AT_ONCE", 2):
         return live_through(world, world.run(minutes, clients), world.report, lambda: close(loop))
-    finally:
-        blocks.BLOCK_JOBS_MIN, items.READ_AT_ONCE = sizes
 
 
 def owned_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:

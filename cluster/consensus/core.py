@@ -164,7 +164,7 @@ class Core:
     def note(self, event: Received) -> bool:
         """Handle an acknowledgement that needs no run. Return False for any other message."""
         message = event.message
-        if type(message) is not AppendReply or self.halted:
+        if type(message) is not AppendReply or self.halted or not self.config.fast_paths:
             return False
         return self.replicator.try_record_ack(event.peer, event.epoch, message)
 
@@ -268,7 +268,7 @@ class Core:
             self._wake()
         is_settled = self.roster.index <= applied and not self.roster.is_unsettled
         is_busy = has_more or queued or self.space.is_out or self.reads.is_busy
-        self._is_quiet = is_settled and not is_busy
+        self._is_quiet = is_settled and not is_busy and self.config.fast_paths
 
     def run_soon(self) -> None:
         self._is_quiet = False

@@ -176,6 +176,7 @@ class ConsensusConfig:
     meta: dict[str, str] = field(default_factory=dict)
     join: bool = False  # an empty node that waits to be added to a running cluster
     fsync: bool = True
+    fast_paths: bool = True  # If False, every message causes a full run.
     heartbeat_ms: int = 50
     election_min_ms: int = 300
     election_max_ms: int = 600

@@ -144,6 +144,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         bool,
         _help("sync every log entry to disk before acknowledging it; turn off only for benchmarks"),
     ] = True
+    fast_paths: Annotated[
+        bool,
+        _help("use optimised code for common cases; turn off only to diagnose a suspected bug"),
+    ] = True
     heartbeat_ms: Annotated[Milliseconds, _help("interval between the leader's heartbeats")] = 75
     election_min_ms: Annotated[
         Milliseconds, _help("lower bound of the random election timeout")
@@ -409,6 +413,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             found.append(
                 "fsync is off: a power failure can lose committed jobs, on every node at once"
             )
+        if not self.fast_paths:
+            found.append("fast_paths is off: this node is slower and needs more memory per job")
         if self.cluster_secret is not None and len(self.cluster_secret) < SECRET_CHARACTERS_MIN:
             found.append(
                 f"cluster_secret can be guessed: use at least {SECRET_CHARACTERS_MIN} characters"

@@ -87,6 +87,7 @@ def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path)
         "name": "n1",
         "log_level": "debug",
         "fsync": False,
+        "fast_paths": False,
         "backup_history": True,
         "backup_log": False,
         "text_references": False,
@@ -107,6 +108,7 @@ def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path)
     flag = "--" + key.replace("_", "-")
     switches = {
         "fsync": ["--no-fsync"],
+        "fast_paths": ["--no-fast-paths"],
         "join": ["--join"],
         "backup_history": ["--backup-history"],
         "backup_log": ["--no-backup-log"],
@@ -303,6 +305,7 @@ def test_with_tls_any_address_may_be_used() -> None:
     [
         (["--peers", "127.0.0.1:7002"], "2 nodes survive no more failures than 1"),
         (["--no-fsync"], "fsync is off"),
+        (["--no-fast-paths"], "fast_paths is off"),
         (["--ingest", "1"], "ingest = 1 has no effect any more"),
         (["--cluster-secret", "short"], "guessed"),
         (["--peers", "10.0.0.2:7001,10.0.0.3:7001"], "is loopback, so 10.0.0.2:7001 cannot reach"),

@@ -43,7 +43,11 @@ class ImmediateDispatch:
         registry: WorkerRegistry,
         ready: ReadyQueues,
         dispatcher: Dispatcher,
+        *,
+        is_on: bool = True,
     ) -> None:
+        """Without `is_on`, every job is left to the dispatcher."""
+        self.is_on = is_on
         self._raft = raft
         self._proposer = proposer
         self._registry = registry
@@ -57,7 +61,7 @@ class ImmediateDispatch:
         """Return commands, with callbacks, that assign the jobs of these groups, and deduct the
         workers' credit. The commands must directly follow the submission in the entry."""
         parts: list[Part] = []
-        if not self._dispatcher.is_settled or self._raft.feature_level < LEVEL:
+        if not (self.is_on and self._dispatcher.is_settled) or self._raft.feature_level < LEVEL:
             return parts
         for group in groups:
             takers = self._takers(group)
@@ -83,7 +87,7 @@ class ImmediateDispatch:
     def parts_of_singles(self, groups: Sequence[JobGroup]) -> list[Part]:
         """Like `parts`, for consecutive submissions of one job each. A worker gets all of its jobs
         through one command, and therefore in one frame."""
-        if not self._dispatcher.is_settled:
+        if not (self.is_on and self._dispatcher.is_settled):
             return []
         chosen: dict[Session, list[int]] = {}
         reserved = 0
@@ -102,7 +106,7 @@ class ImmediateDispatch:
     def parts_of_calls(self, groups: Sequence[JobGroup]) -> list[Part]:
         """Like `parts`, for the child jobs that an `AdvanceFunctions` command creates."""
         parts: list[Part] = []
-        if not self._dispatcher.is_settled or self._ready.room is not None:
+        if not (self.is_on and self._dispatcher.is_settled) or self._ready.room is not None:
             return parts
         for session, share in (taker for group in groups for taker in self._takers(group)):
             session.credit -= share
@@ -113,7 +117,10 @@ class ImmediateDispatch:
 
     def parts_of_run(self, schedule_id: str, spec: JobSpec) -> list[Part]:
         """Like `parts`, for the run that the preceding schedule launch creates."""
-        if not self._dispatcher.is_settled or self._raft.feature_level < RUNS_LEVEL:
+        if (
+            not (self.is_on and self._dispatcher.is_settled)
+            or self._raft.feature_level < RUNS_LEVEL
+        ):
             return []
         takers = self._takers(JobGroup(spec, [b""]))
         for taker in takers:
@@ -128,7 +135,11 @@ class ImmediateDispatch:
         worker that ran the preceding job, if it has credit."""
         watched = self._raft.state.tables.watched
         parts: list[Part] = []
-        if not watched or not self._dispatcher.is_settled or self._ready.room is not None:
+        if (
+            not watched
+            or not (self.is_on and self._dispatcher.is_settled)
+            or self._ready.room is not None
+        ):
             return parts
         if self._registry.capacity.is_mixed:
             return parts  # It is not known yet whether these jobs should avoid preemptible workers.

@@ -34,6 +34,8 @@ class PromptLauncher:
 
     def launch(self) -> None:
         """Propose the launches for the entry that advances the time."""
+        if not self._immediate.is_on:
+            return
         state = self._raft.state
         now_ms = max(self._clock.now_ms(), state.now_ms)
         before, self._tried = self._tried, set()

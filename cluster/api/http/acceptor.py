@@ -123,7 +123,11 @@ class Acceptor:
         self.port = self._listener.sockets[0].getsockname()[1]
 
     def _new_connection(self) -> NewConnection:
-        connection = FastConnection(self, self._fast_connections)
+        connection = (
+            FastConnection(self, self._fast_connections)
+            if self._services.settings.fast_paths
+            else Connection(self._server, self._malformed)
+        )
         return NewConnection(
             self._services.vitals, connection, self._connections_full, self.pass_on
         )
@@ -158,7 +162,7 @@ class Acceptor:
 
     def suits(self, received: bytes) -> bool:
         end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
-        if end <= 0:
+        if end <= 0 or not self._services.settings.fast_paths:
             return False
         head = plain_head(received[:end])
         if head is None:

@@ -24,7 +24,15 @@ def take(
     services: Services, worker_id: int, frame: Steps | Begin, put: Callable[[bytes], None]
 ) -> None:
     """Handles one frame. `put` sends the response to the worker."""
-    if isinstance(frame, Steps):
+    if not services.settings.fast_paths:
+        none = [0] * len(frame.items)
+        is_steps = isinstance(frame, Steps)
+        put(
+            encode(
+                Saved(frame.seq, none) if is_steps else Begun(frame.seq, none, [False] * len(none))
+            )
+        )
+    elif isinstance(frame, Steps):
         _save(services, worker_id, frame, put)
     else:
         starts = [_begun(services, worker_id, item) for item in frame.items]

@@ -1,0 +1,73 @@
+"""The setting `fast_paths` on real nodes, for the paths that the simulation does not reach."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+from msgspec import Raw
+
+from bench.tasks import app
+from chaos.sim.fast_paths import PATHS, counting
+from cluster import Node, Settings
+from cluster.actors.dispatch.delivery import Delivery
+from cluster.api.http.acceptor import Acceptor
+from cluster.api.http.job_waits import JobWaits
+from cluster.api.jobs.cached_plans import Plans
+from cluster.api.workers import steps
+from cluster.consensus.core import Core
+from cluster.machine.levels import HIGHEST_LEVEL
+from quorate import Client
+from quorate.clients.requests import JobRequest
+from quorate.testing import free_port
+from quorate.worker import Worker
+
+REAL = {
+    "fast connections": (Acceptor, "take", bool),
+    "cached plans": (Plans, "read", bool),
+    "fast waits": (JobWaits, "take", bool),
+    "step frames": (steps, "_numbers", any),
+    "send slices": (Delivery, "pass_on", bool),
+    "short runs of Raft": (Core, "try_fast_path", bool),
+}
+
+
+async def work(folder: Path, fast_paths: bool) -> None:
+    rafts = tuple(f"127.0.0.1:{free_port()}" for _ in range(3))
+    nodes = [
+        Node(Settings(
+            listen=raft, http=f"127.0.0.1:{free_port()}", peers=rafts, data=folder / str(number),
+            fast_paths=fast_paths, fsync=False, feature_level_delay_seconds=0,
+        ))
+        for number, raft in enumerate(rafts)
+    ]  # fmt: skip
+    async with asyncio.timeout(60), AsyncExitStack() as stack:
+        for node in nodes:
+            await node.start()
+            stack.push_async_callback(node.stop)
+        while any(node.raft.feature_level < HIGHEST_LEVEL for node in nodes):  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+        urls = [
+            f"http://{n.settings.http}" for n in sorted(nodes, key=lambda n: not n.raft.is_leader)
+        ]
+        worker = await stack.enter_async_context(Worker(app, nodes=urls, slots=100))
+        await worker.registered.wait()
+        client = await stack.enter_async_context(Client(urls))
+        for count in (50, 1, 1):
+            jobs = await client.submit_many([JobRequest(name="noop", payload=Raw(b'"x"'))] * count)
+            assert [await job.result() for job in jobs] == [None] * count
+        (job,) = await client.submit_many([JobRequest(name="save_steps", payload=Raw(b"5"))])
+        assert await job.result() == 5
+
+
+@pytest.mark.parametrize("fast_paths", [True, False])
+async def test_jobs_end_alike_and_the_setting_decides_the_path(
+    tmp_path: Path, fast_paths: bool
+) -> None:
+    taken = Counter[str]()
+    with counting(taken, PATHS | REAL):
+        await work(tmp_path, fast_paths)
+    assert {*taken} >= {*REAL, "blocks"} if fast_paths else not taken
