@@ -32,6 +32,7 @@ FRAMES: dict[str, Callable[[], list[Any]]] = {
     "steps": lambda: [7, [(*attempt, 1, b'"a"', b"1" * 4_000) for attempt in ATTEMPTS[:1_000]]],
     "over": lambda: [ATTEMPTS],
     "heartbeat": list,
+    "usage": lambda: [100_000.0, 1 << 50],
     "drain": list,
     "bye": list,
 }  # fmt: skip

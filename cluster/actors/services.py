@@ -196,9 +196,11 @@ class Services:
         self.scaling = Scaling(
             self.raft, self.ready, self.registry, self.clock, self.history.totals,
             self.settings.scaling_target_seconds,
+            self.history if self.settings.scaling_patterns else None,
         )  # fmt: skip
         self.registry.capacity.stakes.run_times = self.scaling.times
         self.metrics.add_source(self.scaling.take)
+        self.metrics.add_source(self.registry.usage_metrics)
 
     @property
     def data_keys(self) -> DataKeys:

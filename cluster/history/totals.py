@@ -29,6 +29,7 @@ from cluster.machine.workers.prices import PAID_MAX, Spent
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 HOURS_KEPT = 49
+TASK_HOURS_KEPT = 15 * 24  # The totals of tasks stay longer, for scaling by the weekly pattern.
 # Tags that are not aggregated, because each workflow run and each calling function has its own.
 OWN_TAGS = ("workflow:", "\x1eby=job ")
 READ_CHUNKS = 16  # in one step
@@ -319,9 +320,14 @@ def signature_of(rows: Chunk) -> bytes | None:
 
 
 def prune(db: sqlite3.Connection, before_ms: int) -> None:
-    """Deletes the daily totals that end by `before_ms`, in the open transaction."""
+    """Deletes the daily totals that end by `before_ms`, and the hourly totals that are HOURS_KEPT
+    older, in the open transaction."""
     db.execute(
         "DELETE FROM total WHERE span_ms = ? AND start_ms + span_ms <= ?", (DAY_MS, before_ms)
+    )
+    db.execute(
+        "DELETE FROM total WHERE span_ms = ? AND start_ms < ?",
+        (HOUR_MS, before_ms - HOURS_KEPT * HOUR_MS),
     )
 
 

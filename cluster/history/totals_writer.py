@@ -13,7 +13,16 @@ from itertools import accumulate
 import msgspec
 
 from cluster.history.chunks import signatures
-from cluster.history.totals import DAY_MS, HOUR_MS, HOURS_KEPT, Key, Signed, Sums, Total
+from cluster.history.totals import (
+    DAY_MS,
+    HOUR_MS,
+    HOURS_KEPT,
+    TASK_HOURS_KEPT,
+    Key,
+    Signed,
+    Sums,
+    Total,
+)
 
 NAMES_MAX = 1_000  # per kind and time bucket; further names are counted together per tenant
 
@@ -40,10 +49,24 @@ def book(db: sqlite3.Connection, counted_to: int, last_id: int, sums: Sums, sign
         day.setdefault(key, Total()).add(bare)
     for (span_ms, start_ms), found in steps.items():
         _update_bucket(db, span_ms, start_ms, found)
+    if steps:
+        _expire_hours(db)
+
+
+def _expire_hours(db: sqlite3.Connection) -> None:
+    """Deletes old hourly totals. The search for those of tags covers only two hours, so that it
+    does not scan weeks of task totals. After a longer pause, the rest expires with the tasks."""
+    (last_ms,) = db.execute(
+        "SELECT max(start_ms) FROM total WHERE span_ms = ?", (HOUR_MS,)
+    ).fetchone()
+    tags_ms = last_ms - HOURS_KEPT * HOUR_MS
     db.execute(
-        "DELETE FROM total WHERE span_ms = ? AND start_ms <="
-        " (SELECT max(start_ms) FROM total WHERE span_ms = ?) - ?",
-        (HOUR_MS, HOUR_MS, HOURS_KEPT * HOUR_MS),
+        "DELETE FROM total WHERE span_ms = ? AND start_ms IN (?, ?) AND kind = 'tag'",
+        (HOUR_MS, tags_ms, tags_ms - HOUR_MS),
+    )
+    db.execute(
+        "DELETE FROM total WHERE span_ms = ? AND start_ms <= ?",
+        (HOUR_MS, last_ms - TASK_HOURS_KEPT * HOUR_MS),
     )
 
 

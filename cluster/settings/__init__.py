@@ -201,6 +201,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Meta(ge=1, le=86_400),
         _help("scaling advice asks for enough workers that no job waits longer than this"),
     ] = 60.0
+    scaling_patterns: Annotated[
+        bool, _help("scaling advice expects the jobs that usually arrive at this time of day")
+    ] = True
     idempotency_ttl_seconds: Annotated[
         float, Meta(ge=1, le=LONG_SECONDS), _help("how long an Idempotency-Key is remembered")
     ] = 86_400.0

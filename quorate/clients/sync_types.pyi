@@ -527,7 +527,7 @@ class SyncTaskNames:
 
 class SyncScaling:
     """Fetches the leader's recommended number of workers for each pool."""
-    def get(self, pool: str | None=None, *, target_seconds: float | None=None, worker_slots: int | None=None) -> Sequence[PoolView]:
+    def get(self, pool: str | None=None, *, target_seconds: float | None=None, worker_slots: int | None=None, minimum: str | Sequence[str]=..., timezone: str | None=None) -> Sequence[PoolView]:
         """Returns the recommendation for all pools, or for one `pool`."""
         ...
 

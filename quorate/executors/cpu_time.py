@@ -1,10 +1,12 @@
 """Measures the CPU time of jobs on the event loop, in threads and in processes.
 
-Memory is measured only for jobs that have their own process.
+Memory is measured only for jobs that have their own process. `UsageMeter` measures the whole
+worker.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Awaitable, Callable, Generator
@@ -18,6 +20,8 @@ KIB = 1024
 # Less CPU time is not reported, because the report would cost more than the job.
 REPORTED_NS_MIN = 100_000
 SHORT_NS = 50_000
+USAGE_SECONDS = 10.0  # between two reports of a worker's usage
+THREADS_MAX = 2_000  # Beyond this many threads, a measurement looks for no further processes.
 
 
 class ProcessMeter:
@@ -34,6 +38,48 @@ class ProcessMeter:
         """Returns the CPU microseconds, including finished children, and the peak bytes (0 if
         unknown)."""
         return _cpu_us() - self._began_us, _peak_bytes() if self._knows_peak else 0
+
+
+class UsageMeter:
+    """Measures the CPU and memory use of this process and of all its descendants."""
+
+    def __init__(self) -> None:
+        self._at_s, (self._cpu_s, _) = time.monotonic(), _tree_usage()
+        self._due_s = 0.0
+
+    def read(self) -> tuple[float, int | None] | None:
+        """Returns the mean number of busy cores since the last reading, and the resident bytes if
+        they are known. Returns None if the next report is not due yet."""
+        now_s = time.monotonic()
+        if now_s < self._due_s:
+            return None
+        cpu_s, memory_bytes = _tree_usage()
+        # The total drops when a descendant is orphaned.
+        cores = max(cpu_s - self._cpu_s, 0) / max(now_s - self._at_s, 0.01)
+        self._at_s, self._cpu_s, self._due_s = now_s, cpu_s, now_s + USAGE_SECONDS
+        return round(cores, 3), memory_bytes
+
+
+def _tree_usage() -> tuple[float, int | None]:
+    """Returns the CPU seconds and resident bytes of this process and its descendants. Without
+    /proc, the memory is unknown, and a child's CPU time counts only when the child has ended."""
+    ticks = pages = threads = 0
+    waiting = [str(os.getpid())]
+    while waiting:
+        folder = Path("/proc", waiting.pop())
+        with suppress(OSError, ValueError, IndexError):  # The process may just have ended.
+            fields = (folder / "stat").read_bytes().rpartition(b")")[2].split()
+            ticks += sum(map(int, fields[11:15]))  # utime, stime, cutime and cstime
+            resident, shared = map(int, (folder / "statm").read_bytes().split()[1:3])
+            pages += resident - shared if pages else resident  # Libraries count once.
+            for thread in (folder / "task").iterdir():
+                if (threads := threads + 1) > THREADS_MAX:
+                    break
+                with suppress(OSError):
+                    waiting += (thread / "children").read_text().split()
+    if not pages:
+        return _cpu_us() / 1e6, None
+    return ticks / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE")
 
 
 def _cpu_us() -> int:

@@ -35,6 +35,12 @@ class PoolView(Answer):
     work_seconds: Annotated[float, Meta(description="The work in waiting and soon due jobs.")] = 0.0
     lead_seconds: Annotated[float, Meta(description="The recent start-up time of workers.")] = 0.0
     why: str = ""
+    expected_slots: Annotated[
+        int, Meta(description="The slots for the jobs that usually arrive at this time.")
+    ] = 0
+    minimum_workers: Annotated[
+        int, Meta(description="The current value of the request's `minimum`.")
+    ] = 0
 
 
 class ScalingAnswer(Answer):

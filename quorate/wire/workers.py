@@ -16,6 +16,14 @@ BUILT_IN_TASKS = frozenset(
     ("simulate", "command", "http", "container", "kubernetes", "ray", "dask")
 )  # Every worker offers these tasks.
 
+CpuCores = Annotated[
+    float,
+    Meta(ge=0, le=100_000, description="Recent CPU use with child processes; 1 is one full core."),
+]
+MemoryBytes = Annotated[
+    int, Meta(ge=0, le=1 << 50, description="Resident memory with child processes.")
+]
+
 
 class WorkerRequest(Request, kw_only=True):
     """Registers a worker that polls over HTTP."""
@@ -71,6 +79,8 @@ class HeartbeatRequest(Request):
         ]
         | None
     ) = None
+    cpu_cores: CpuCores | None = None
+    memory_bytes: MemoryBytes | None = None
 
 
 class WorkerView(Answer):
@@ -103,6 +113,8 @@ class WorkerView(Answer):
         bool,
         Meta(description="The worker has no API key, and loses access after the grace period."),
     ] = False
+    cpu_cores: CpuCores | None = None
+    memory_bytes: MemoryBytes | None = None
 
 
 class WorkersAnswer(Page[WorkerView]): ...

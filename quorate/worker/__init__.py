@@ -36,6 +36,7 @@ from ..clients.transport import node_list
 from ..errors import QuorateError
 from ..executors import BUILT_IN, JobLimits, Tools, executors_for
 from ..executors.command import kill_groups, require_limits
+from ..executors.cpu_time import UsageMeter
 from ..executors.engine_settings import ContainerRules, Engines
 from ..executors.process_pool import Recycling
 from ..wire.outgoing.address_rules import AddressRules
@@ -133,6 +134,7 @@ class Worker:
     make_watchdog: type[Watchdog] = Watchdog
     make_runner: type[Runner] = Runner
     make_executors = staticmethod(executors_for)
+    _reports_usage = True
 
     def __init__(
         self,
@@ -246,6 +248,7 @@ class Worker:
         )
         other._credentials, other._http_to = self._credentials, self._http_to
         other._large_outputs = self._large_outputs
+        other._reports_usage = False  # This worker already reports the process that both share.
         return other
 
     @property
@@ -319,6 +322,7 @@ class Worker:
             self._on_registered,
             watchdog,
             self._credentials,
+            UsageMeter() if self._reports_usage else None,
         )
         link = LINKS[self.protocol](self._parts)
         undo_signals = listen(self._on_signal, self.abort) if handle_signals else _nothing

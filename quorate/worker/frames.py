@@ -15,6 +15,7 @@ from ..wire.frames import (
     ORIGINS,
     PIECES,
     STEPS,
+    USAGE,
     WAKING,
     WHOLE_LOGS,
     Attempt,
@@ -24,7 +25,7 @@ from ..wire.parsing.trace_ids import TRACES
 
 SPOKEN = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,
-    STEPS,
+    STEPS, USAGE,
 ]  # fmt: skip
 
 Key = Attempt

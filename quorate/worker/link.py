@@ -8,6 +8,7 @@ from typing import Protocol
 
 from ..clients.connection.credentials import Credentials
 from ..clients.texts.masking import masked
+from ..executors.cpu_time import UsageMeter
 from .report_queue import ReportQueue
 from .runner import Runner
 from .watchdog import Watchdog
@@ -52,6 +53,7 @@ class LinkParts:
     on_registered: Callable[[], None]
     watchdog: Watchdog
     credentials: Credentials
+    usage: UsageMeter | None = None  # None if this worker does not report its CPU and memory use
 
 
 class Link(Protocol):

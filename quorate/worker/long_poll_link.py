@@ -62,6 +62,7 @@ POLL_SECONDS = 10.0
 POLL_JOBS_MAX = 1000
 PAUSE_SECONDS = 0.5  # after an error, to avoid a busy loop
 DENIED_PAUSE_SECONDS = 2.0  # before a refused key is tried again
+USAGE_PAUSE_SECONDS = 600.0  # before usage is offered again to a node that has refused it
 REPORTS_AT_ONCE = 16
 NOTHING = msgspec.Raw(b"null")
 VERBS = {  # the last path segment, by request type
@@ -114,6 +115,7 @@ class PollLink:
         self._registering = asyncio.Lock()
         self._loops: list[asyncio.Task[None]] = []
         self._reports_overruns = True
+        self._usage_from = 0.0  # the loop time from which heartbeats carry the worker's usage
         self._beats_early = asyncio.Event()
 
     async def run(self) -> None:
@@ -257,12 +259,19 @@ class PollLink:
             running=[HeldAttempt(str(job_id), attempt) for job_id, attempt in held],
             over=[HeldAttempt(str(job_id), attempt) for job_id, attempt in over],
         )
-        asked_at = asyncio.get_running_loop().time()
+        asked_at, meter = asyncio.get_running_loop().time(), self._parts.usage
+        usage = meter.read() if meter is not None and asked_at >= self._usage_from else None
+        if usage is not None:
+            body = msgspec.structs.replace(body, cpu_cores=usage[0], memory_bytes=usage[1])
         try:
             response = await self._transport.request(
                 "POST", self._path("heartbeat"), msgspec.json.encode(body)
             )
         except ValidationError:
+            if usage is not None:  # A node of an earlier release: repeat the heartbeat without it.
+                self._usage_from = asked_at + USAGE_PAUSE_SECONDS
+                self._beats_early.set()
+                return
             if not body.over:
                 raise
             self._reports_overruns = False  # a node of an earlier release

@@ -50,6 +50,8 @@ class StreamLink:
         self._received_at = 0.0
         self._sent_at = 0.0
         self._heartbeat_due = False
+        self._takes_usage = False  # Nodes of earlier releases do not.
+        self._usage: tuple[float, int | None] | None = None  # a reading that is not sent yet
         self._draining = False
         self._drain_sent = False
         self._leaving = False
@@ -185,6 +187,7 @@ class StreamLink:
         parts.outbox.columns = frames.COLUMNS in answer.speaks
         parts.outbox.takes_checkpoints = frames.CHECKPOINTS in answer.speaks
         parts.outbox.measures.is_taken = frames.MEASURES in answer.speaks
+        self._takes_usage = frames.USAGE in answer.speaks
         parts.outbox.pieces.is_taken = frames.PIECES in answer.speaks
         parts.outbox.steps.is_taken = frames.STEPS in answer.speaks
         parts.outbox.restart(answer.stale, parts.runner.free_slots)
@@ -279,6 +282,9 @@ class StreamLink:
             if self._draining and not self._drain_sent:
                 self._drain_sent = True
                 await socket.send_bytes(frames.encode(from_worker.Drain()))
+            if (usage := self._usage) is not None:
+                self._usage = None
+                await socket.send_bytes(frames.encode(from_worker.Usage(*usage)))
             if self._heartbeat_due:
                 self._heartbeat_due = False
                 await socket.send_bytes(frames.encode(from_worker.Heartbeat()))
@@ -309,6 +315,9 @@ class StreamLink:
                 await asyncio.sleep(min(0.5, self._ttl_seconds / 10))
                 if loop.time() - self._received_at > self._ttl_seconds:
                     raise LinkLost(f"the node was silent for {self._ttl_seconds:g} s")
+            if self._takes_usage and self._parts.usage and (usage := self._parts.usage.read()):
+                self._usage = usage
+                self._parts.outbox.wake.set()
             if loop.time() - self._sent_at >= self._ttl_seconds / 4:
                 self._heartbeat_due = True
                 self._parts.outbox.wake.set()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from argparse import Namespace
+from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -12,12 +13,14 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from quorate.cli import main
 from quorate.cli.cluster import autoscaler as actuator_module
 from quorate.cli.cluster.autoscaler import Actuator, Bounds, Command, Size
 from quorate.cli.cluster.scaling import COLUMNS
 from quorate.cli.options import UsageError
 from quorate.cli.output import print_rows
 from quorate.errors import Conflict, NotFound
+from quorate.wire.parsing.worker_minimums import parse_minimums
 from quorate.wire.scaling import PoolView, ReleasedView
 
 SCRIPT = Path(__file__).parents[2] / "config" / "kubernetes" / "scale.sh"
@@ -194,3 +197,46 @@ async def test_pods_that_leave_go_first_also_after_a_failure(
         "scale deployment/quorate-worker --replicas=3",
     ]
     assert cluster.kept == [3]
+
+
+async def test_a_minimum_by_time_of_day_grows_an_idle_pool() -> None:
+    cluster = Cluster(workers=0, wanted=1)
+    await actuator(cluster, Bounds(minimums=parse_minimums(["00:00-24:00=4"]))).look()
+    assert cluster.told == [4]
+
+
+@pytest.mark.parametrize(
+    ("time", "lead_seconds", "workers"),
+    [
+        ("2026-03-27T06:59", 0, 0),  # Friday, 07:59 in Berlin
+        ("2026-03-27T06:59", 60, 5),
+        ("2026-03-27T11:00", 0, 9),
+        ("2026-03-27T16:59", 600, 5),
+        ("2026-03-27T17:00", 0, 0),
+        ("2026-03-28T00:30", 0, 2),  # Friday's night runs into Saturday.
+        ("2026-03-29T00:30", 0, 0),
+        ("2026-03-30T06:00", 0, 5),  # Monday, after the clocks have changed
+    ],
+)
+def test_minimums_follow_local_time(time: str, lead_seconds: int, workers: int) -> None:
+    texts = ["Mon-Fri 8:00-18:00=5", "sun-mon,fri 12:00-13:00=9; fri 22:00-02:00=2"]
+    now = datetime.fromisoformat(f"{time}Z")
+    assert parse_minimums(texts, "Europe/Berlin").at(now, lead_seconds) == workers
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [
+        (["--min-at", "08:00-25:00=1"], "cannot read the minimum"),
+        (["--min-at", "monday 08:00-09:00=1"], "cannot read the minimum"),
+        (["--min-at", "08:00-08:00=1"], "is empty"),
+        (["--min-at", "08:00-09:00=101"], "more workers than --max"),
+        (["--min-at", "08:00-09:00=1", "--timezone", "Mars"], "no time zone 'Mars'"),
+        (["--timezone", "UTC"], "applies only to minimums"),
+    ],
+)
+def test_a_bad_minimum_is_refused(
+    flags: list[str], text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["scaling", "run", "--command", "true", *flags]) == 2
+    assert text in capsys.readouterr().err

@@ -91,6 +91,7 @@ def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path)
         "backup_history": True,
         "backup_log": False,
         "text_references": False,
+        "scaling_patterns": False,
         "join": True,
         "heartbeat_ms": 60,
         "election_min_ms": 310,
@@ -113,6 +114,7 @@ def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path)
         "backup_history": ["--backup-history"],
         "backup_log": ["--no-backup-log"],
         "text_references": ["--no-text-references"],
+        "scaling_patterns": ["--no-scaling-patterns"],
     }
     argv = switches.get(key, [flag, text])
     others = {k: "x.pem" for k in TLS_KEYS if k != key and key in TLS_KEYS}  # they come in threes

@@ -12,6 +12,8 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.capacity import Capacity
 from cluster.actors.proposals.leadership_proof import LeadershipProof
@@ -20,7 +22,7 @@ from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Ove
 from cluster.actors.workers.completions import Completions, Report
 from cluster.actors.workers.failures import Verdicts
 from cluster.actors.workers.live_output import LiveJobOutput
-from cluster.actors.workers.session import Session
+from cluster.actors.workers.session import NO_USAGE, Session, Usage
 from cluster.actors.workers.stopping import asked_to_stop, held_by
 from cluster.clock import Clock
 from cluster.consensus import ReadError
@@ -38,7 +40,15 @@ from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.model import WorkerSpec
 from cluster.machine.results import Registered, Rejected, Result, Settled
 from cluster.machine.tables import Job
+from cluster.projections.prometheus import gauge
 from cluster.raft_state import RaftState
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
+
+    from cluster.projections.metrics import Writer
+
+USAGE_SERIES_MAX = 1_000  # workers whose CPU and memory use is exported as metrics
 
 log = logging.getLogger("quorate.workers")
 
@@ -242,6 +252,38 @@ class WorkerRegistry:
             "workers_blocked": sum(1 for session in sessions if session.blocked_seconds),
             "jobs_overrunning": sum(len(session.over) for session in sessions),
         }
+
+    def report_usage(self, worker_id: int, usage: Usage) -> None:
+        """Record the CPU and memory use that a worker has reported."""
+        if (session := self.sessions.get(worker_id)) is not None:
+            session.usage = usage
+
+    def usage(self, worker_id: int) -> Usage:
+        """Return the CPU and memory use of a connected worker."""
+        session = self.sessions.get(worker_id)
+        return NO_USAGE if session is None or session.sink is None else session.usage
+
+    def usage_metrics(self) -> Writer:
+        """Return a writer for the CPU and memory use of the first USAGE_SERIES_MAX workers."""
+        workers = self._raft.state.tables.workers
+        reporting = (
+            ([f"w{worker_id}", row.spec.name], usage)
+            for worker_id in self.sessions
+            if (usage := self.usage(worker_id)) != NO_USAGE and (row := workers.get(worker_id))
+        )
+        rows = list(islice(reporting, USAGE_SERIES_MAX))
+
+        def write() -> list[Metric]:
+            labels = ["worker", "name"]
+            cpu = gauge("quorate_worker_cpu_cores", "CPU cores that a worker uses", labels=labels)
+            memory = gauge("quorate_worker_memory_bytes", "Memory of a worker", labels=labels)
+            for names, usage in rows:
+                for family, value in zip((cpu, memory), usage, strict=True):
+                    if value is not None:
+                        family.add_metric(names, value)
+            return [cpu, memory]
+
+        return write
 
     def overrunning(self, worker_id: int, attempts: Attempts) -> None:
         """Replace the set of the worker's attempts that still run after their timeout."""

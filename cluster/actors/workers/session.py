@@ -9,6 +9,9 @@ from cluster.actors.services import Sink
 if TYPE_CHECKING:
     from cluster.actors.dispatch.capacity import Pool
 
+Usage = tuple[float | None, int | None]  # CPU cores and bytes of memory; None is unknown.
+NO_USAGE: Usage = (None, None)
+
 
 class Session:
     """One registered worker, connected or not. Times are monotonic milliseconds.
@@ -34,6 +37,7 @@ class Session:
         "pool",
         "seen_ms",
         "sink",
+        "usage",
         "worker_id",
     )
 
@@ -56,6 +60,7 @@ class Session:
         # Attempts that still run after their timeout.
         self.over: frozenset[tuple[int, int]] = frozenset()
         self.blocked = (-1, 0.0)  # (time of the watchdog's last report, seconds blocked)
+        self.usage: Usage = NO_USAGE  # The worker's last report.
 
     @property
     def blocked_seconds(self) -> float:

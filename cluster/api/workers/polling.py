@@ -163,6 +163,8 @@ async def heartbeat(call: Call[HeartbeatRequest, Query]) -> HeartbeatAnswer:
     except KeyError:
         raise unknown_worker(worker_id) from None
     registry.overrunning(worker_id, over)
+    if body.cpu_cores is not None or body.memory_bytes is not None:
+        registry.report_usage(worker_id, (body.cpu_cores, body.memory_bytes))
     registry.has_shown(worker_id, WHO.get().id)
     calls = [each for each in beat.stopping if may_finish(call.services.raft.state, each[0])]
     return HeartbeatAnswer(

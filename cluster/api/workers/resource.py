@@ -43,6 +43,7 @@ def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
     seen_ms = services.registry.last_seen_ms(view.id)
     blocked_seconds = services.registry.blocked_seconds(view.id)
     is_there = services.registry.is_connected(view.id) or blocked_seconds is not None
+    cpu_cores, memory_bytes = services.registry.usage(view.id)
     if view.draining:
         status = "draining"
     elif seen_ms is not None and not is_there:
@@ -67,6 +68,8 @@ def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
         blocked_seconds=blocked_seconds,
         overrunning_jobs=[str(job_id) for job_id in services.registry.overrunning_jobs(view.id)],
         without_key=is_without_key(services, view.id),
+        cpu_cores=cpu_cores,
+        memory_bytes=memory_bytes,
     )
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from typing import Annotated
 
 from msgspec import Meta
@@ -17,6 +19,7 @@ from cluster.insight.scaling.needs import Need
 from cluster.insight.scaling.scaling import Scaling, names_of
 from cluster.machine.workers.pools import PoolKey
 from quorate.wire import scaling as wire
+from quorate.wire.parsing.worker_minimums import parse_minimums
 
 NAMED_MAX = 10  # the most pools that an error message lists
 
@@ -26,11 +29,14 @@ routes = Routes("workers")
 class ScalingQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     """`pool` selects one pool. `target_seconds` is the longest that a job should wait, and defaults
     to the cluster's setting. `worker_slots` is the number of slots per worker for pools that never
-    had a worker (default 16)."""
+    had a worker (default 16). `minimum` sets the least number of workers by time of day, as in
+    `mon-fri 08:00-18:00=5; 00:00-24:00=1`, in `timezone` (default UTC)."""
 
     pool: wire.PoolName | None = None
     target_seconds: Annotated[float, Meta(ge=1, le=wire.TARGET_SECONDS_MAX)] | None = None
     worker_slots: Annotated[int, Meta(ge=1, le=10_000)] | None = None
+    minimum: Annotated[str, Meta(min_length=1, max_length=2_000)] | None = None
+    timezone: Annotated[str, Meta(min_length=1, max_length=100)] | None = None
 
 
 async def pools_of(
@@ -80,7 +86,14 @@ async def _only(scaling: Scaling, name: str, target_s: float = 0) -> Need:
 )
 async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
     """Jobs that more workers would not help are not counted: those that are paused, limited or
-    waiting for other jobs. Jobs that will be due soon are counted."""
+    waiting for other jobs. Jobs that will be due soon are counted, and so are the jobs that
+    usually arrive at this time of the day and week."""
+    periods = [] if call.query.minimum is None else [call.query.minimum]
+    try:
+        minimums = parse_minimums(periods, call.query.timezone)
+    except ValueError as error:
+        raise ProblemError("validation", str(error)) from None
+    now = datetime.fromtimestamp(call.services.raft.now_ms / 1000, UTC)
     scaling, target_s = call.services.scaling, call.query.target_seconds or 0
     if call.query.pool is None:
         pools = every = await pools_of(scaling, target_s)
@@ -95,19 +108,27 @@ async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
         counted_in.update(dict.fromkeys(need.pool.key[1] if need.waiting else (), name))
     for name, need in pools.items():
         await slices.step()
-        views.append(view_of(name, need, slots, counted_in))
+        minimum = minimums.at(now, need.lead_ms / 1000) if periods else 0
+        views.append(view_of(name, need, slots, counted_in, minimum))
     return wire.ScalingAnswer(views)
 
 
 def view_of(
-    name: str, need: Need, worker_slots: int = 0, counted_in: Mapping[str, str] = {}
+    name: str,
+    need: Need,
+    worker_slots: int = 0,
+    counted_in: Mapping[str, str] = {},
+    minimum: int = 0,
 ) -> wire.PoolView:
-    pool = need.pool
+    pool, why = need.pool, _why(need, counted_in)
+    slots = max(need.wanted_slots, math.ceil(round(minimum * pool.slots_each(worker_slots), 2)))
+    if minimum:
+        why += f"; minimum at this time of day: {minimum}"
     return wire.PoolView(
-        name, [*map(shown, pool.key[1])], need.wanted_slots, pool.slots, pool.busy,
-        need.wanted_workers(worker_slots), pool.workers, round(need.waiting), round(need.due),
-        need.held.total(), sorted(need.held), round(need.work_s, 1), need.lead_ms / 1000,
-        _why(need, counted_in),
+        name, [*map(shown, pool.key[1])], slots, pool.slots, pool.busy,
+        max(need.wanted_workers(worker_slots), minimum), pool.workers, round(need.waiting),
+        round(need.due), need.held.total(), sorted(need.held), round(need.work_s, 1),
+        need.lead_ms / 1000, why, round(need.expected_slots), minimum,
     )  # fmt: skip
 
 
@@ -121,6 +142,8 @@ def _why(need: Need, counted_in: Mapping[str, str]) -> str:
         reasons.append(f"work: about {need.work_s:.0f} s")
     if need.held:
         reasons.append(f"held by {', '.join(sorted(need.held))}: {need.held.total()}")
+    if round(need.expected_slots):
+        reasons.append(f"slots usually needed at this time: {round(need.expected_slots)}")
     label, queues, _ = need.pool.key
     other = next((counted_in[queue] for queue in queues if queue in counted_in), None)
     if other is not None and not (reasons or label or need.pool.workers):

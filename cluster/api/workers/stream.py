@@ -336,7 +336,7 @@ class Connection:
                 await self._take_results(frame)
             case from_worker.Credit():
                 self._registry.grant(worker_id, frame.count)
-            case from_worker.Progress() | from_worker.Log():
+            case from_worker.Progress() | from_worker.Log() | from_worker.Usage():
                 await self._take_live_reports(frame)
             case from_worker.Checkpoint():
                 await self._save_checkpoints(frame)
@@ -366,8 +366,13 @@ class Connection:
             if part.seq == frames.PART:
                 await asyncio.sleep(0)
 
-    async def _take_live_reports(self, frame: from_worker.Progress | from_worker.Log) -> None:
-        """Passes the progress reports or live log lines of running jobs to the registry."""
+    async def _take_live_reports(
+        self, frame: from_worker.Progress | from_worker.Log | from_worker.Usage
+    ) -> None:
+        """Passes progress reports, live log lines or the worker's resource use to the registry."""
+        if isinstance(frame, from_worker.Usage):
+            self._registry.report_usage(self.worker_id, (frame.cpu_cores, frame.memory_bytes))
+            return
         if isinstance(frame, from_worker.Log):
             async for lines in _pieces(frame.items):
                 texts = [(i.job_id, i.attempt, i.text, i.is_all) for i in lines]

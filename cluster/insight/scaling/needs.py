@@ -10,11 +10,13 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
+from cluster.history.retry_totals import DUE_STEP_MS
 from cluster.insight.scaling.demand import Limits, Lot
 from cluster.insight.scaling.run_times import RunTimes
 from cluster.insight.scaling.worker_pools import Crews, Pool
 from cluster.machine.base.steps import Steps
 from cluster.machine.state import State
+from cluster.machine.time.upcoming import Kind
 from cluster.machine.workers.pools import PoolKey
 
 PORTION = 100  # job kinds processed between yields to the event loop
@@ -29,12 +31,20 @@ class Need:
         self.slots = 0.0  # for jobs that are waiting or due soon
         self.kept = 0.0  # slots that running jobs keep
         self.waiting = self.due = self.work_s = 0.0
+        self.expected_slots = 0.0  # for the jobs that usually arrive at this time
         self.held = Counter[str]()  # jobs, by the gate that holds them
 
     @property
     def wanted_slots(self) -> int:
+        """The expected jobs include those that have already arrived, so the prediction is a floor
+        and is not added."""
         asked = self.kept + self.slots
-        return max(self.pool.busy, math.ceil(round(asked, 2)), int(self.slots > 0))
+        return max(
+            self.pool.busy,
+            math.ceil(round(asked, 2)),
+            int(self.slots > 0),
+            round(self.expected_slots),
+        )
 
     def wanted_workers(self, slots: int = 0) -> int:
         """Returns the workers needed. `slots` is the assumed worker size for a pool that never had
@@ -89,6 +99,38 @@ def needs(
             need.held[gate] += round(lot.jobs * (1 - let / asked))
     _share(found, shared)
     return {pool.key: need for pool, need in found.items()}
+
+
+def expect(
+    state: State,
+    crews: Crews,
+    found: Mapping[PoolKey, Need],
+    expected: Mapping[tuple[str, str], Mapping[int, float]],
+    times: RunTimes,
+    now_ms: int,
+) -> Steps[None]:
+    """Sets each pool's `expected_slots`: enough to keep up with the busiest 10-minute step from now
+    until a new worker would be ready. `expected` has the jobs by lane and step."""
+    slots = Counter[tuple[Need, int]]()
+    limits: dict[int, Limits] = {}
+    for count, (lane, steps) in enumerate(expected.items(), 1):
+        if not count % PORTION:
+            yield
+        kind = Kind(*lane)
+        taker = crews.known_taker(kind)
+        need = None if taker is None else found.get(taker.pool.key)
+        if need is None:
+            continue
+        run_s = times.usual_s(*lane)
+        for step in range(now_ms // DUE_STEP_MS, (now_ms + need.lead_ms) // DUE_STEP_MS + 1):
+            if jobs := steps.get(step):
+                if step not in limits:
+                    limits[step] = Limits(state, {})
+                asked = jobs * min(run_s * 1000 / DUE_STEP_MS, 1)
+                let, _ = limits[step].let(Lot(kind, jobs), asked, run_s)
+                slots[need, step] += let  # type: ignore[assignment]
+    for (need, _), much in slots.items():
+        need.expected_slots = max(need.expected_slots, much)
 
 
 def _share(found: dict[Pool, Need], shared: Mapping[tuple[Pool, Pool], float]) -> None:

@@ -13,7 +13,7 @@ from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.insight.scaling.demand import Lot, waiting
-from cluster.insight.scaling.needs import Need, needs
+from cluster.insight.scaling.needs import Need, expect, needs
 from cluster.insight.scaling.pool_identity import LabelledPools, SameCode
 from cluster.insight.scaling.run_times import Read, RunTimes
 from cluster.insight.scaling.worker_pools import crews
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
     from cluster.actors.workers.registry import WorkerRegistry
+    from cluster.history.archive import History
+    from cluster.insight.scaling.patterns import Expected, Patterns
     from cluster.machine.effects import Effects
     from cluster.raft_state import RaftState
 
@@ -106,7 +108,11 @@ class Scaling:
         clock: Clock,
         read_totals: Read,
         target_s: float,
+        history: History | None = None,
     ) -> None:
+        """With `history`, the needs include the jobs that usually arrive at this time."""
+        self._history = history
+        self._patterns: Patterns | None = None  # created on first use
         self._raft = raft
         self._ready = ready
         self._registry = registry
@@ -139,8 +145,9 @@ class Scaling:
                 return cached.found
             changes = self._changes
             await self.times.refresh()
+            expected = await self._expected()
             slices = Slices(self.clock)
-            found = await self._find(slices, target_s)
+            found = await self._find(slices, target_s, expected)
             if target_s == self._target_s:
                 self._lead.see(found, self._raft.now_ms)
             self._cache.pop(target_s, None)
@@ -152,16 +159,27 @@ class Scaling:
             )
             return found
 
-    async def _find(self, slices: Slices, target_s: float) -> Needs:
+    async def _find(self, slices: Slices, target_s: float, expected: Expected) -> Needs:
         state, now_ms = self._raft.state, self._raft.now_ms
         lots = await slices.run(waiting(self._ready, state))
         soon = await slices.run(coming(state, now_ms + MAX_MS))
         lots += [Lot(kind, jobs, due_ms) for (kind, due_ms), jobs in soon.items()]
         there = await slices.run(crews(state, _asked(lot.kind for lot in lots), now_ms))
         self.times.running_s = there.running_s
-        return await slices.run(
+        found = await slices.run(
             needs(state, there, lots, self.times, target_s, now_ms, self._lead.of)
         )
+        if expected:
+            await slices.run(expect(state, there, found, expected, self.times, now_ms))
+        return found
+
+    async def _expected(self) -> Expected:
+        if self._history is None:
+            return {}
+        from cluster.insight.scaling.patterns import Patterns
+
+        self._patterns = self._patterns or Patterns(self._history)
+        return await self._patterns.expected(self._raft.now_ms)
 
     # -- leaving ---------------------------------------------------------------------------------
 
@@ -248,6 +266,7 @@ def _metrics(found: Needs) -> Iterable[Metric]:
         slots.add_metric([name, "wanted"], need.wanted_slots)
         slots.add_metric([name, "present"], need.pool.slots)
         slots.add_metric([name, "busy"], need.pool.busy)
+        slots.add_metric([name, "expected"], round(need.expected_slots))
         workers.add_metric([name, "wanted"], need.wanted_workers())
         workers.add_metric([name, "present"], need.pool.workers)
     return [slots, workers]

@@ -72,13 +72,19 @@ class Crews:
     def taker(self, kind: Kind) -> Offer | None:
         """Returns the offer that should run such jobs, preferring current workers to departed ones.
         Returns None if more workers would not help."""
+        if (offer := self.known_taker(kind)) is not None:
+            return offer
+        if kind.queue in self._queues or ANY in self._queues:
+            return None
+        return self._newcomer(kind)
+
+    def known_taker(self, kind: Kind) -> Offer | None:
+        """Like `taker`, but only considers pools whose workers have offered the task."""
         for offers in (self._offers, self._past):
             for offer in offers.get(kind.name, ()):
                 if offer.takes(kind.queue, kind.wants):
                     return offer
-        if kind.queue in self._queues or ANY in self._queues:
-            return None
-        return self._newcomer(kind)
+        return None
 
     def _newcomer(self, kind: Kind) -> Offer | None:
         """Picks a pool for a task that no worker has offered, in a queue that no worker serves: the

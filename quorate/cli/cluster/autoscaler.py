@@ -15,12 +15,16 @@ import socket
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
 
 from ...errors import AccessDenied, Conflict, NotFound, QuorateError, Unavailable
 from ...wire.locks import TTL_SECONDS_MAX
 from ...wire.parsing.job_fields import LABEL_CHARACTERS_MAX
+from ...wire.parsing.worker_minimums import Minimums
 from ...wire.scaling import PoolView
 from ..options import UsageError
 from ..output import complain
@@ -108,12 +112,14 @@ class Turns:
 
 class Bounds(NamedTuple):
     """The scaling limits of each pool. `step` is the largest change at a time, or 0 for no limit.
-    `calm_seconds` is the cooldown before scaling down."""
+    `calm_seconds` is the cooldown before scaling down. `minimums` raise the minimum by time of
+    day."""
 
     minimum: int = 0
     maximum: int = 100
     step: int = 0
     calm_seconds: float = 600.0
+    minimums: Minimums = Minimums()
 
 
 class Command:
@@ -229,9 +235,10 @@ class Actuator:
         """Checks all pools once and resizes them concurrently. A resize that outlasts the polling
         interval continues in the background."""
         asked = [await self._view(name) for name in self._pools]
-        for view in asked or await self._views(None):
-            if view is None:
+        for found in asked or await self._views(None):
+            if found is None:
                 continue
+            view = self._with_minimum(found)
             name = view.pool
             is_ours = await self._turns.is_ours(name)
             workers = self._size(view, is_ours)
@@ -239,6 +246,14 @@ class Actuator:
                 self._fitting[name] = asyncio.create_task(self._fit(view, workers))
         if self._fitting:
             await asyncio.wait([*self._fitting.values()], timeout=self._every_s)
+
+    def _with_minimum(self, view: PoolView) -> PoolView:
+        """Applies the minimum for the time of day. The autoscaler does this itself, because the
+        cluster reports nothing about a pool that has never had a worker."""
+        minimum = self._bounds.minimums.at(datetime.now(UTC), view.lead_seconds)
+        if minimum <= view.wanted_workers:
+            return view
+        return replace(view, wanted_workers=minimum, why=f"minimum at this time of day: {minimum}")
 
     async def _views(self, pool: str | None) -> Sequence[PoolView]:
         return await self._client.scaling.get(

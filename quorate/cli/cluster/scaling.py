@@ -66,11 +66,18 @@ def _add_target(parser: argparse.ArgumentParser) -> None:
     option(parser, "--target", scope="scaling", type=seconds, help=description)
     description = "the slots per worker to assume for pools that never had a worker (16)"
     option(parser, "--worker-slots", scope="scaling", type=int, help=description)
+    description = (
+        "the minimum number of workers per pool by time of day, e.g. 'mon-fri 08:00-18:00=5'; "
+        "may be repeated"
+    )
+    option(parser, "--min-at", scope="scaling", action="append", help=description)
+    option(parser, "--timezone", scope="scaling", help="the time zone of --min-at (UTC)")
 
 
 def run(args: argparse.Namespace) -> int:
     """Runs `quorate scaling`."""
     asked = {"target_seconds": args.target, "worker_slots": args.worker_slots}
+    asked |= {"minimum": args.min_at or (), "timezone": args.timezone}
     found = with_client(args, lambda client: client.scaling.get(**asked))
     print_rows(args, plain(found), COLUMNS)
     return 0
@@ -81,6 +88,7 @@ def run_actuator(args: argparse.Namespace) -> int:
     import asyncio
     import signal
 
+    from ...wire.parsing.worker_minimums import parse_minimums
     from .autoscaler import Actuator, Bounds, Command
 
     if not 0 <= args.min <= args.max:
@@ -88,7 +96,13 @@ def run_actuator(args: argparse.Namespace) -> int:
     if args.step < 0 or not args.every:
         raise UsageError("--step must not be negative, and --every must not be 0")
     words = Command(args.command)
-    bounds = Bounds(args.min, args.max, args.step, args.calm)
+    try:
+        minimums = parse_minimums(args.min_at or (), args.timezone)
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+    if any(period.workers > args.max for period in minimums.periods):
+        raise UsageError(f"--min-at asks for more workers than --max allows ({args.max})")
+    bounds = Bounds(args.min, args.max, args.step, args.calm, minimums)
 
     async def work(client: Client) -> None:
         actuator = Actuator(

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from ...clients.client import Client
 
 COLUMNS = (
-    *("worker_id", "name", "status", "release", "slots", "running", "queues", "last_seen_at"),
-    "note",
+    *("worker_id", "name", "status", "release", "slots", "running", "cpu", "memory"),
+    *("queues", "last_seen_at", "note"),
 )
 POLL_SECONDS = 1.0
 RELEASE_COLUMNS = ("release", "workers", "draining", "slots", "running", "waiting")
@@ -55,6 +55,8 @@ async def run_list(client: Client, args: Namespace) -> Shown:
                 **item,
                 "running": _count(item.get("running")),
                 "note": _problems(item),
+                "cpu": _scaled(item.get("cpu_cores"), 100, "%"),
+                "memory": _scaled(item.get("memory_bytes"), 1e-6, "MB"),
                 "release": item.get("labels", {}).get(RELEASE),
             }
             for item in items
@@ -88,6 +90,10 @@ def _problems(worker: dict[str, Any]) -> str:
     if worker.get("without_key"):
         notes.append("has no API key")
     return "; ".join(notes)
+
+
+def _scaled(value: float | None, factor: float, unit: str) -> str | None:
+    return None if value is None else f"{value * factor:.0f}{unit}"
 
 
 def _count(running: Any) -> Any:

@@ -21,12 +21,18 @@ class Scaling(Resource[PoolView]):
         *,
         target_seconds: float | None = None,
         worker_slots: int | None = None,
+        minimum: str | Sequence[str] = (),
+        timezone: str | None = None,
     ) -> Sequence[PoolView]:
         """Returns the recommendation for all pools, or for one `pool`.
 
         Args:
             target_seconds: The longest that a job should wait. Defaults to the cluster's setting.
             worker_slots: The slots per worker to assume for pools that have never had a worker.
+            minimum: The least number of workers by time of day, such as "mon-fri 08:00-18:00=5".
+            timezone: The time zone of `minimum`. Defaults to UTC.
         """
         asked = {"pool": pool, "target_seconds": target_seconds, "worker_slots": worker_slots}
+        periods = minimum if isinstance(minimum, str) else ";".join(minimum)
+        asked |= {"minimum": periods or None, "timezone": timezone}
         return (await self._ask(ScalingAnswer, "GET", "/v1/scaling", params=asked)).items

@@ -78,6 +78,7 @@ class SimulatedWorker(Worker):
 
     make_watchdog = NoWatchdog  # type: ignore[assignment]
     make_runner = SimulatedRunner
+    _reports_usage = False  # Real measurements would make a simulation nondeterministic.
     runner: SimulatedRunner | None
 
     def __init__(self, app: Scheduler, process: Process, turns: Turns, slots: int) -> None:

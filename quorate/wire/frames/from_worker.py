@@ -270,6 +270,14 @@ class Heartbeat(Struct, array_like=True, tag="heartbeat"):
     """Shows that the worker is alive. It is sent after a third of the TTL without other frames."""
 
 
+class Usage(Struct, array_like=True, tag="usage", gc=False):
+    """Reports the resource use of the worker and its child processes. `cpu_cores` is the mean since
+    the last report. `memory_bytes` is the resident memory, or None if it is unknown."""
+
+    cpu_cores: Annotated[float, Meta(ge=0, le=100_000)]
+    memory_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] | None = None
+
+
 class Drain(Struct, array_like=True, tag="drain"):
     """Tells the node to assign no more jobs to this worker."""
 
@@ -294,6 +302,7 @@ Incoming = (
     | Steps
     | Over
     | Heartbeat
+    | Usage
     | Drain
     | Bye
 )

@@ -1,0 +1,87 @@
+"""Workers report their CPU and memory use, and keep working with nodes that do not take it."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from quorate import Client, Worker
+from quorate.cli import main
+from quorate.clients.transport import Transport
+from quorate.errors import ValidationError
+from quorate.executors import cpu_time
+from quorate.testing import local_node
+
+HUNGRY = """
+import sys, time
+kept = b"x" * 100_000_000
+while time.process_time() < 0.2: pass
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.skipif(
+    not any(Path("/proc/self/task").glob("*/children")), reason="/proc does not list children"
+)
+def test_a_running_grandchild_counts() -> None:
+    cpu_s, memory = cpu_time._tree_usage()
+    command = ["sh", "-c", '"$0" -S -c "$1"; true', sys.executable, HUNGRY]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout is not None and child.stdout.readline()
+        busy_s, full = cpu_time._tree_usage()
+    assert memory and full and full - memory > 80_000_000
+    assert cpu_time._tree_usage()[0] >= busy_s > cpu_s + 0.15
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+async def test_usage_reaches_the_api_the_metrics_and_the_command_line(
+    tmp_path: Path,
+    protocol: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr(cpu_time.UsageMeter, "read", lambda self: (1.5, 250_000_000))
+    async with (
+        local_node(tmp_path, worker_ttl_seconds=3) as url,
+        Client(url) as client,
+        Worker(nodes=url, name="busy", protocol=protocol),
+        aiohttp.ClientSession() as session,
+    ):
+        while not (found := [each for each in await client.workers.list() if each.cpu_cores]):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        assert (found[0].cpu_cores, found[0].memory_bytes) == (1.5, 250_000_000)
+        metrics = await (await session.get(f"{url}/metrics")).text()
+        assert f'quorate_worker_cpu_cores{{name="busy",worker="{found[0].id}"}} 1.5' in metrics
+        monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+        assert await asyncio.to_thread(main, ["workers", "list", "--nodes", url]) == 0
+        assert {"150%", "250MB"} <= set(capsys.readouterr().out.split())
+        with pytest.raises(ValidationError, match="cpu_cores"):
+            path = f"/v1/workers/{found[0].id}/heartbeat"
+            await client.transport.request("POST", path, b'{"cpu_cores": -1}')
+
+
+async def test_a_polling_worker_repeats_its_heartbeat_for_a_node_that_refuses_usage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request, beats = Transport.request, asyncio.Queue[bool]()
+
+    async def as_before(self: Transport, method: str, path: str, *rest: Any, **more: Any) -> Any:
+        if path.endswith("/heartbeat"):
+            beats.put_nowait(b"cpu_cores" in rest[0])
+            rest = (rest[0].replace(b"cpu_cores", b"unknown_field"), *rest[1:])
+        return await request(self, method, path, *rest, **more)
+
+    monkeypatch.setattr(Transport, "request", as_before)
+    monkeypatch.setattr(cpu_time, "USAGE_SECONDS", 0)
+    async with (
+        local_node(tmp_path, worker_ttl_seconds=3) as url,
+        Worker(nodes=url, protocol="poll"),
+    ):
+        assert [await beats.get() for _ in range(3)] == [True, False, False]
