@@ -19,7 +19,7 @@ from .. import extend
 from ..application.task_kinds import Kind
 from ..application.tasks import Task
 from .async_function import AsyncFunction
-from .base import Executor, JobLimits, Tools
+from .base import Executor, JobLimits, Sandbox, Tools
 from .batched import Batched
 from .command import Command
 from .http import Http
@@ -114,6 +114,7 @@ __all__ = [
     "KINDS",
     "Executor",
     "JobLimits",
+    "Sandbox",
     "Tools",
     "added_tasks",
     "executor_of",

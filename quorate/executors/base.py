@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,6 +25,7 @@ from .process_pool import ProcessPool, Recycling
 if TYPE_CHECKING:
     from ..wire.outgoing import AddressRules, Outgoing
     from .fork_server import ForkServer
+    from .sandbox_setup import SandboxSetup
 
 
 KILLED_SOONER = 300  # added to the `oom_score_adj` of a job's process
@@ -47,11 +48,34 @@ class JobLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     file_bytes: int = 0  # of each file that is written
 
 
-def confinement_of(limits: JobLimits, sandbox: bool) -> dict[str, int]:
+class Sandbox(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of the sandbox for commands and for functions in pool processes.
+
+    Attributes:
+        read: Further files and folders that jobs may read, besides the system, the interpreter and
+            the application.
+        write: Files, folders and devices that jobs may read and write. All jobs share them.
+        hide: Files and folders that jobs may not read, even inside a readable folder. The worker's
+            key file is always hidden.
+        cgroup: A delegated cgroup v2 without processes. Each job gets a cgroup below it, which
+            limits the memory and the number of all its processes together.
+        processes_max: The most processes and threads of a job. It needs `cgroup`. 0 means 1,024.
+    """
+
+    read: Sequence[str | Path] = ()
+    write: Sequence[str | Path] = ()
+    hide: Sequence[str | Path] = ()
+    cgroup: str | Path | None = None
+    processes_max: int = 0
+
+
+def confinement_of(limits: JobLimits, sandbox: SandboxSetup | None) -> dict[str, int]:
     """Returns the limits in the form that `confine` takes. The result is empty if there are
     none."""
     held: dict[str, int] = msgspec.to_builtins(limits)
-    return held | {"no_network": 1, "read_only": 1} if sandbox else held
+    if sandbox is not None and sandbox.has_cgroup:
+        held.pop("memory_bytes", None)  # The cgroup limits real memory instead of address space.
+    return held
 
 
 def _offer_to_killer(process_id: int) -> None:
@@ -75,7 +99,7 @@ class Tools:
         self.measures = False  # whether to measure the resource usage of jobs
         self.nodes: list[str] = []  # the nodes to which jobs in pool processes submit
         self.limits = JobLimits()
-        self.sandbox = False  # no network, and writes to temporary files only
+        self.sandbox: SandboxSetup | None = None
         self.recycling = Recycling()  # when pool processes are replaced
         self.fork_server: ForkServer | None = None  # without it, each process is a new interpreter
         self.lend: Callable[[int], None] = lambda count: None  # frees or reclaims slots

@@ -8,21 +8,26 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import json
 import os
 import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ..application.context import LOG_BYTES_MAX, Context, GetContext
 from ..errors import NonRetryable
 from . import sandbox as confinement
-from .base import Executor, JobLimits, Tools, confinement_of, read_payload
+from .base import Executor, JobLimits, Sandbox, Tools, confinement_of, read_payload
 from .cpu_time import peak_of_child
 from .process_group import ProcessGroup, signal_group
+
+if TYPE_CHECKING:
+    from .sandbox import Policy
+    from .sandbox_setup import SandboxSetup
 
 TAIL_BYTES_MAX = 8 * 1024  # per stream, in the output
 SHELL = "/bin/sh"
@@ -115,8 +120,19 @@ class Command(Executor):
     async def _supervise(
         self, asked: CommandPayload, context: Context, stop: asyncio.Event
     ) -> dict[str, Any]:
+        if self._tools.sandbox is None:
+            return await self._run(asked, context, stop, None)
+        enclosure = self._tools.sandbox.open()
+        try:
+            return await self._run(asked, context, stop, enclosure.policy)
+        finally:
+            await asyncio.to_thread(enclosure.close)
+
+    async def _run(
+        self, asked: CommandPayload, context: Context, stop: asyncio.Event, policy: Policy | None
+    ) -> dict[str, Any]:
         out, err = _Tail(context), _Tail(context)
-        process = _spawn(asked, context, out, err, self._tools)
+        process = _spawn(asked, context, (out, err), self._tools, policy)
         self._tools.begun(process.group)
         loop = asyncio.get_running_loop()
         ended, stopped = loop.create_task(process.exited()), loop.create_task(stop.wait())
@@ -141,7 +157,11 @@ class Command(Executor):
 
 
 def _spawn(
-    asked: CommandPayload, context: Context, out: _Tail, err: _Tail, tools: Tools
+    asked: CommandPayload,
+    context: Context,
+    tails: tuple[_Tail, _Tail],
+    tools: Tools,
+    policy: Policy | None,
 ) -> ProcessGroup:
     argv = [SHELL, "-c", asked.command] if isinstance(asked.command, str) else asked.command
     if not argv or not argv[0]:
@@ -152,15 +172,19 @@ def _spawn(
     env |= {"QUORATE_JOB_ID": context.job_id, "QUORATE_ATTEMPT": str(context.attempt)}
     if context.traceparent:
         env["TRACEPARENT"] = context.traceparent
+    if policy is not None:
+        env |= {"TMPDIR": policy["folder"], "HOME": policy["folder"]}
     env |= asked.env
-    env |= dict([tools.mark.split("=")] if tools.mark else ())
+    mark = dict([tools.mark.split("=")] if tools.mark else ())
+    env |= mark
     try:
         return ProcessGroup.spawn(
-            [*_confining(tools.confinement()), *argv],
-            env=env,
+            [*_confining(tools.confinement(), policy), *argv],
+            env=env if policy is None else _deferred(env) | mark,
             cwd=asked.cwd,
             stdin=asked.stdin,
-            sinks=(out.add, err.add),
+            sinks=(tails[0].add, tails[1].add),
+            folder=None if policy is None else policy["folder"],
         )
     except (FileNotFoundError, PermissionError, NotADirectoryError) as error:
         raise NonRetryable(f"cannot start {argv[0]!r}: {error.strerror}") from error
@@ -180,23 +204,48 @@ def _account() -> dict[str, str]:
     return {"HOME": user.pw_dir, "USER": user.pw_name, "LOGNAME": user.pw_name}
 
 
-def _confining(limits: dict[str, int]) -> list[str]:
-    """Returns the command prefix that applies the limits before the command starts."""
-    if not limits:
+def _deferred(env: dict[str, str]) -> dict[str, str]:
+    """Renames a command's variables, so that they take effect only inside the sandbox. The
+    interpreter that sets up the sandbox may need the worker's own library path."""
+    own = {name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ}
+    return own | {confinement.DEFERRED + name: value for name, value in env.items()}
+
+
+def _confining(limits: dict[str, int], policy: Policy | None) -> list[str]:
+    """Returns the command prefix that applies the limits and the sandbox before the command
+    starts."""
+    if not limits and policy is None:
         return []
     program = str(Path(confinement.__file__))
-    return [sys.executable, "-I", "-S", program, msgspec.json.encode(limits).decode()]
+    return [sys.executable, "-I", "-S", program, json.dumps(limits), json.dumps(policy)]
 
 
-def require_limits(limits: JobLimits, sandbox: bool) -> None:
-    """Tests the limits with a trial command. Raises ValueError if this system cannot apply them."""
-    trial = _confining(confinement_of(limits, sandbox))
-    if not trial:
-        return
-    ended = subprocess.run([*trial, "true"], capture_output=True, text=True, check=False)
-    if ended.returncode:
+def require_limits(
+    limits: JobLimits, sandbox: bool | Sandbox, key_file: Path | None = None
+) -> SandboxSetup | None:
+    """Tests the limits and the sandbox with a trial command, and returns the sandbox if one is
+    wanted. Raises ValueError if this system cannot apply them."""
+    setup = None
+    if sandbox:
+        from .sandbox_setup import SandboxSetup
+
+        options = sandbox if isinstance(sandbox, Sandbox) else Sandbox()
+        setup = SandboxSetup(options, limits.memory_bytes, key_file)
+
+    def trial(policy: Policy | None) -> str:
+        prefix = _confining(confinement_of(limits, setup), policy)
+        if not prefix:
+            return ""
+        env = None if policy is None else _deferred({"PATH": os.environ.get("PATH", os.defpath)})
+        ended = subprocess.run(
+            [*prefix, "true"], capture_output=True, text=True, check=False, env=env
+        )
         why = ended.stderr.strip().rpartition("\n")[2] or "no command can start within these limits"
+        return why if ended.returncode else ""
+
+    if why := trial(None) if setup is None else setup.probe(trial):
         raise ValueError(f"this system cannot limit jobs as asked: {why}")
+    return setup
 
 
 def kill_groups(groups: set[int]) -> None:

@@ -19,6 +19,7 @@ from .fork_server import Forked
 
 if TYPE_CHECKING:
     from .base import Tools
+    from .sandbox_setup import Enclosure
 
 START_SECONDS = 60.0
 KILL_HINTS = {
@@ -42,6 +43,7 @@ class PoolProcess:
         self._tools = tools
         self._process: subprocess.Popen[bytes] | Forked | None = None
         self._exit: asyncio.Task[object] | None = None  # waits for the end of the process
+        self._enclosure: Enclosure | None = None  # its part of the sandbox
         self._reader: asyncio.StreamReader | None = None
         self._writer: asyncio.StreamWriter | None = None
 
@@ -50,11 +52,15 @@ class PoolProcess:
         own, other = socket.socketpair()
         try:
             with other:
-                server = self._tools.fork_server
+                sandbox = self._tools.sandbox
+                self._enclosure = None if sandbox is None else sandbox.open()
+                server = self._tools.fork_server if sandbox is None else None
                 forked = await server.fork(other) if server is not None else None
                 self._process = forked or self._spawn(other.fileno())
         except BaseException:
             own.close()
+            if self._enclosure is not None:
+                self._enclosure.close()
             raise
         self._tools.begun(self._process.pid)
         self._reader, self._writer = await asyncio.open_connection(sock=own)
@@ -64,6 +70,7 @@ class PoolProcess:
         how = (log_level, is_json(), tools.log_prints, tools.confinement())
         begin = wire.Begin(modules, main_path, sys.path, *how, tools.nodes, tools.measures)
         begin.is_forked, begin.mark = forked is not None, tools.mark
+        begin.sandbox = None if self._enclosure is None else self._enclosure.policy
         self.send(begin)
         try:
             async with asyncio.timeout(START_SECONDS):
@@ -82,6 +89,11 @@ class PoolProcess:
     def _spawn(self, number: int) -> subprocess.Popen[bytes]:
         env = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         env |= dict([self._tools.mark.split("=")] if self._tools.mark else ())
+        if self._enclosure is not None:
+            from .sandbox_setup import CREDENTIALS
+
+            env = {name: value for name, value in env.items() if name not in CREDENTIALS}
+            env["TMPDIR"] = self._enclosure.folder
         return subprocess.Popen(
             [sys.executable, "-c", PROGRAM, str(number)],
             pass_fds=(number,),
@@ -146,3 +158,6 @@ class PoolProcess:
                 os.killpg(process.pid, signal.SIGKILL)
         await asyncio.shield(waiting)
         self._tools.ended(process.pid)
+        enclosure, self._enclosure = self._enclosure, None
+        if enclosure is not None:
+            await asyncio.shield(asyncio.to_thread(enclosure.close))

@@ -13,7 +13,8 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -50,9 +51,9 @@ from ..errors import BeginAgain, NonRetryable
 from . import process_messages as wire
 from .cpu_time import ProcessMeter
 from .process_steps import PipeSending, PipeStore
-from .sandbox import SANDBOX, confine, limit_cpu
+from .sandbox import confine, isolate, limit_cpu
 
-SANDBOXED = " (in the sandbox: without network, and writing temporary files only)"
+SANDBOXED = " (in the sandbox, which has no network and restricts files: see --sandbox-read)"
 
 
 class Port:
@@ -157,9 +158,13 @@ class Process:
             return
         self._measures = begin.measures
         self._cpu_seconds = begin.limits.get("cpu_seconds", 0)
-        sandbox = {name: begin.limits.pop(name, 0) for name in SANDBOX}
+        around_job: Callable[[], AbstractContextManager[None]] = nullcontext
         try:
-            confine(sandbox)  # This comes first, as it does not cover threads that exist already.
+            if begin.sandbox is not None:
+                from .sandbox_setup import job_folder
+
+                around_job = partial(job_folder, begin.sandbox["folder"])
+                isolate(begin.sandbox)  # This comes first, as it does not cover existing threads.
             modules = _import(begin)
             apps = {app: None for names in modules.values() for app in _apps(names)}
             for app in apps:
@@ -168,13 +173,15 @@ class Process:
                 app.hooks.start_process()
             confine(begin.limits)
         except BaseException as error:  # Importing a user's module may raise anything.
-            text = f"{type(error).__name__}: {text_of(error)}{SANDBOXED * any(sandbox.values())}"
+            text = f"{type(error).__name__}: {text_of(error)}{SANDBOXED * bool(begin.sandbox)}"
             self._port.send(wire.Ready(text))
             return
         self._port.send(wire.Ready())
         threading.Thread(target=self._listen, name="quorate-link", daemon=True).start()
         while (job := self._jobs.get()) is not None:
-            self._port.send(self._run(find(modules[job.module], job.name), job))
+            with around_job():
+                ended = self._run(find(modules[job.module], job.name), job)
+            self._port.send(ended)
         for app in apps:
             app.hooks.stop_process()
 

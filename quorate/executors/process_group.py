@@ -50,13 +50,14 @@ class ProcessGroup:
         cwd: str | None,
         stdin: str | None,
         sinks: tuple[Sink, Sink],
+        folder: str | None = None,
     ) -> ProcessGroup:
         """Starts `argv`, with stdout and stderr going to `sinks`. Raises OSError or ValueError.
 
-        The input is a temporary file, so a program that does not read it cannot block the
-        worker.
+        The input is a temporary file in `folder`, so a program that does not read it cannot block
+        the worker.
         """
-        with tempfile.TemporaryFile() as source:
+        with tempfile.TemporaryFile(dir=folder) as source:
             if stdin is not None:
                 source.write(stdin.encode())
                 source.seek(0)

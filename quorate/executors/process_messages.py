@@ -30,6 +30,7 @@ class Begin(msgspec.Struct, array_like=True, tag="begin"):
     measures: bool = False  # whether to measure the resource usage of jobs
     is_forked: bool = False  # the process is a copy of the worker, with the application loaded
     mark: str = ""  # NAME=VALUE, by which the watchdog finds the programs that tasks start
+    sandbox: Any = None  # the `Policy` of the sandbox, if there is one
 
 
 class Run(msgspec.Struct, array_like=True, tag="run"):

@@ -1,4 +1,9 @@
-"""Limits the memory, CPU time, files, network and disk writes of a process.
+"""Applies resource limits and the sandbox to the current process, and so to its children.
+
+The sandbox has four layers. Namespaces take away the network. Landlock restricts files, signals and
+Unix sockets. A seccomp filter covers what the other two cannot on this kernel. Finally the process
+gives up its capabilities, so that root cannot undo any of this. `sandbox_setup.py` chooses the
+`Policy` in the worker.
 
 For a command, this file runs as a script that confines itself and then executes the command. So it
 may import only the standard library.
@@ -7,37 +12,91 @@ may import only the standard library.
 from __future__ import annotations
 
 import ctypes
+import errno
 import json
 import os
 import resource
 import signal
+import stat
 import struct
 import sys
-import tempfile
 
-NEW_NETWORK, NEW_USER = 0x40000000, 0x10000000  # flags of unshare(2)
-NO_NEW_PRIVILEGES = 38  # of prctl(2)
+TYPE_CHECKING = False  # Importing `typing` would delay every command.
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from typing import TypedDict
+
+    class Policy(TypedDict):
+        """What one job may access. All paths are absolute."""
+
+        abi: int  # the Landlock version to use
+        namespaces: bool  # If false, seccomp denies the network instead.
+        read: list[str]
+        listed: list[str]  # folders whose file names are visible, so that imports work
+        write: list[str]
+        hide: list[str]  # not readable, even inside a `read` folder
+        folder: str  # the job's temporary folder
+        cgroup: str  # the cgroup to join, or ""
+
+
+FOLDER_PREFIX = "quorate-job-"
+# A command's variables carry this prefix until the sandbox is in place. Otherwise a variable such
+# as LD_PRELOAD would run the submitter's code in this script, before the sandbox exists.
+DEFERRED = "QUORATE_DEFERRED_"
+DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
+SHARED_MEMORY = "/dev/shm"
+
+# unshare(2), mount(2), prctl(2) and capset(2)
+NEW_MOUNTS, NEW_IPC, NEW_USER, NEW_NETWORK = 0x20000, 0x8000000, 0x10000000, 0x40000000
+NO_SUID, NO_DEVICES, RECURSIVE, SLAVE = 2, 4, 1 << 14, 1 << 19
+SET_SECCOMP, FILTER_MODE, NO_NEW_PRIVILEGES = 22, 2, 38
+CAPABILITIES_V3, DAC_OVERRIDE = 0x20080522, 1 << 1
+
 # landlock(7): system calls with the same number on every architecture but Alpha.
 CREATE_RULESET, ADD_RULE, RESTRICT_SELF = 444, 445, 446
 RULE_PATH, ASK_VERSION = 1, 1
-WRITE_FILE, REFER, TRUNCATE = 1 << 1, 1 << 13, 1 << 14
-# removing and creating any kind of file
-WRITES = WRITE_FILE | sum(1 << bit for bit in range(4, 13))
-# Landlock versions. Without REFER, no file can move between folders, even allowed ones.
-REFERS_SINCE, TRUNCATES_SINCE = 2, 3
-SANDBOX = ("no_network", "read_only")
+EXECUTE, WRITE_FILE, READ_FILE, READ_DIR = 1 << 0, 1 << 1, 1 << 2, 1 << 3
+MAKE_DEVICES = 1 << 6 | 1 << 11
+REFER, TRUNCATE, IOCTL_DEVICE, RESOLVE_UNIX = 1 << 13, 1 << 14, 1 << 15, 1 << 16
+FIRST_RIGHTS = (1 << 13) - 1
+FILE_RIGHTS = EXECUTE | WRITE_FILE | READ_FILE | TRUNCATE | IOCTL_DEVICE
+SCOPES = 0b11  # abstract Unix sockets and signals
+TRUNCATES_SINCE, SCOPES_SINCE, SOCKETS_SINCE = 3, 6, 9  # Landlock versions
+RIGHTS_SINCE = {
+    FIRST_RIGHTS: 1,
+    REFER: 2,  # Without it, no file can move between folders, even allowed ones.
+    TRUNCATE: TRUNCATES_SINCE,
+    IOCTL_DEVICE: 5,
+    RESOLVE_UNIX: SOCKETS_SINCE,
+}
+
+# seccomp(2): instructions of classic BPF, offsets in `seccomp_data`, and verdicts.
+LOAD, AND, IF_EQUAL, IF_AT_LEAST, RETURN = 0x20, 0x54, 0x15, 0x35, 0x06
+NUMBER, ARCHITECTURE, ARGUMENTS = 0, 4, 16
+ALLOW, DENY, UNKNOWN_CALL = 0x7FFF0000, 0x50000 | errno.EACCES, 0x50000 | errno.ENOSYS
+X32_CALLS, IO_URING_SETUP = 0x40000000, 425
+UNIX, INET, INET6, NETLINK = 1, 2, 10, 16
+STREAM, SEQPACKET, TYPE_MASK = 1, 5, 0xF
+# By machine: its audit code; the numbers of socket, socketpair and prlimit64; and the numbers of
+# the calls for key rings and for System V IPC.
+SYSTEM_CALLS = {
+    "x86_64": (
+        0xC000003E,
+        41,
+        53,
+        302,
+        (248, 249, 250),
+        (29, 30, 31, 64, 65, 66, *range(68, 72), 220),
+    ),
+    "aarch64": (0xC00000B7, 198, 199, 261, (217, 218, 219), (*range(186, 197),)),
+}
 
 
 def confine(limits: dict[str, int]) -> None:
-    """Confines this process and its children. Raises OSError if a limit cannot be applied.
+    """Limits the resources of this process. Raises OSError if a limit cannot be applied.
 
-    The keys are `memory_bytes`, `open_files`, `file_bytes` and `cpu_seconds`, and the flags
-    `no_network` and `read_only`.
+    The keys are `memory_bytes`, `open_files`, `file_bytes` and `cpu_seconds`.
     """
-    if limits.get("no_network"):
-        _leave_network()
-    if limits.get("read_only"):
-        _write_nowhere()
     for name, kind in (
         ("memory_bytes", resource.RLIMIT_AS),
         ("open_files", resource.RLIMIT_NOFILE),
@@ -72,58 +131,190 @@ def _call(what: str, result: int) -> int:
     return result
 
 
-def _leave_network() -> None:
-    """Moves the process to an empty network namespace. Without root, that needs a user
-    namespace."""
+def landlock_version() -> int:
+    """Returns the kernel's Landlock version. Raises OSError if Landlock is unavailable."""
     libc = ctypes.CDLL(None, use_errno=True)
-    if libc.unshare(NEW_NETWORK) == 0:
+    return _call("Landlock is not available", libc.syscall(CREATE_RULESET, None, 0, ASK_VERSION))
+
+
+def knows_system_calls() -> bool:
+    """Whether a seccomp filter can be built for this machine."""
+    return os.uname().machine in SYSTEM_CALLS and sys.maxsize > 1 << 32
+
+
+def isolate(policy: Policy) -> None:
+    """Puts this process into the sandbox. It must have only one thread. Raises OSError."""
+    libc, write = ctypes.CDLL(None, use_errno=True), [policy["folder"], *policy["write"]]
+    if policy["cgroup"]:
+        _write(f"{policy['cgroup']}/cgroup.procs", "0", "cannot join the job's cgroup")
+    if policy["namespaces"]:
+        _enter_namespaces(libc)
+        is_needed = any(is_within(path, SHARED_MEMORY) for path in (*write, *policy["read"]))
+        if not is_needed and _mount_shared_memory(libc):
+            write.append(SHARED_MEMORY)
+    _call("cannot forbid new privileges", libc.prctl(NO_NEW_PRIVILEGES, 1, 0, 0, 0))
+    _restrict_access(libc, policy, write)
+    if knows_system_calls():
+        _filter_system_calls(libc, policy)
+    elif not policy["namespaces"]:
+        raise OSError(errno.ENOTSUP, f"cannot deny the network on {os.uname().machine}")
+    _drop_capabilities(libc)
+
+
+def _write(path: str, text: str, what: str) -> None:
+    try:
+        with open(path, "w") as file:  # noqa: PTH123 - pathlib loads slowly
+            file.write(text)
+    except OSError as error:
+        raise OSError(error.errno, f"{what}: {error.strerror}") from None
+
+
+def _enter_namespaces(libc: ctypes.CDLL) -> None:
+    """Gives the process an empty network, and its own IPC objects and mounts. Without root, that
+    needs a user namespace."""
+    flags, what = NEW_NETWORK | NEW_IPC | NEW_MOUNTS, "cannot create a network namespace"
+    if libc.unshare(flags) == 0:
         return
     user, group = os.geteuid(), os.getegid()
-    _call("the network namespace could not be created", libc.unshare(NEW_NETWORK | NEW_USER))
-    for name, text in (
-        ("setgroups", "deny"),
-        ("uid_map", f"{user} {user} 1"),
-        ("gid_map", f"{group} {group} 1"),
-    ):
+    _call(what, libc.unshare(flags | NEW_USER))
+    _write("/proc/self/setgroups", "deny", what)
+    _write("/proc/self/uid_map", f"{user} {user} 1", what)
+    _write("/proc/self/gid_map", f"{group} {group} 1", what)
+
+
+def _mount_shared_memory(libc: ctypes.CDLL) -> bool:
+    """Mounts a private /dev/shm, which `multiprocessing` needs. Returns whether that worked."""
+    # The first call keeps the new mount from propagating to the host.
+    if libc.mount(None, b"/", None, ctypes.c_ulong(RECURSIVE | SLAVE), None):
+        return False
+    flags = ctypes.c_ulong(NO_SUID | NO_DEVICES)
+    return not libc.mount(b"tmpfs", SHARED_MEMORY.encode(), b"tmpfs", flags, b"mode=1777")
+
+
+def is_within(path: str, folder: str) -> bool:
+    """Whether `path` is this folder or lies below it."""
+    return path == folder or path.startswith(folder.rstrip("/") + "/")
+
+
+def _restrict_access(libc: ctypes.CDLL, policy: Policy, write: list[str]) -> None:
+    """Applies the Landlock rules. No rule grants RESOLVE_UNIX, so the job can connect only to the
+    sockets that it has created itself."""
+    abi = policy["abi"]
+    handled = sum(rights for rights, since in RIGHTS_SINCE.items() if abi >= since)
+    asked = struct.pack("=QQQ", handled, 0, SCOPES if abi >= SCOPES_SINCE else 0)
+    rules = _call("Landlock is not available", libc.syscall(CREATE_RULESET, asked, len(asked), 0))
+
+    def allow(path: str, rights: int) -> None:
         try:
-            with open(f"/proc/self/{name}", "w") as file:  # noqa: PTH123 - pathlib loads slowly
-                file.write(text)
-        except OSError as error:
-            raise OSError(
-                error.errno, f"the network namespace could not be set up: {error.strerror}"
-            ) from None
-
-
-def _write_nowhere() -> None:
-    """Forbids writing, except to the temporary folder and to devices."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    version = _call("no Landlock", libc.syscall(CREATE_RULESET, None, 0, ASK_VERSION))
-    writes = WRITES | (REFER if version >= REFERS_SINCE else 0)
-    writes |= TRUNCATE if version >= TRUNCATES_SINCE else 0
-    asked = struct.pack("=Q", writes)
-    rules = _call("no Landlock", libc.syscall(CREATE_RULESET, asked, len(asked), 0))
-    for folder in (tempfile.gettempdir(), "/dev"):
-        place = os.open(folder, os.O_PATH)
-        rule = struct.pack("=Qi", writes, place)
-        _call(
-            f"the Landlock rule for {folder} could not be added",
-            libc.syscall(ADD_RULE, rules, RULE_PATH, rule, 0),
-        )
+            place = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+        except OSError:  # A path that is missing or out of reach needs no rule.
+            return
+        rights &= handled if stat.S_ISDIR(os.fstat(place).st_mode) else handled & FILE_RIGHTS
+        if rights:
+            rule = struct.pack("=Qi", rights, place)
+            _call(f"cannot allow {path}", libc.syscall(ADD_RULE, rules, RULE_PATH, rule, 0))
         os.close(place)
-    _call("no_new_privs could not be set", libc.prctl(NO_NEW_PRIVILEGES, 1, 0, 0, 0))
-    _call("no Landlock", libc.syscall(RESTRICT_SELF, rules, 0))
+
+    # The worker has resolved these paths. If one is a link now, a job may have redirected it.
+    listed, read, write = (
+        [path for path in paths if os.path.realpath(path) == path]
+        for paths in (policy["listed"], policy["read"], write)
+    )
+    # Hidden paths are resolved for each job, because a rotated key may be a link to a new place.
+    hidden = [*map(os.path.realpath, policy["hide"]), policy["folder"]]
+    for path in listed:
+        allow(path, READ_DIR)
+    for path in read:
+        allow(path, READ_DIR)
+        for part in _without(path, hidden):
+            allow(part, READ_FILE | EXECUTE)
+    for path in (*write, *DEVICES):
+        allow(path, ~(MAKE_DEVICES | RESOLVE_UNIX))
+    _call("Landlock is not available", libc.syscall(RESTRICT_SELF, rules, 0))
     os.close(rules)
 
 
+def _without(path: str, hidden: list[str]) -> Iterator[str]:
+    """Yields the paths that cover `path` except for the hidden ones and other jobs' folders.
+    Landlock can only allow, so a folder that contains a hidden path is allowed entry by entry."""
+    inside = [each for each in hidden if is_within(each, path)]
+    if not inside:
+        yield path
+    elif path not in inside:
+        try:
+            entries = list(os.scandir(path))
+        except OSError:
+            return
+        # A rule belongs to the inode, so a rule for a hard link would expose the hidden file.
+        inodes = {entry.inode() for entry in entries if entry.path in inside}
+        for entry in entries:
+            is_hidden = entry.inode() in inodes or entry.name.startswith(FOLDER_PREFIX)
+            if not (is_hidden or entry.is_symlink()):
+                yield from _without(entry.path, inside)
+
+
+def _filter_system_calls(libc: ctypes.CDLL, policy: Policy) -> None:
+    """Denies the sockets that neither a namespace nor Landlock confines, and the calls that reach
+    other processes around them: io_uring, key rings and the limits of another process."""
+    code, socket, socketpair, prlimit, key_rings, ipc = SYSTEM_CALLS[os.uname().machine]
+    program = [
+        (LOAD, 0, 0, ARCHITECTURE),
+        (IF_EQUAL, 0, 2, code),
+        (LOAD, 0, 0, NUMBER),
+        (IF_AT_LEAST, 0, 1, X32_CALLS),
+        (RETURN, 0, 0, UNKNOWN_CALL),  # The calls of other ABIs have other numbers.
+    ]
+
+    def allow_only(call: int, argument: int, values: list[int], mask: int = 0xFFFFFFFF) -> None:
+        block = [(LOAD, 0, 0, ARGUMENTS + 8 * argument), (AND, 0, 0, mask)]
+        block += [(IF_EQUAL, len(values) - at, 0, value) for at, value in enumerate(values)]
+        block += [(RETURN, 0, 0, DENY), (RETURN, 0, 0, ALLOW)]
+        program.extend([(IF_EQUAL, 0, len(block), call), *block])
+
+    families = [INET, INET6, NETLINK] if policy["namespaces"] else []
+    if policy["abi"] >= SOCKETS_SINCE:
+        families.append(UNIX)
+    else:  # One end of a datagram pair could still send to any path.
+        allow_only(socketpair, 1, [STREAM, SEQPACKET], TYPE_MASK)
+    allow_only(socket, 0, families)
+    allow_only(prlimit, 0, [0])
+    for call in (IO_URING_SETUP, *key_rings, *(() if policy["namespaces"] else ipc)):
+        program += [(IF_EQUAL, 0, 1, call), (RETURN, 0, 0, UNKNOWN_CALL)]
+    program.append((RETURN, 0, 0, ALLOW))
+    buffer = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in program))
+    header = struct.pack("HP", len(program), ctypes.addressof(buffer))
+    _call("seccomp is not available", libc.prctl(SET_SECCOMP, FILTER_MODE, header, 0, 0))
+
+
+def _drop_capabilities(libc: ctypes.CDLL) -> None:
+    """Gives up all capabilities. Root keeps DAC_OVERRIDE, because the application's files may
+    belong to another user. Landlock still applies to it."""
+    header = ctypes.create_string_buffer(struct.pack("Ii", CAPABILITIES_V3, 0))
+    sets = ctypes.create_string_buffer(24)
+    _call("cannot read the capabilities", libc.capget(header, sets))
+    kept = struct.unpack_from("I", sets)[0] & DAC_OVERRIDE if os.geteuid() == 0 else 0
+    sets.raw = struct.pack("6I", kept, kept, 0, 0, 0, 0)
+    _call("cannot drop the capabilities", libc.capset(header, sets))
+
+
 def main() -> None:
-    """Applies the limits in the first argument (JSON), and executes the remaining arguments."""
+    """Applies the limits in the first argument and the policy in the second, both as JSON, and
+    executes the remaining arguments. The policy is null without a sandbox."""
+    limits, policy = map(json.loads, sys.argv[1:3])
+    env = dict(os.environ)
     try:
-        confine(json.loads(sys.argv[1]))
+        if policy is not None:
+            isolate(policy)
+            env = {k.removeprefix(DEFERRED): v for k, v in env.items() if k.startswith(DEFERRED)}
+        confine(limits)
         for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them
             signal.signal(number, signal.SIG_DFL)
-        os.execvp(sys.argv[2], sys.argv[2:])
+        os.execvpe(sys.argv[3], sys.argv[3:], env)
     except (OSError, ValueError) as error:
-        print(error.strerror if isinstance(error, OSError) else error, file=sys.stderr)
+        text = error.strerror if isinstance(error, OSError) else error
+        if policy is not None and isinstance(error, PermissionError) and error.filename:
+            text = f"cannot start {sys.argv[3]}: {text}; allow its folder with --sandbox-read"
+        print(text, file=sys.stderr)
         sys.exit(127)
 
 

@@ -34,7 +34,7 @@ from ..clients.durations import Duration, to_seconds
 from ..clients.large_outputs import LargeOutputs
 from ..clients.transport import node_list
 from ..errors import QuorateError
-from ..executors import BUILT_IN, JobLimits, Tools, executors_for
+from ..executors import BUILT_IN, JobLimits, Sandbox, Tools, executors_for
 from ..executors.command import kill_groups, require_limits
 from ..executors.cpu_time import UsageMeter
 from ..executors.engine_settings import ContainerRules, Engines
@@ -102,7 +102,8 @@ class Worker:
         process_memory_max: Replaces a process that holds more bytes after a job. 0 means never.
         log_prints: Copies what jobs print to their logs. `logging` output is always copied.
         limits: Resource limits for each command and each function in a pool process.
-        sandbox: Denies those jobs the network, and lets them write only temporary files.
+        sandbox: Isolates those jobs from the network, other processes and most files. Pass a
+            `quorate.executors.Sandbox` to set its options.
         without: Built-in tasks that this worker does not run.
         built_in_queues: Restricts built-in tasks to queues, as in `{"command": ["ops"]}`. The
             cluster shows each such task as a separate worker with the same number of slots.
@@ -147,7 +148,7 @@ class Worker:
         process_memory_max: int = 0,
         log_prints: bool = False,
         limits: JobLimits | None = None,
-        sandbox: bool = False,
+        sandbox: bool | Sandbox = False,
         without: Sequence[str] = (),
         built_in_queues: Mapping[str, Sequence[str]] | None = None,
         http_to: str = "any",
@@ -188,7 +189,6 @@ class Worker:
         require_valid_built_in_queues(bound, without, app)
         self.limits, self.sandbox, self.without = limits or JobLimits(), sandbox, {*without, *bound}
         self._http_to = AddressRules.parse(http_to)
-        require_limits(self.limits, sandbox)
         self.app = app
         self.nodes = node_list(app.nodes if nodes is None and app is not None else nodes)
         self._credentials = (
@@ -196,6 +196,7 @@ class Worker:
             if key is None and app is not None
             else Credentials(key)
         )
+        self._sandbox = require_limits(self.limits, sandbox, self._credentials.file)
         self._large_outputs = (
             app.client.large_outputs
             if large_outputs is None and app is not None
@@ -247,7 +248,7 @@ class Worker:
             grace=self.grace_seconds,
         )
         other._credentials, other._http_to = self._credentials, self._http_to
-        other._large_outputs = self._large_outputs
+        other._large_outputs, other._sandbox = self._large_outputs, self._sandbox
         other._reports_usage = False  # This worker already reports the process that both share.
         return other
 
@@ -369,7 +370,7 @@ class Worker:
         tools = Tools(self.slots)
         tools.recycling, tools.measures = self.recycling, PRICE in self.labels
         tools.log_prints, tools.http_to = self.log_prints, self._http_to
-        tools.limits, tools.sandbox = self.limits, self.sandbox
+        tools.limits, tools.sandbox = self.limits, self._sandbox
         tools.fork_server = self.fork_server
         tools.nodes = self.app.nodes if self.app is not None else []
         tools.containers, tools.engines = self.containers, self.engines
@@ -384,6 +385,8 @@ class Worker:
         await require_store(self._large_outputs)
         await require_engines(self.containers, self.engines)
         tell_tasks(self)
+        if self._sandbox is not None:
+            self._sandbox.log()
         keep_records()
         if self.log_prints:
             keep_prints()

@@ -122,7 +122,7 @@ def built_in_task_warnings(workers: Iterable[Worker]) -> list[str]:
     for worker in workers:
         for name, (what, flags) in RISKS.items():
             if worker.runs_built_in(name):
-                held = "; they have no network and write temporary files only"
+                held = "; they run in the sandbox"
                 images = " or ".join(worker.containers.images)
                 text = what.format(user=os.getuid(), images=images, engines=worker.engines)
                 warnings.append(

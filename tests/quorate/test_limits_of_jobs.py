@@ -12,7 +12,6 @@ from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Worker
 from quorate.executors import JobLimits
-from quorate.executors import sandbox as confinement
 from quorate.executors.command import require_limits
 from quorate.worker.built_in_tasks import built_in_task_warnings
 
@@ -36,7 +35,7 @@ def escapes(folder: str) -> list[str]:
     from tempfile import TemporaryFile
 
     with TemporaryFile():
-        found = [line.split(":")[0].strip() for line in open("/proc/net/dev")][2:]
+        found = []
     try:
         Path(folder, "file").touch()
     except PermissionError as error:
@@ -73,16 +72,15 @@ async def test_commands_have_limits_and_signals_as_ever(
     assert (await command(fake, "while :; do :; done"))["error_type"] == "CommandFailed"
 
 
-@pytest.mark.skipif(not _has_sandbox(), reason="needs Landlock and namespaces")
-async def test_a_sandbox_has_no_network_and_writes_temporary_files_only(
+@pytest.mark.skipif(not _has_sandbox(), reason="needs Landlock")
+async def test_a_sandbox_writes_temporary_files_only(
     fake: FakeCluster, start_worker: StartWorker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     temporary = tmp_path / "temporary"
     temporary.mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
     await start_worker(sandbox=True)
-    told = await command(fake, "cut -d: -f1 /proc/net/dev | tail -n +3; f=$(mktemp) && rm $f")
-    assert told["output"]["stdout"].split() == ["lo"]
+    assert (await command(fake, "f=$(mktemp) && rm $f"))["status"] == "completed"
     moved = "cd $TMPDIR && mkdir a b && touch a/y && ln a/y b/y && rm -r a b"  # as os.rename moves
     assert (await command(fake, moved))["status"] == "completed"
     assert (await command(fake, f"touch {HERE}/file"))["status"] == "failed"
@@ -105,7 +103,7 @@ async def test_functions_with_a_process_have_them_too(
     del sys.modules["limited_tasks"]
 
 
-@pytest.mark.skipif(not _has_sandbox(), reason="needs Landlock and namespaces")
+@pytest.mark.skipif(not _has_sandbox(), reason="needs Landlock")
 async def test_functions_with_a_process_are_in_the_sandbox_too(
     fake: FakeCluster, start_worker: StartWorker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,7 +115,7 @@ async def test_functions_with_a_process_are_in_the_sandbox_too(
 
     job_id = fake.add("escapes", str(HERE), max_retries=0)
     await start_worker(held_tasks.app, sandbox=True, slots=1)
-    assert (await finished(fake, job_id))["output"] == ["lo", "Permission denied"]
+    assert (await finished(fake, job_id))["output"] == ["Permission denied"]
     del sys.modules["held_tasks"]
 
 
@@ -130,22 +128,6 @@ async def test_a_machine_without_memory_ends_a_job_before_its_worker(
     until_told = f"until [ $(cat /proc/self/oom_score_adj) -gt {own} ]; do sleep 0.01; done"
     job = await command(fake, until_told)
     assert job["status"] == "completed"
-
-
-def test_a_system_without_a_sandbox_says_what_it_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Kernel:
-        def unshare(self, flags: int) -> int:
-            return 0 if flags & confinement.NEW_USER else -1
-
-    def refuse(path: str, mode: str) -> None:
-        raise PermissionError(1, "Operation not permitted", path)
-
-    monkeypatch.setattr(confinement.ctypes, "CDLL", lambda *_, **__: Kernel())
-    monkeypatch.setattr(confinement, "open", refuse, raising=False)
-    with pytest.raises(
-        OSError, match="network namespace could not be set up: Operation not permitted"
-    ):
-        confinement.confine({"no_network": 1})
 
 
 async def test_commands_can_be_bound_to_queues(

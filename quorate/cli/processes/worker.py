@@ -40,6 +40,7 @@ from .worker_supervisor import begin_anew, fork_under_supervisor, report_planned
 if TYPE_CHECKING:
     from ...application.app import Scheduler
     from ...application.worker_defaults import WorkerDefaults, WorkerFlags
+    from ...executors import Sandbox
     from ...executors.fork_server import ForkServer
     from ...worker import Worker
 
@@ -113,9 +114,29 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--sandbox",
         action="store_true",
         help=(
-            "deny network access to commands and to functions that run in processes, and let "
-            "them write only temporary files (Linux)"
+            "isolate commands and functions that run in processes from the network, from other "
+            "processes and from all files but those of the system and the application (Linux)"
         ),
+    )
+    for verb, text in (
+        ("read", "a further file or folder that jobs in the sandbox may read"),
+        ("write", "a file, folder or device that jobs in the sandbox may read and write"),
+        ("hide", "a file or folder that jobs in the sandbox may not read, such as .env"),
+    ):
+        description = f"{text}; may be given more than once"
+        option(parser, f"--sandbox-{verb}", action="append", metavar="PATH", help=description)
+    option(
+        parser,
+        "--sandbox-cgroup",
+        metavar="PATH",
+        help="a delegated cgroup v2, in which memory and processes are limited for each whole job",
+    )
+    option(
+        parser,
+        "--sandbox-processes-max",
+        type=int,
+        default=0,
+        help="the most processes and threads of one job; needs --sandbox-cgroup (1024)",
     )
     what = "for each command and each function that runs in a process"
     option(
@@ -251,7 +272,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                     args.job_files_max,
                     args.job_file_size_max,
                 ),
-                sandbox=args.sandbox,
+                sandbox=_sandbox(args),
                 without=[name for name in RISKS if getattr(args, f"no_{name}", False)],
                 built_in_queues=bound,
                 http_to=args.http_to,
@@ -319,6 +340,21 @@ def _flags(args: argparse.Namespace, queues: list[str] | None) -> WorkerFlags:
     from ...application.worker_defaults import WorkerFlags
 
     return WorkerFlags(name=args.name, queues=queues, slots=args.slots, processes=args.processes)
+
+
+def _sandbox(args: argparse.Namespace) -> Sandbox | bool:
+    from ...executors import Sandbox
+
+    options = Sandbox(
+        read=args.sandbox_read or (),
+        write=args.sandbox_write or (),
+        hide=args.sandbox_hide or (),
+        cgroup=args.sandbox_cgroup,
+        processes_max=args.sandbox_processes_max,
+    )
+    if not args.sandbox and options != Sandbox():
+        raise UsageError("the --sandbox-... options have no effect by themselves: add --sandbox")
+    return options if args.sandbox else False
 
 
 def _fork_server(args: argparse.Namespace) -> ForkServer | None:
