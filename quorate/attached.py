@@ -43,6 +43,11 @@ class Attached:
         self.attempt = int(os.environ.get("QUORATE_ATTEMPT") or 1)
         self.name = os.environ.get("QUORATE_TASK", "")
         self.queue = os.environ.get("QUORATE_QUEUE", "")
+        # ISO 8601 texts for a job of a scheduled run, and otherwise None.
+        self.run_date = os.environ.get("QUORATE_RUN_DATE")
+        self.nominal_at = os.environ.get("QUORATE_NOMINAL_AT")
+        self.interval_start = os.environ.get("QUORATE_INTERVAL_START")
+        self.interval_end = os.environ.get("QUORATE_INTERVAL_END")
         self.metadata: dict[str, str] = _read("QUORATE_METADATA") or {}
         self.payload = _read("QUORATE_PAYLOAD") if self.is_attached else payload
         self.last_checkpoint = _read("QUORATE_CHECKPOINT")

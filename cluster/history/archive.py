@@ -262,6 +262,23 @@ class History:
         newest = (found[job_id] for job_id in sorted(found, reverse=True)[:limit])
         return [*filter(self._visible, newest)]
 
+    async def runs_by_date(
+        self, schedule_id: str, from_ms: int, until_ms: int, limit: int
+    ) -> Sequence[FinishedJob]:
+        """Returns a schedule's finished jobs with nominal times in [from_ms, until_ms), the latest
+        time first. Raises HistoryError when the file cannot be read."""
+        with self._changed:
+            buffered = self._writing.then(self._buffer)
+        rows = buffered.runs(schedule_id, None, ID_MAX)
+        found = {row.job_id: row for row in rows if from_ms <= row.nominal_ms < until_ms}
+        stored = await self._readers.search(
+            lambda store: store.runs_by_date(schedule_id, from_ms, until_ms, limit)
+        )
+        for row in stored:
+            found[row.job_id] = _latest(found.get(row.job_id), row)
+        newest = sorted(found.values(), key=lambda row: (row.nominal_ms, row.job_id), reverse=True)
+        return [*filter(self._visible, newest[:limit])]
+
     async def schedule_events(
         self, schedule_id: str, before_seq: int | None = None, limit: int = 100
     ) -> Sequence[PastEvent]:

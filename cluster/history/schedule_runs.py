@@ -69,6 +69,17 @@ def run_ids(
     return [job_id for (job_id,) in db.execute(sql, (*arguments, *numbers))]
 
 
+def run_ids_by_date(
+    db: sqlite3.Connection, schedule_id: str, from_ms: int, until_ms: int, limit: int
+) -> list[int]:
+    """Ids of finished runs with nominal times in [from_ms, until_ms), the latest time first."""
+    sql = (
+        "SELECT job_id FROM run WHERE schedule_id = ? AND nominal_ms >= ? AND nominal_ms < ?"
+        " ORDER BY nominal_ms DESC, job_id DESC LIMIT ?"
+    )
+    return [job_id for (job_id,) in db.execute(sql, (schedule_id, from_ms, until_ms, limit))]
+
+
 def run_ids_between(db: sqlite3.Connection, first_id: int, last_id: int) -> list[int]:
     """Returns the ids of finished runs of any schedule in this inclusive id range."""
     sql = "SELECT json_group_array(job_id) FROM run WHERE job_id BETWEEN ? AND ?"

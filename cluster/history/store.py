@@ -278,6 +278,16 @@ class Store:
         found = [self.find(job_id) for job_id in ids]
         return [row for row in found if row is not None]
 
+    def runs_by_date(
+        self, schedule_id: str, from_ms: int, until_ms: int, limit: int
+    ) -> list[FinishedJob]:
+        """Returns a schedule's finished jobs with nominal times in [from_ms, until_ms)."""
+        try:
+            ids = schedule_runs.run_ids_by_date(self._db, schedule_id, from_ms, until_ms, limit)
+        except sqlite3.Error as error:
+            raise failure(self._path, "read", error) from error
+        return [row for row in map(self.find, ids) if row is not None]
+
     def events(self, schedule_id: str, before_seq: int, limit: int) -> list[PastEvent]:
         """Returns a schedule's events before `before_seq`, newest first."""
         try:

@@ -245,6 +245,8 @@ def _tell_stopped(state: State, effects: Effects) -> Steps[None]:
         except Exception as bug:
             _record_bug(state, bug)
         state.tables.undo_log.close()
+    if state.schedules_freed:  # A scheduled workflow has ended.
+        _settle(state, effects)
     yield from _notify_watchers(state, effects, ended_before)
 
 

@@ -57,7 +57,8 @@ from cluster.machine.mailboxes.table import Mailboxes
 from cluster.machine.model import JobChanges, JobSpec, ScheduleEvent
 from cluster.machine.nouns import NOUNS
 from cluster.machine.queues import Controls
-from cluster.machine.schedules.run_links import ScheduleLinkTable
+from cluster.machine.schedules.run_index import RunIndex
+from cluster.machine.schedules.run_links import ScheduleLinkTable, ScheduleWorkflowTable
 from cluster.machine.undo.log import UndoLog
 from cluster.machine.workers.table import Workers
 from cluster.machine.workflows.table import WorkflowTable
@@ -106,6 +107,35 @@ class ManualRun(Struct, array_like=True, frozen=True, gc=False):
     changes: JobChanges
 
 
+class BackfillRuns(Struct, array_like=True, gc=False):
+    """The options of a backfill from level ISOLATION on, and the outcomes of its runs. `starts`
+    maps the nominal times that have not started to the starts of their data intervals."""
+
+    first_ms: int
+    last_ms: int
+    starts: dict[int, int]
+    max_parallel: int = 0  # 0: the backfill's overlap policy decides
+    newest_first: bool = False
+    skip_succeeded: bool = False
+    active: dict[int, None] = {}  # the ids of the runs that have not ended
+    succeeded: int = 0
+    failed: int = 0
+    cancelled: int = 0
+    is_stopped: bool = False
+
+    def count_end(self, run_id: int, outcome: int) -> None:
+        """Count the end of a run, if it is an active run of this backfill."""
+        if run_id not in self.active:
+            return
+        del self.active[run_id]
+        if outcome == lifecycle.COMPLETED:
+            self.succeeded += 1
+        elif outcome == lifecycle.FAILED:
+            self.failed += 1
+        else:
+            self.cancelled += 1
+
+
 class Backfill(Struct, gc=False):
     """A backfill of a schedule's past occurrences. Each tick takes occurrences from `waiting`.
     Those in `buffer` were taken and wait for a run to end. `finished_ms` is 0 while the backfill is
@@ -124,6 +154,11 @@ class Backfill(Struct, gc=False):
     finished_ms: int = 0
     next_ms: int = 0  # the next tick
     timer: Timer | None = None
+    runs: BackfillRuns | None = None
+
+    @property
+    def max_parallel(self) -> int:
+        return 0 if self.runs is None else self.runs.max_parallel
 
 
 class Waiting(Struct, gc=False):
@@ -187,6 +222,8 @@ class ScheduleRow(Struct, gc=False):
     events: list[ScheduleEvent] | None = None
     # Pairs of first and last nominal time that already ran while the clock was ahead.
     ran_ahead: array[int] | None = None
+    # The starts of the data intervals of late, buffered and manual runs, by nominal time.
+    starts: dict[int, int] | None = None
 
 
 class Totals(Struct, gc=False):
@@ -219,7 +256,7 @@ class Tables:
         self.schedules: SortedDict = SortedDict()  # schedule id -> ScheduleRow
         self.requests: dict[str, KeyRecord] = {}
         self.uniques: dict[str, UniqueRecord] = {}
-        # The live jobs of each schedule, kept after its deletion because it may be recreated.
+        # The active runs of each schedule, kept after its deletion because it may be recreated.
         # Readers must sort the ids, because a replayed dead letter is added out of order.
         self.runs: dict[str, dict[int, None]] = {}
         self.tenants_running: dict[str, int] = {}  # running jobs per limited tenant or tenant task
@@ -255,6 +292,7 @@ class Tables:
         self.alerts, self.channels, self.incidents = self[Alerts], self[Channels], self[Incidents]
         self.undo_log = self[UndoLog]
         self.audit, self.schedule_links = self[Audit], self[ScheduleLinkTable]
+        self.schedule_workflows, self.run_index = self[ScheduleWorkflowTable], self[RunIndex]
         # A table enters the digest only from its own level on, so that a release with more tables
         # computes the same digests as older ones until the level is raised.
         self.by_level = [*zip(_SINCE, tables, strict=True)][COUNTED_APART:]

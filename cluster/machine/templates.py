@@ -136,11 +136,13 @@ class Templates(NamedRows[Template]):
         super().__init__()
         self.bytes = Usage()
         self.shared = SortedSet()  # names of the templates that are shared with tenants
+        self.writes = 0  # a local counter by which the leader detects changes
 
     def put(self, row: Template) -> None:
         old = self.find(row.name)
         self.bytes.add(prefix_owner(row.name), row.size - (old.size if old is not None else 0))
         super().put(row)
+        self.writes += 1
         if row.shared:
             self.shared.add(row.name)
         else:

@@ -306,15 +306,16 @@ class Scheduler:
         id: str | None = None,
         payload: Any = UNSET,
         **options: Unpack[ScheduleOptions],
-    ) -> Callable[[T], T]:
-        """Returns a decorator that runs a task on a cron schedule.
+    ) -> Callable[[Work], Work]:
+        """Returns a decorator that runs a task or a workflow on a cron schedule.
 
-        Put it above `@app.task`, or call it with a task.
+        Put it above `@app.task`, or call it with a task or a workflow. For a workflow, `timeout`,
+        `priority` and `keys` apply to the whole run, as in `Flow.submit`.
 
         Args:
             expression: The cron expression. It is in UTC unless you pass `timezone`.
             id: The id of the schedule. Defaults to the name of the task.
-            payload: The payload of each job.
+            payload: The payload of each job, or of the root steps of a workflow.
             **options: The options of `client.schedules.put`. Job options override the task's.
 
         Raises:
@@ -330,7 +331,7 @@ class Scheduler:
         id: str | None = None,
         payload: Any = UNSET,
         **options: Unpack[ScheduleOptions],
-    ) -> Callable[[T], T]:
+    ) -> Callable[[Work], Work]:
         """Returns a decorator that runs a task every `interval`. The other arguments are as for
         `cron`."""
         return self._declaring(id, payload, {**options, "every": to_seconds(interval)})
@@ -385,28 +386,35 @@ class Scheduler:
 
     def _declaring(
         self, id: str | None, payload: Any, options: Mapping[str, Any]
-    ) -> Callable[[T], T]:
+    ) -> Callable[[Work], Work]:
         try:
             check_timing(id or "", schedule_fields(options))
         except (TypeError, ValueError) as error:
             raise TaskDefinitionError(str(error)) from error
 
-        def declare(task: T) -> T:
+        def declare(task: Work) -> Work:
             self._declare(task, id, payload, options)
             return task
 
         return declare
 
     def _declare(
-        self, task: Task[Any], id: str | None, payload: Any, options: Mapping[str, Any]
+        self, task: Task[Any] | Flow, id: str | None, payload: Any, options: Mapping[str, Any]
     ) -> None:
-        if not isinstance(task, Task):
-            raise TaskDefinitionError("put @app.cron / @app.every above @app.task")
+        from .workflow_functions import Flow
+
+        if not isinstance(task, Task | Flow):
+            raise TaskDefinitionError(
+                "put @app.cron / @app.every above @app.task, or call it with a workflow"
+            )
         schedule_id = id or task.name
         if any(spec.id == schedule_id for spec in self.schedules):
             raise TaskDefinitionError(
                 f"two schedules have the id {schedule_id!r}; give one of them another id="
             )
+        if isinstance(task, Flow):
+            self.schedules.append(task.scheduled(schedule_id, payload, options))
+            return
         check_payload(task, schedule_id, payload)
         spec = ScheduleSpec(
             id=schedule_id,

@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection
 from contextvars import ContextVar
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
 from ..clients import current_job
@@ -22,6 +22,7 @@ from .durable.calls import Calls
 if TYPE_CHECKING:
     from ..clients.child_jobs import Offspring
     from ..errors import RetryLater
+    from ..wire.logical_time import DataInterval, LogicalTime
     from .attempts.checkpoints import Step, WorkDone
     from .durable.blocking_calls import Threads
     from .durable.function_attempt import Function
@@ -109,6 +110,7 @@ class Context(Calls):
         "in_process",
         "is_cleaning_up",
         "job_number",
+        "logical_time",
         "max_retries",
         "name",
         "offspring",
@@ -143,6 +145,7 @@ class Context(Calls):
         self.max_retries = max_retries
         self.stop_at = stop_at  # on the monotonic clock; 0 = none
         self.origin = origin  # the W3C traceparent of the span that submitted the job
+        self.logical_time: LogicalTime | None = None  # set for the jobs of a scheduled run
         self._port: Port = port or _NoPort()
         self._cancelled = False
         # Why `cancelled` is true: "timeout", "cancelled", "shutdown" (the job is handed back),
@@ -179,6 +182,28 @@ class Context(Calls):
         """The fencing token (job_id, attempt). External systems can use it to reject older
         attempts."""
         return self.job_id, self.attempt
+
+    @property
+    def nominal_at(self) -> datetime | None:
+        """The time for which this job's run was scheduled, in the schedule's time zone. It stays
+        the same however late the job starts. It is None if no schedule started the job."""
+        return None if self.logical_time is None else self.logical_time.nominal_at
+
+    @property
+    def run_date(self) -> date | None:
+        """The date of `nominal_at` in the schedule's time zone (the logical date), or None."""
+        return None if self.logical_time is None else self.logical_time.run_date
+
+    @property
+    def data_interval(self) -> DataInterval | None:
+        """The period from the schedule's previous occurrence (`start`) to `nominal_at` (`end`), or
+        None if no schedule started the job."""
+        return None if self.logical_time is None else self.logical_time.data_interval
+
+    @property
+    def schedule_id(self) -> str | None:
+        """The id of the schedule whose run this job belongs to, or None."""
+        return None if self.logical_time is None else self.logical_time.schedule_id or None
 
     @property
     def worker_id(self) -> str:

@@ -22,6 +22,7 @@ from ..clients.releases import require_release
 from ..clients.requests import option_fields
 from ..clients.schedule_options import schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
+from ..wire.logical_time import SAMPLE_TIME
 from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
 from ..wire.parsing.name_validation import is_label
 from ..wire.parsing.releases import ANY
@@ -187,10 +188,19 @@ def check_timing(schedule_id: str, fields: Mapping[str, Any]) -> None:
         raise ValueError("end_at: the time must come after start_at")
 
 
+def with_sample_time(payload: Any) -> Any:
+    """Returns a schedule's payload as a run would get it, so that its types can be checked."""
+    if not isinstance(payload, str | list | dict):
+        return payload
+    text = payloads.encode(payload)
+    filled = SAMPLE_TIME.filled(text)
+    return payload if filled == text else msgspec.json.decode(filled)
+
+
 def check_payload(task: Any, schedule_id: str, payload: Any) -> None:
     """Raises PayloadInvalid if the task's function does not accept the schedule's payload."""
     try:
-        task.request(payload, {})
+        task.request(with_sample_time(payload), {})
     except PayloadInvalid as error:
         if payload is not msgspec.UNSET and SECRET_MARK in payloads.encode(payload):
             return  # Only the worker knows the value of a secret.

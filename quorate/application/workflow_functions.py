@@ -29,13 +29,15 @@ from msgspec.structs import replace
 
 from ..clients.durations import Duration, to_seconds
 from ..clients.requests import job_request
+from ..clients.resources.schedules import OF_WORKFLOW, ScheduleSpec
 from ..clients.resources.workflows import Condition, Run
 from ..clients.sync import SyncRun
 from ..clients.views import EndedJob
-from ..errors import TaskDefinitionError
+from ..errors import PayloadInvalid, TaskDefinitionError
+from ..wire.parsing.job_fields import TaskOptions
 from .compensation import Undoable
 from .computed_keys import require_fixed
-from .definition_checks import check_task
+from .definition_checks import check_schedule, check_task, with_sample_time
 from .lazy_annotations import header_of
 from .payload_binding import is_ended_job
 from .unsupported_options import require_no_outbox
@@ -449,6 +451,32 @@ class Flow:
             timeout=timeout,
         )
         return Run(workflows, view.id, view)
+
+    def scheduled(self, schedule_id: str, payload: Any, options: Mapping[str, Any]) -> ScheduleSpec:
+        """Returns the declaration of a schedule that starts this workflow, for `app.cron`."""
+        spec = ScheduleSpec(id=schedule_id, name=self.name, options=options)
+        check_schedule(schedule_id, spec)
+        for name in TaskOptions.__struct_fields__:
+            if name in spec.body() and name not in (
+                *OF_WORKFLOW,
+                "tags",
+                "on_success",
+                "on_failure",
+            ):
+                raise TaskDefinitionError(
+                    f"schedule {schedule_id} starts a workflow, which has no {name}: set that "
+                    "option on its steps"
+                )
+
+        def steps() -> list[dict[str, Any]]:
+            try:
+                self._check_first(with_sample_time(payload))
+            except PayloadInvalid as error:
+                message = f"schedule {schedule_id}: {error}; pass the arguments as payload="
+                raise PayloadInvalid(message) from None
+            return self.definition(payload)
+
+        return replace(spec, steps=steps)
 
     def _check_first(self, payload: Any) -> None:
         for step in self.steps.values():

@@ -17,6 +17,7 @@ class RunningJob(Protocol):
 
     attempt: int
     offspring: dict[Any, Any]  # The child jobs, by the function that cancels them.
+    logical_time: Any  # a `LogicalTime`, or None
 
     @property
     def job_id(self) -> str: ...
@@ -55,3 +56,10 @@ def comes_first() -> bool:
     parents held all slots."""
     get_context = CURRENT.get(None)
     return get_context is not None and get_context().is_crowded
+
+
+def inherited_time() -> dict[str, str] | None:
+    """Returns the `logical_time` for work that is submitted from a job of a scheduled run."""
+    get_context = CURRENT.get(None)
+    logical = None if get_context is None else get_context().logical_time
+    return None if logical is None else logical.request()

@@ -6,7 +6,7 @@ because guessing a time zone would run a job at the wrong hour.
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 
 from ..wire.parsing.durations import parse_duration
 from ..wire.parsing.retry_after import retry_after_seconds
@@ -52,3 +52,10 @@ def to_rfc3339(value: datetime | str) -> str:
     if value.tzinfo is None:
         raise ValueError("a time needs a zone, e.g. datetime.now(UTC) or '2030-01-01T09:00:00Z'")
     return value.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def to_date_or_time(value: date | str) -> str:
+    """Formats a plain date as 2026-03-01, and a timestamp like `to_rfc3339`. Raises ValueError."""
+    if isinstance(value, str) and len(value) == len("2026-03-01") and value.count("-") == 2:
+        value = date.fromisoformat(value)
+    return to_rfc3339(value) if isinstance(value, datetime | str) else value.isoformat()

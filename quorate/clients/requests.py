@@ -17,7 +17,7 @@ from ..errors import PayloadInvalid, ValidationError
 from ..wire.bulk_operations import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE
 from ..wire.parsing.releases import ANY, RELEASE, SAME
 from . import payloads
-from .current_job import comes_first
+from .current_job import CURRENT, comes_first, inherited_time
 from .custom_codecs import to_plain
 from .durations import Duration, to_rfc3339, to_seconds
 from .releases import meant_release
@@ -127,6 +127,7 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
     locks: list[str] | None = None
     on_success: Any = None
     on_failure: Any = None
+    logical_time: dict[str, str] | None = None
     traceparent: str | None = None
 
     def _is_for(self, parameter: str) -> None:
@@ -253,12 +254,16 @@ def _refuse_more_than_payloads(requests: Sequence[JobRequest]) -> None:
 
 
 def _as_sent(requests: Iterable[JobRequest]) -> Iterable[JobRequest]:
-    """Adds the defaults that depend on the caller: top priority if needed, and the trace
-    context."""
-    if comes_first():
-        requests = [
-            replace(each, priority=FIRST) if each.priority is None else each for each in requests
-        ]
+    """Adds the defaults that depend on the caller: top priority if needed, the logical time, and
+    the trace context."""
+    if CURRENT.get(None) is not None:
+        if comes_first():
+            requests = [
+                replace(each, priority=FIRST) if each.priority is None else each
+                for each in requests
+            ]
+        if (logical := inherited_time()) is not None:
+            requests = [replace(each, logical_time=logical) for each in requests]
     if WATCHERS and (traceparent := trace_here()):
         requests = [
             each if each.traceparent else replace(each, traceparent=traceparent)

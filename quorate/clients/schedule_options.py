@@ -52,6 +52,7 @@ class TimingOptions(NeedsOptions, total=False):
     catchup: Literal["skip", "one", "all"]
     catchup_window: Duration
     catchup_max_runs: int
+    keep_runs: int
 
 
 class ScheduleOptions(TimingOptions, total=False):
@@ -62,7 +63,24 @@ class ScheduleOptions(TimingOptions, total=False):
     note: str
 
 
-class ScheduleChanges(ScheduleOptions, total=False):
+class WorkflowScheduleOptions(ScheduleOptions, total=False):
+    """`ScheduleOptions` plus the workflow that the schedule starts instead of a job.
+
+    Attributes:
+        workflow: A workflow as the HTTP API takes it: `name`, `steps` and optionally
+            `timeout_seconds`, `priority` and `keys`.
+        template: The name of a workflow template.
+        template_version: A version number or a tag. By default, the active version runs.
+        parameters: The values of the template's parameters.
+    """
+
+    workflow: Mapping[str, Any]
+    template: str
+    template_version: int | str
+    parameters: Mapping[str, Any]
+
+
+class ScheduleChanges(WorkflowScheduleOptions, total=False):
     """The arguments of `Schedules.change` and `diff`. None resets a field to its default."""
 
     name: str
@@ -192,4 +210,5 @@ _KNOWN = {
     *_CONVERTED,
     *("name", "id", "schedule", "every_seconds", "timezone", "dst", "on_holiday", "outside_window"),
     *("max_executions", "overlap", "catchup", "catchup_max_runs", "paused", "note", "payload"),
+    *("workflow", "template", "template_version", "parameters", "keep_runs"),
 }

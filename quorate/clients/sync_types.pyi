@@ -3,7 +3,7 @@
 import builtins
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import datetime
+from datetime import date, datetime
 from msgspec import UnsetType
 from quorate.clients.durations import Duration
 from quorate.clients.requests import JobRequest, Priority, SubmitOptions
@@ -12,7 +12,7 @@ from quorate.clients.resources.calendars import Day, Days
 from quorate.clients.resources.events import JobEvent
 from quorate.clients.resources.messages import Address, Recipient
 from quorate.clients.resources.schedules import ScheduleSpec
-from quorate.clients.schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger
+from quorate.clients.schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger, WorkflowScheduleOptions
 from quorate.clients.sync import SyncHandle
 from quorate.clients.transport import Consistency
 from quorate.errors import HistoryAtRisk
@@ -40,7 +40,7 @@ from quorate.wire.questions import QuestionView
 from quorate.wire.queues import PurgedQueue, QueueView
 from quorate.wire.report import By, Order, ReportAnswer, ReportRow, Span
 from quorate.wire.scaling import PoolView, ReleasedView
-from quorate.wire.schedules import Backfill, BackfillProgress, Forecast, ScheduleChange, ScheduleDiff, ScheduleEvent, ScheduleResumed, ScheduleView
+from quorate.wire.schedules import Backfill, BackfillOrder, BackfillProgress, Forecast, RunDates, ScheduleChange, ScheduleDiff, ScheduleEvent, ScheduleResumed, ScheduleView
 from quorate.wire.secrets import SecretView
 from quorate.wire.sign_on import SignOn, SignOnView
 from quorate.wire.tasks import DeclareAnswer, TaskNameView
@@ -64,7 +64,7 @@ class SyncAccess:
         """Ends the grace period of `init`, so that every request needs a key."""
         ...
     def keys(self) -> Sequence[KeyView]:
-        """All keys, oldest first."""
+        """Returns all keys, oldest first."""
         ...
     def create(self, name: str, role: Role, *, tenant: str | None=None, queues: Sequence[str]=..., payloads: bool | None=None, expires: Duration | None=None) -> NewKey:
         """Creates an API key and returns it with its secret."""
@@ -108,10 +108,10 @@ class SyncAccess:
 
 class SyncSchedules:
     """Creates, changes, triggers and inspects schedules."""
-    def create(self, name: str, schedule: str | None=None, *, every: Duration | None=None, every_seconds: float | None=None, at: Sequence[Moment] | Moment | None=None, any_of: Sequence[Trigger] | None=None, id: str | None=None, payload: Any=..., **options: Unpack[ScheduleOptions]) -> ScheduleView:
-        """Creates a schedule for the task `name`. Pass exactly one trigger."""
+    def create(self, name: str | None=None, schedule: str | None=None, *, every: Duration | None=None, every_seconds: float | None=None, at: Sequence[Moment] | Moment | None=None, any_of: Sequence[Trigger] | None=None, id: str | None=None, payload: Any=..., **options: Unpack[WorkflowScheduleOptions]) -> ScheduleView:
+        """Creates a schedule for the task `name`, or for a `workflow` or a `template`. Pass exactly one trigger."""
         ...
-    def put(self, schedule_id: str, name: str, schedule: str | None=None, *, every: Duration | None=None, at: Sequence[Moment] | Moment | None=None, any_of: Sequence[Trigger] | None=None, payload: Any=..., if_version: int | None=None, **options: Unpack[ScheduleOptions]) -> ScheduleChange:
+    def put(self, schedule_id: str, name: str | None=None, schedule: str | None=None, *, every: Duration | None=None, at: Sequence[Moment] | Moment | None=None, any_of: Sequence[Trigger] | None=None, payload: Any=..., if_version: int | None=None, **options: Unpack[WorkflowScheduleOptions]) -> ScheduleChange:
         """Creates a schedule or replaces its definition, keeping its history and paused state."""
         ...
     def change(self, schedule_id: str, *, if_version: int | None=None, **changes: Unpack[ScheduleChanges]) -> ScheduleChange:
@@ -121,13 +121,13 @@ class SyncSchedules:
         """Returns all schedules, ordered by id."""
         ...
     def iterate(self, *, consistency: Consistency | None=None) -> Iterator[ScheduleView]:
-        """Every schedule in order of id, page by page."""
+        """Yields all schedules in order of id, fetching one page at a time."""
         ...
     def get(self, schedule_id: str, *, consistency: Consistency | None=None) -> ScheduleView:
         """Returns the schedule with this id."""
         ...
     def delete(self, schedule_id: str) -> None:
-        """Deletes the schedule; jobs it made stay."""
+        """Deletes the schedule. The jobs that it has started remain."""
         ...
     def pause(self, schedule_id: str, note: str | None=None) -> ScheduleView:
         """Pauses the schedule, so that it starts no runs until `resume`."""
@@ -136,16 +136,22 @@ class SyncSchedules:
         """Resumes the schedule at its next future run, and reports the runs that the pause skipped."""
         ...
     def trigger(self, schedule_id: str, *, payload: Any=None, queue: str | None=None, priority: Priority | None=None, max_retries: int | None=None, timeout: Duration | None=None, overlap: Overlap | None=None) -> str | None:
-        """Runs the schedule once now, optionally with other options. Returns the job's id, or None if the `overlap` policy (default allow_all) buffers or skips the run."""
+        """Runs the schedule once now, optionally with other options. Returns the id of the job or the workflow, or None if the `overlap` policy (default allow_all) buffers or skips it."""
         ...
-    def backfill(self, schedule_id: str, start: Moment, end: Moment, *, overlap: Overlap | None=None, per_minute: int | None=None, note: str | None=None, dry_run: bool=False) -> Backfill:
-        """Runs the occurrences from `start` (inclusive) to `end`. A dry run only lists them."""
+    def backfill(self, schedule_id: str, start: date | str, end: date | str, *, overlap: Overlap | None=None, per_minute: int | None=None, note: str | None=None, dry_run: bool=False, max_parallel: int | None=None, order: BackfillOrder | None=None, skip_succeeded: bool=False) -> Backfill:
+        """Runs the schedule's past occurrences from `start` to `end`."""
         ...
     def backfills(self, schedule_id: str, *, consistency: Consistency | None=None) -> Sequence[BackfillProgress]:
         """Returns the progress of the schedule's backfills."""
         ...
-    def stop_backfill(self, schedule_id: str, backfill_id: int) -> None:
-        """Stops a backfill from starting further runs."""
+    def backfill_progress(self, schedule_id: str, backfill_id: int, *, consistency: Consistency | None=None) -> BackfillProgress:
+        """Returns the progress of one backfill."""
+        ...
+    def stop_backfill(self, schedule_id: str, backfill_id: int, *, cancel_runs: bool=False) -> None:
+        """Stops a backfill from starting further runs. `cancel_runs` also cancels those that have started."""
+        ...
+    def dates(self, schedule_id: str, start: date | str | None=None, end: date | str | None=None, *, status: str | None=None, steps: bool=False, limit: int | None=None, cursor: str | None=None, consistency: Consistency | None=None) -> RunDates:
+        """Returns a page of the occurrences that have run, newest first, each with its latest run. Both dates are included. `steps` adds the status of each step of a workflow."""
         ...
     def next(self, schedule_id: str, count: int | None=None, *, after: Moment | None=None, omitted: bool=False, consistency: Consistency | None=None) -> Forecast:
         """Returns the next runs, with a reason for each irregular one. `omitted` also includes occurrences that will be skipped."""
@@ -175,7 +181,7 @@ class SyncCalendars:
         """Returns the item with this name."""
         ...
     def list(self, *, consistency: Consistency | None=None) -> Sequence[CalendarSummary]:
-        """Every calendar, by name."""
+        """Returns all calendars, ordered by name."""
         ...
     def create(self, name: str, days: Days=..., *, description: str='') -> CalendarView:
         """Creates a calendar. Raises Conflict if the name is taken."""
@@ -184,7 +190,7 @@ class SyncCalendars:
         """Creates the calendar or sets all of its days."""
         ...
     def change(self, name: str, *, add: Days=..., remove: Iterable[Day]=..., description: str | None=None) -> CalendarView:
-        """Adds and removes days; the schedules that name the calendar are planned anew."""
+        """Adds and removes days. The schedules that use the calendar recompute their next runs."""
         ...
     def import_holidays(self, name: str, years: Iterable[int], *, country: str | None=None, subdivision: str | None=None, exchange: str | None=None, replace: bool=False) -> CalendarView:
         """Imports a country's public holidays or a stock exchange's closing days. Creates the calendar if necessary, and keeps its other days unless `replace` is set."""
@@ -258,7 +264,7 @@ class SyncTemplates:
         """Compares two versions. By default, compares the active version with its predecessor."""
         ...
     def plan(self, name: str, content: TemplateContent | Mapping[str, Any]) -> TemplateDiff:
-        """What `set` with this content would change; nothing is stored."""
+        """Returns what `set` would change with this content, without storing anything."""
         ...
     def compare(self, digests: Mapping[str, str], *, source: str | None=None) -> ComparedTemplates:
         """Finds the templates whose stored content differs from `digests` (name -> digest). With `source`, compares against the content that this application last declared."""
@@ -390,7 +396,7 @@ class SyncMessages:
         """Returns a published value with its publication time, which is None if there is no value."""
         ...
     def mailbox(self, of: Address, *, consistency: Consistency | None=None) -> MailboxView:
-        """Whether the job takes messages, how many are unread, and all its published state."""
+        """Returns whether the job accepts messages, how many are unread, and its published state."""
         ...
     def iterate(self, of: Address, *, status: Literal['unread', 'received'] | None=None) -> Iterator[MessageView]:
         """The messages in the mailbox of a job, oldest first."""
@@ -534,7 +540,7 @@ class SyncScaling:
 class SyncMembers:
     """Manages the cluster's members. A member's id is its Raft address (host:port)."""
     def list(self, *, consistency: Consistency | None=None) -> Sequence[MemberView]:
-        """Every member, voting or not."""
+        """Returns all members, both voters and learners."""
         ...
     def add(self, member_id: str, *, learner: bool=False) -> Sequence[MemberView]:
         """Adds a node that is, or will be, started with `--join`. Raises Conflict if it is already a member, or if another membership change is in progress."""
@@ -642,7 +648,7 @@ class SyncJobs:
         """Runs failed jobs again, by ids or by filter. For `failed_steps` see `retry`."""
         ...
     def status_many(self, ids: Iterable[str] | None=None, *, consistency: Consistency | None=None, **filters: Any) -> Sequence[ItemResult]:
-        """The status of many jobs in one request."""
+        """Returns the status of many jobs with one request."""
         ...
 
 class SyncLargeOutputs:
@@ -663,7 +669,7 @@ class SyncWorkflows:
         """Returns one page of workflows, newest first."""
         ...
     def iterate(self, **filters: Any) -> Iterator[WorkflowSummary]:
-        """All workflows that `list` would page through."""
+        """Yields all workflows that match the filters of `list`, across pages."""
         ...
     def cancel(self, workflow_id: str) -> WorkflowView:
         """Cancels the workflow's jobs and runs the undo (compensation) of its completed steps. Raises Conflict if it has finished."""
@@ -672,7 +678,7 @@ class SyncWorkflows:
         """Stops the workflow from submitting further jobs. Jobs already submitted continue."""
         ...
     def resume(self, workflow_id: str) -> WorkflowView:
-        """Lets a paused workflow go on."""
+        """Resumes a paused workflow."""
         ...
     def retry(self, workflow_id: str, *, failed_only: bool=True) -> WorkflowView:
         """Reruns the steps that did not complete and their dependents, or all steps if `failed_only` is False."""
@@ -717,7 +723,7 @@ class SyncWorkers:
         """Drains `count` workers of a pool, choosing those with the least work to lose, and returns them. With `keep`, drains all but that many, and also returns those already draining."""
         ...
     def remove(self, worker_id: str) -> None:
-        """Deregisters the worker; its jobs go to others."""
+        """Deregisters the worker. Its running jobs are assigned to other workers."""
         ...
 
 class SyncCalls:

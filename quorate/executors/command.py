@@ -174,6 +174,8 @@ def _spawn(
         env["TRACEPARENT"] = context.traceparent
     if policy is not None:
         env |= {"TMPDIR": policy["folder"], "HOME": policy["folder"]}
+    if context.logical_time is not None:
+        env |= context.logical_time.environment()
     env |= asked.env
     mark = dict([tools.mark.split("=")] if tools.mark else ())
     env |= mark

@@ -112,6 +112,9 @@ class Http(Executor):
             "X-Quorate-Job": context.job_id,
             "X-Quorate-Attempt": str(context.attempt),
         }
+        if context.logical_time is not None:
+            for name, value in context.logical_time.texts().items():
+                headers[f"X-Quorate-{name.replace('_', '-').title()}"] = value
         if context.traceparent:
             headers["traceparent"] = context.traceparent
         data = None if asked.body is None else asked.body.encode()

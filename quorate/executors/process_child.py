@@ -239,6 +239,7 @@ class Process:
             checkpoint=job.checkpoint,
             origin=job.origin,
         )
+        context.logical_time = job.logical_time
         self._mask.add(job.secrets)
         meter = ProcessMeter() if self._measures else None
         token = CURRENT.set(lambda: context)

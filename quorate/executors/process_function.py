@@ -128,6 +128,7 @@ class ProcessFunction(Executor):
                 context.trace_seed,
                 context.trace_below,
                 context.origin,
+                context.logical_time,
             )
         )
         stop_task = asyncio.create_task(self._pass_on_stop(process, context))

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from ..application.context import StopReason
+from ..wire.logical_time import LogicalTime
 
 LENGTH = struct.Struct("!I")
 
@@ -51,6 +52,7 @@ class Run(msgspec.Struct, array_like=True, tag="run"):
     trace_seed: str = ""
     trace_below: int = 0
     origin: str = ""
+    logical_time: LogicalTime | None = None
 
 
 class Stop(msgspec.Struct, array_like=True, tag="stop"):

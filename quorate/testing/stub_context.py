@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterable
+from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -14,6 +15,7 @@ import msgspec
 from ..application.context import Context, StopReason
 from ..application.durable import idle_detection as idle
 from ..application.durable.stream_chunks import DONE
+from ..wire.logical_time import LogicalTime
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Collection, Iterable
@@ -121,11 +123,23 @@ class RecordingPort:
             task.cancel()
 
 
+def _logical_time(nominal_at: datetime, start: datetime | None) -> LogicalTime:
+    zone = getattr(nominal_at.tzinfo, "key", "UTC")
+    if zone == "UTC" and nominal_at.utcoffset() != timedelta(0):
+        raise ValueError("nominal_at needs a time zone: use UTC or a ZoneInfo")
+    start = start or nominal_at - timedelta(days=1)
+    nominal_ms, start_ms = (round(each.timestamp() * 1000) for each in (nominal_at, start))
+    return LogicalTime(nominal_ms, start_ms, zone, "test")
+
+
 class ContextStub(Context):
     """A `Context` for tests, which records what the task reports, as in `reports` and `lines`.
 
     To simulate a retry, pass the context of the previous attempt as `after`. The new attempt then
     finds its checkpoint and steps, and its log is kept.
+
+    To simulate a scheduled run, pass `nominal_at` in UTC or in a `ZoneInfo` zone. The data interval
+    begins at `interval_start`, by default a day earlier.
     """
 
     __slots__ = ("recorder",)
@@ -141,6 +155,8 @@ class ContextStub(Context):
         max_retries: int = 3,
         worker_id: str = "w0",
         after: ContextStub | None = None,
+        nominal_at: datetime | None = None,
+        interval_start: datetime | None = None,
     ) -> None:
         self.recorder = RecordingPort(worker_id)
         left = [after.left, *after.checkpoints] if after is not None else []
@@ -158,6 +174,10 @@ class ContextStub(Context):
             port=self.recorder,
             checkpoint=left[-1] if left else b"",
         )
+        if nominal_at is not None:
+            self.logical_time = _logical_time(nominal_at, interval_start)
+        elif after is not None:
+            self.logical_time = after.logical_time
 
     @property
     def reports(self) -> list[tuple[float | None, str | None]]:

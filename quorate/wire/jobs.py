@@ -21,6 +21,7 @@ from .parsing.job_fields import (
     JobRetries,
     Keys,
     LockNames,
+    LogicalTimeRequest,
     Metadata,
     Payload,
     Priority,
@@ -121,6 +122,7 @@ class JobRequest(Request, gc=False):
                 "depends_on",
                 "release",
                 "traceparent",
+                "logical_time",
             )
         ),
     )
@@ -186,6 +188,7 @@ class JobRequest(Request, gc=False):
     description: Description | None = None
     metadata: Metadata | None = None
     traceparent: Traceparent | None = None
+    logical_time: LogicalTimeRequest | None = None
 
 
 class JobChangesRequest(Request):

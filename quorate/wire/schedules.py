@@ -5,12 +5,12 @@ A returned definition has the form of a request, so it can be edited and sent ba
 
 from __future__ import annotations
 
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Literal
 
 from msgspec import UNSET, Meta, field
 
 from .base import Answer, JsonValue, ReadAsDict, Request, Time, as_dict, choice
-from .cross_field_rules import Rules, fits
+from .cross_field_rules import Rules, fits, not_both
 from .jobs import CreatedBy, JobStatus, JobView, RetryAnswer
 from .parsing.job_fields import (
     YEAR_SECONDS,
@@ -35,11 +35,22 @@ Count = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
 ScheduleId = Annotated[
     str, Meta(extra_json_schema={"pattern": SCHEDULE_ID}, description=f"{SCHEDULE_ID_RULE}.")
 ]
+PARALLEL_DEFAULT, PARALLEL_MAX = 10, 1_000
+BackfillOrder = Literal["oldest_first", "newest_first"]
+DateOrTime = Annotated[
+    str,
+    Meta(
+        max_length=128,
+        description="A date in the schedule's time zone, or an RFC 3339 timestamp.",
+        examples=["2026-03-01", "2026-03-01T00:00:00Z"],
+    ),
+]
 GOOD_ID = fits("id", SCHEDULE_ID, f"{SCHEDULE_ID_RULE}.")
 
 
 class ScheduleRequest(ScheduleFields, forbid_unknown_fields=True, kw_only=True):
-    """A recurring job: exactly one of `schedule`, `every_seconds`, `at` and `any_of` says when."""
+    """A recurring job or workflow. One of `schedule`, `every_seconds`, `at` and `any_of` says
+    when."""
 
     RULES = Rules(GOOD_ID, *ScheduleFields.RULES.all)
 
@@ -74,16 +85,30 @@ class TriggerNowRequest(Request):
 
 
 class BackfillRequest(Request, kw_only=True):
-    """Runs the occurrences from `from` (inclusive) to `to` (exclusive), in order."""
+    """Runs the occurrences of a range. Dates are in the schedule's time zone, and both are
+    included. A timestamp in `to` is excluded."""
 
-    from_: Instant = field(name="from")
-    to: Instant
-    overlap: OverlapPolicy = "buffer_all"
+    RULES = Rules(not_both("max_parallel", "overlap"))
+
+    from_: DateOrTime = field(name="from")
+    to: DateOrTime
+    overlap: OverlapPolicy | None = None
     per_minute: Annotated[
         int, Meta(ge=0, le=60_000, description="At most so many starts a minute; 0: no limit.")
     ] = 0
     note: NoteText = ""
     dry_run: bool = False
+    max_parallel: Annotated[
+        Annotated[int, Meta(ge=1, le=PARALLEL_MAX)] | None,
+        Meta(
+            description="The most runs at a time. They do not count for the schedule's overlap "
+            "policy. Default: 10, except that jobs between two timestamps run one after another."
+        ),
+    ] = None
+    order: BackfillOrder = "oldest_first"
+    skip_succeeded: Annotated[
+        bool, Meta(description="Leaves out the occurrences whose latest run has completed.")
+    ] = False
 
 
 # -- definitions ---------------------------------------------------------------------------------
@@ -187,6 +212,11 @@ class ScheduleDefinition(Answer, kw_only=True):
     metadata: dict[str, str] | None = None
     on_success: Callback | None = None
     on_failure: Callback | None = None
+    workflow: JsonValue = None
+    template: str | None = None
+    template_version: int | str | None = None
+    parameters: JsonValue = None
+    keep_runs: int | None = None
 
 
 class Outcome(Answer):
@@ -231,6 +261,10 @@ class ScheduleView(ScheduleDefinition, kw_only=True):
     ] = []
     created_at: Time | None = None
     created_by: CreatedBy = None
+    starts: Annotated[
+        str | None,
+        Meta(description="`workflow` if the runs are workflows. The job ids are then theirs."),
+    ] = None
 
 
 class FieldChange(Answer):
@@ -328,6 +362,7 @@ class Triggered(Answer):
     job_id: str | None
     schedule_id: str = ""
     outcome: Annotated[str, choice("started", "buffered", "skipped")] = "started"
+    workflow_id: Annotated[str | None, Meta(description="Set if the run is a workflow.")] = None
 
 
 class Backfill(Answer, kw_only=True):
@@ -344,14 +379,20 @@ class Backfill(Answer, kw_only=True):
     overlap: str = ""
     per_minute: int = 0
     note: str | None = None
+    dates: Annotated[list[str], Meta(description="The local date of each occurrence.")] = []
+    already_succeeded: Annotated[
+        int, Meta(description="The occurrences that `skip_succeeded` left out.")
+    ] = 0
+    max_parallel: int | None = None
+    order: str = "oldest_first"
 
 
 class BackfillProgress(Answer, kw_only=True):
-    """A backfill's progress. `waiting` runs have not started, and the overlap policy dropped the
-    `skipped` ones."""
+    """A backfill's progress. `waiting` runs have not started, and `skipped` ones never will. Each
+    of the `launched` runs is `running`, `succeeded`, `failed` or `cancelled`."""
 
     backfill_id: int
-    status: Annotated[str, choice("running", "finished")] = ""
+    status: Annotated[str, choice("running", "finished", "cancelled")] = ""
     total: int = 0
     launched: int = 0
     skipped: int = 0
@@ -361,6 +402,46 @@ class BackfillProgress(Answer, kw_only=True):
     note: str | None = None
     created_at: Time | None = None
     finished_at: Time | None = None
+    running: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    cancelled: int = 0
+    max_parallel: int | None = None
+    order: str = "oldest_first"
+    first: Time | None = None
+    last: Time | None = None
+
+
+class RunDate(Answer, kw_only=True):
+    """An occurrence that has run, with its latest run. `date` is the date of `nominal_at` in the
+    schedule's time zone, and `runs` counts the runs that the occurrence has had."""
+
+    date: str
+    nominal_at: Time | None = None
+    interval_start: Time | None = None
+    interval_end: Time | None = None
+    status: Annotated[str, choice("running", "completed", "failed", "cancelled")] = ""
+    workflow_id: str | None = None
+    job_id: str | None = None
+    kind: Annotated[
+        str | None, Meta(description="How it started: launched, late, triggered or backfilled.")
+    ] = None
+    backfill_id: int | None = None
+    runs: int = 1
+    started_at: Time | None = None
+    finished_at: Time | None = None
+    steps: Annotated[
+        dict[str, str] | None,
+        Meta(description="The status of each step, if asked for and the workflow is still kept."),
+    ] = None
+
+
+class RunDates(Answer, kw_only=True):
+    """A page of a schedule's occurrences that have run, newest first."""
+
+    timezone: str = "UTC"
+    items: list[RunDate] = []
+    next_cursor: str | None = None
 
 
 class Backfills(Answer):

@@ -164,6 +164,13 @@ class AssignmentAnswer(Answer):
     traceparent: Annotated[
         str | UnsetType, Meta(description="The span that submitted it, as W3C Trace Context.")
     ] = UNSET
+    logical_time: Annotated[
+        dict[str, str] | UnsetType,
+        Meta(
+            description="For a job of a scheduled run: run_date, nominal_at, interval_start, "
+            "interval_end, interval_start_date, timezone and schedule_id."
+        ),
+    ] = UNSET
 
 
 class PollAnswer(Answer):

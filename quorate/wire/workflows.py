@@ -26,6 +26,7 @@ from .parsing.job_fields import (
     Instant,
     Keys,
     Label,
+    LogicalTimeRequest,
     PrintableLabel,
     Priority,
     Seconds,
@@ -222,6 +223,7 @@ class WorkflowRequest(Request):
         Meta(description="Unfinished steps fail after this time. A retry restarts the timeout."),
     ] = None
     traceparent: Traceparent | None = None
+    logical_time: LogicalTimeRequest | None = None
 
 
 class WorkflowRetryRequest(Request):
@@ -363,6 +365,12 @@ class RerunAnswer(Answer):
     warnings: list[str] = []
 
 
+ScheduleOfRun = Annotated[str | None, Meta(description="The schedule that started the workflow.")]
+RunDate = Annotated[
+    str | None, Meta(description="The date of `nominal_at` in the schedule's time zone.")
+]
+
+
 class _Workflow(Answer):
     id: str
     name: str = ""
@@ -390,12 +398,20 @@ class WorkflowSummary(_Workflow):
         ),
     ] = None
     template: Annotated[str | None, Meta(description="Its template, as name@version.")] = None
+    schedule_id: ScheduleOfRun = None
+    run_date: RunDate = None
+    nominal_at: Time | None = None
+    interval_start: Time | None = None
 
 
 class WorkflowView(_Workflow):
     """A workflow, with its steps in topological order."""
 
     steps: list[StepView] = []
+    schedule_id: ScheduleOfRun = None
+    run_date: RunDate = None
+    nominal_at: Time | None = None
+    interval_start: Time | None = None
 
     @property
     def finished(self) -> bool:

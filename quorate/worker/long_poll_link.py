@@ -29,6 +29,7 @@ from ..errors import (
     WorkerRefused,
 )
 from ..wire.frames.from_node import Assignment
+from ..wire.logical_time import LogicalTime
 from ..wire.parsing.payload_flags import given
 from ..wire.parsing.payload_trace import with_origin
 from ..wire.workers import (
@@ -92,6 +93,7 @@ def _assignment(job: AssignmentAnswer) -> Assignment:
         failures=job.failures,
         max_retries=job.max_retries,
         checkpoint=b"" if job.checkpoint in (UNSET, NOTHING) else bytes(job.checkpoint),
+        logical=None if job.logical_time is UNSET else LogicalTime.read(job.logical_time),
     )
 
 

@@ -19,6 +19,7 @@ from ..application.tasks import NO_TIMEOUT_SECONDS
 from ..executors import Executor
 from ..executors import cpu_time as measuring
 from ..wire.frames.from_node import Assignment, Like
+from ..wire.logical_time import LogicalTime
 from ..wire.parsing.marker_search import any_has
 from .frames import Key
 from .job_tasks import JobTasks
@@ -111,7 +112,7 @@ class Runner(JobTasks):
         """Starts these jobs. A duplicate is ignored, and its credit is returned."""
         for job in jobs:
             only = ((job.job_id, job.attempt),), (job.payload,), (job.failures,)
-            self._queue_up(job, *only, job.checkpoint, job.has_steps)
+            self._queue_up(job, *only, job.checkpoint, job.has_steps, job.logical)
         self._schedule()
 
     def start_like(self, jobs: Like) -> None:
@@ -128,6 +129,7 @@ class Runner(JobTasks):
         failures: Iterable[int],
         checkpoint: bytes = b"",
         has_steps: bool = False,
+        logical: LogicalTime | None = None,
     ) -> None:
         """Schedules these attempts, which share their name and options."""
         executor = self._executors.get(like.name)
@@ -143,7 +145,14 @@ class Runner(JobTasks):
         self.works_until(stop_at or math.inf)
         has_references = any_has(filter(None, payloads), *MARKS)
         kind = Kind(
-            like.name, like.queue, timeout_ms, like.max_retries, executor, self, has_references
+            like.name,
+            like.queue,
+            timeout_ms,
+            like.max_retries,
+            executor,
+            self,
+            has_references,
+            logical,
         )
         running, held = self._running, self._outbox.held
         launch = self._run_alone if executor.waits else self._queue.append

@@ -13,6 +13,7 @@ import msgspec
 from ..application.attempts.job_logging import close_line
 from ..application.context import Context, Port, StopReason
 from ..executors import Executor
+from ..wire.logical_time import LogicalTime
 from .frames import Key
 
 # The reasons for stopping an attempt. Each is reported differently.
@@ -42,6 +43,7 @@ class Kind(msgspec.Struct):
     executor: Executor
     port: Port
     has_references: bool = False  # payloads may refer to secrets, large outputs or a trace
+    logical: LogicalTime | None = None
 
 
 class Running(msgspec.Struct, eq=False):
@@ -89,6 +91,7 @@ class Running(msgspec.Struct, eq=False):
             checkpoint=self.checkpoint,
             origin=self.origin,
         )
+        context.logical_time = kind.logical
         if self.has_steps:
             context.function().expects_past = True
         return context

@@ -5,16 +5,29 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from machine_values import NUMBER_MAX, QUEUES, Move, later, pick, spec_of
+from msgspec.structs import astuple
 
 from cluster.machine import commands as c
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.jobs.keys.table import JobKey, KeySet
-from cluster.machine.jobs.links.requests import Callback, Needs
+from cluster.machine.jobs.links.requests import Callback, DatedGroup, Needs, SubmitDated
 from cluster.machine.model import OVERLAPS
-from cluster.machine.schedules.commands import NoteOmissions, Omissions, PutOpenSchedule
+from cluster.machine.schedules.commands import (
+    CancelBackfill,
+    FireDatedSchedule,
+    NoteOmissions,
+    Omissions,
+    PutOpenSchedule,
+    PutPipelineSchedule,
+    ScheduledWorkflow,
+    StartDatedBackfill,
+    TriggerDatedSchedule,
+)
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
+from cluster.machine.workflows.commands import Edge, StepPlan, SubmitDatedWorkflow
 from cluster.plan import Missed, Plan, Trigger
+from quorate.wire.logical_time import LogicalTime
 
 CALENDARS = ("de", "us")
 PLAIN = Plan((Trigger("* * * * *"),))
@@ -54,11 +67,22 @@ def _put_plan(state: State, m: Move) -> c.Command:
             return NoteOmissions(name, version, omissions)
         made = PutOpenSchedule
         links = (*(links or (None,) * 3), omissions, Omissions() if m.c > 6 else None)
+    if state.level >= ISOLATION and m.b % 4 > 1:
+        made, workflow = PutPipelineSchedule, _workflow(m) if m.d % 4 else None
+        links = (*(links or (None,) * 3), Omissions(), None, workflow, 1 + m.c)
     return made(
         name, spec_of(m.b), b"{}", "", 0, fire_ms, m.c != 1, 0, (0, 0, 900)[m.d % 3],
         HOLIDAYS if m.b > 8 else PLAIN, OVERLAPS[m.c % 6], (0, 0, 0, 1, 3)[m.b % 5],
         max(fire_ms - m.a % 3, 0), m.c == 7, "note", (0, 0, version, 9)[m.d % 4], "because", *links,
     )  # fmt: skip
+
+
+def _workflow(m: Move) -> ScheduledWorkflow:
+    """Two steps. The first may have an undo, or no items, so that the workflow ends at once."""
+    first = StepPlan("a", spec_of(m.b), (b"1",), undo=Callback(spec_of(m.c)) if m.a % 2 else None)
+    if m.c % 5 == 0:
+        return ScheduledWorkflow((StepPlan("a", spec_of(m.b), (b"1",), items=b"[]"),))
+    return ScheduledWorkflow((first, StepPlan("b", spec_of(m.b), (b"2",), after=(Edge(0),))))
 
 
 def _pause(state: State, m: Move) -> c.Command:
@@ -108,27 +132,37 @@ def _fire_plan(state: State, m: Move) -> c.Command:
     launches = [first_ms + 5 + n for n in range((1, 1, 0, 2)[m.c % 4])]
     next_ms = max(first_ms + 10, state.now_ms + m.d - 2) if m.d else 0
     version = (0, row.version, row.version, 7)[m.d % 4]
-    return c.FireSchedule(
+    command = c.FireSchedule(
         row.id, row.next_fire_ms, next_ms, 0, next_ms and next_ms - m.a % 2, launches, late,
         _missed(state, m)[: m.a % 2], version, "" if next_ms else "end_at",
     )  # fmt: skip
+    if state.level < ISOLATION or m.b == 3:
+        return command
+    return FireDatedSchedule(*astuple(command), [max(each - 1, 0) for each in (*late, *launches)])
 
 
 def _trigger(state: State, m: Move) -> c.Command:
     changes = c.JobChanges(b"new", QUEUES[m.c % 2]) if m.d % 3 == 0 else c.JobChanges()
+    if state.level >= ISOLATION and m.c % 2:
+        return TriggerDatedSchedule(_schedule_id(state, m.a), changes, OVERLAPS[m.b % 6], 0, m.d)
     return c.TriggerSchedule(_schedule_id(state, m.a), changes, OVERLAPS[m.b % 6])
 
 
 def _backfill(state: State, m: Move) -> c.Command:
     last_ms = state.now_ms + (1 if m.d == 5 else 0)
     nominals = sorted({max(last_ms - n, 0) for n in range(m.c + 1)})
-    return c.StartBackfill(
+    command = c.StartBackfill(
         _schedule_id(state, m.a), nominals, OVERLAPS[m.b % 6], (0, 0, 60, 6_000)[m.d % 4]
     )
+    if state.level < ISOLATION or m.a % 4 == 0:
+        return command
+    starts = [max(each - 1, 0) for each in nominals]
+    return StartDatedBackfill(*astuple(command), starts, m.b % 4, m.c % 2 == 0, m.d % 3 == 0)
 
 
 def _stop_backfill(state: State, m: Move) -> c.Command:
-    return c.StopBackfill(_schedule_id(state, m.a), 1 + m.b % 3)
+    kind = CancelBackfill if state.level >= ISOLATION and m.c % 2 else c.StopBackfill
+    return kind(_schedule_id(state, m.a), 1 + m.b % 3)
 
 
 def _replan(state: State, m: Move) -> c.Command:
@@ -171,6 +205,12 @@ def _complete_run(state: State, m: Move) -> c.Command:
 
 
 def _releases(state: State, m: Move) -> c.Command:
+    """Also submits work as a job of a scheduled run does."""
+    if state.level >= ISOLATION and m.b % 3:
+        logical = LogicalTime(2 + m.c, 1, "UTC", "nightly")
+        if m.b % 3 == 1:
+            return SubmitDatedWorkflow("flow", _workflow(m).steps, logical=logical)
+        return SubmitDated([DatedGroup(spec_of(m.c), [b"1"] * (1 + m.d), logical=logical)])
     return c.SetReleases(f"tzdata {m.a}")
 
 

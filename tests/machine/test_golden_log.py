@@ -58,7 +58,15 @@ from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
 from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyJobs, KeySet
-from cluster.machine.jobs.links.requests import AssignNext, Callback, Dependency, LinkedGroup, Needs
+from cluster.machine.jobs.links.requests import (
+    AssignNext,
+    Callback,
+    DatedGroup,
+    Dependency,
+    LinkedGroup,
+    Needs,
+    SubmitDated,
+)
 from cluster.machine.jobs.notes import NoteJobs, Notes
 from cluster.machine.jobs.resource_use import MeasureJobs
 from cluster.machine.limits.breakers import SetBreaker
@@ -68,7 +76,17 @@ from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.model import Attempt, JobSpec, RetrySpec, WorkerSpec
 from cluster.machine.results import Rejected
 from cluster.machine.rules import DeleteRule, PutRule, Rule
-from cluster.machine.schedules.commands import NoteOmissions, Omissions, PutOpenSchedule
+from cluster.machine.schedules.commands import (
+    CancelBackfill,
+    FireDatedSchedule,
+    NoteOmissions,
+    Omissions,
+    PutOpenSchedule,
+    PutPipelineSchedule,
+    ScheduledWorkflow,
+    StartDatedBackfill,
+    TriggerDatedSchedule,
+)
 from cluster.machine.state import State
 from cluster.machine.templates import (
     ActivateTemplate,
@@ -87,15 +105,19 @@ from cluster.machine.workflows.commands import (
     RerunSteps,
     RetryWorkflow,
     StepPlan,
+    SubmitDatedWorkflow,
     SubmitWorkflow,
 )
 from cluster.machine.workflows.conditions import Condition
 from cluster.plan import Missed, Plan, Span, Trigger, Window
+from quorate.wire.logical_time import LogicalTime
 
 GOLDEN = Path(__file__).parent / "golden"
 LOGS = sorted(path.stem for path in GOLDEN.glob("*.bin"))
 
 SPEC = JobSpec("mail", "slow", 2, 7, RetrySpec("fixed", 5, 6, False), 9_000, ("a", "b"))
+ONE_STEP = StepPlan("a", SPEC, (b"1",))
+LOGICAL = LogicalTime(2, 1, "Europe/Berlin", "s")
 WORKER = WorkerSpec("host", 3, ("q",), ("t",), {"zone": "1"}, 7_000, "10.0.0.1", "poll")
 PLAN = Plan(
     (Trigger("0 3 * * *"), Trigger("", 60_000, 5), Trigger("", 0, 0, (1, 2))),
@@ -314,6 +336,22 @@ SAMPLES: list[Command] = [
     DeleteRule("r", 4),
     PutDeclaration(Declaration("red.:charge", b"[]", 1, 2), 3),
     DeleteDeclaration("red.:charge", 4),
+    PutPipelineSchedule(
+        "s",
+        SPEC,
+        b"p",
+        "",
+        1,
+        2,
+        workflow=ScheduledWorkflow((ONE_STEP,), 3, 4, "t", "5"),
+        keep_runs=6,
+    ),
+    FireDatedSchedule("s", 1, 2, launches=[3], starts=[4]),
+    TriggerDatedSchedule("s", start_ms=1),
+    StartDatedBackfill("s", [2], "allow_all", 3, "note", [1], 4, True, True),
+    CancelBackfill("s", 1),
+    SubmitDatedWorkflow("flow", (ONE_STEP,), logical=LOGICAL),
+    SubmitDated([DatedGroup(SPEC, [b"x"], logical=LOGICAL)], "key", 1, 2),
     PutOpenSchedule(
         "s",
         SPEC,

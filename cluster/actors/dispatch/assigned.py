@@ -1,7 +1,7 @@
 """Converts the jobs that one commit assigned to a worker into their wire format.
 
-Jobs with the same spec are sent as columns under one header. Jobs with a deadline, a checkpoint or
-saved steps, and small groups, are sent as individual rows.
+Jobs with the same spec are sent as columns under one header. Jobs with a deadline, a logical time,
+a checkpoint or saved steps, and small groups, are sent as individual rows.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Assigned:
         return any(not each.keys().isdisjoint(ids) for each in saved)
 
     def _is_special(self, job: Job) -> bool:
-        return _has_deadline(job) or bool(self._checkpoint(job)) or self._has_steps(job)
+        return _has_own_times(job) or bool(self._checkpoint(job)) or self._has_steps(job)
 
     def _has_steps(self, job: Job) -> bool:
         return self._functions is not None and self._functions.find(job.id) is not None
@@ -91,11 +91,12 @@ class Assigned:
 
     def _row(self, job: Job) -> Assignment:
         row = _row(job, self._checkpoint(job), has_steps=self._has_steps(job))
-        if self._data_keys is None:
-            return row
-        row = replace(row, payload=self._opened(row.payload, row.queue))
-        if row.checkpoint:
-            row = replace(row, checkpoint=self._opened(row.checkpoint, row.queue))
+        if self._data_keys is not None:
+            row = replace(row, payload=self._opened(row.payload, row.queue))
+            if row.checkpoint:
+                row = replace(row, checkpoint=self._opened(row.checkpoint, row.queue))
+        if job.extra is not None and (logical := job.extra.logical) is not None:
+            row = replace(row, payload=logical.filled(row.payload), logical=logical)
         return row
 
     def _opened(self, text: bytes, queue: str) -> bytes:
@@ -134,8 +135,9 @@ def _by_kind(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list
     return like, [job for job in jobs if len(groups[id(job.kind)]) < LIKE_MIN]
 
 
-def _has_deadline(job: Job) -> bool:
-    return job.extra is not None and job.extra.deadline_ms != 0
+def _has_own_times(job: Job) -> bool:
+    extra = job.extra
+    return extra is not None and (extra.deadline_ms != 0 or extra.logical is not None)
 
 
 def _columns(kind: SpecRow, jobs: Sequence[Job]) -> Like:

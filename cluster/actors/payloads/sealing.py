@@ -39,14 +39,23 @@ from cluster.machine.hooks import Hook
 from cluster.machine.jobs.change_commands import ChangeJob, RemakeJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
-from cluster.machine.jobs.links.requests import Callback, LinkedGroup, SubmitLinked
+from cluster.machine.jobs.links.requests import Callback, LinkedGroup, SubmitDated, SubmitLinked
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.model import JobChanges
 from cluster.machine.nouns import NOUNS
 from cluster.machine.rules import Rule
-from cluster.machine.schedules.commands import PutOpenSchedule
-from cluster.machine.workflows.commands import MarkStep, StepPlan, SubmitWorkflow
+from cluster.machine.schedules.commands import (
+    PutOpenSchedule,
+    PutPipelineSchedule,
+    TriggerDatedSchedule,
+)
+from cluster.machine.workflows.commands import (
+    MarkStep,
+    StepPlan,
+    SubmitDatedWorkflow,
+    SubmitWorkflow,
+)
 from cluster.machine.workflows.conditions import Condition
 from cluster.machine.workflows.views import is_mapped_over
 from quorate.wire.parsing.marker_search import any_has
@@ -198,6 +207,12 @@ class Sealer:
     def _linked_schedule(self, command: c.PutLinkedSchedule) -> c.PutSchedule:
         on_success, on_failure = map(self._callback, (command.on_success, command.on_failure))
         return self._schedule(replace(command, on_success=on_success, on_failure=on_failure))
+
+    def _pipeline_schedule(self, command: PutPipelineSchedule) -> c.PutSchedule:
+        if (workflow := command.workflow) is not None:
+            steps = tuple(map(self._step, workflow.steps))
+            command = replace(command, workflow=replace(workflow, steps=steps))
+        return self._linked_schedule(command)
 
     def _trigger(self, command: c.TriggerSchedule) -> c.TriggerSchedule:
         row = self._tables.schedules.get(command.schedule_id)
@@ -414,6 +429,7 @@ _SEALS: dict[type, Callable[[Sealer, Any], Any]] = {
     c.SubmitJobs: Sealer._groups,
     c.SubmitMixed: Sealer._groups,
     SubmitLinked: Sealer._groups,
+    SubmitDated: Sealer._groups,
     c.CompleteJobs: Sealer._completed,
     c.CompleteMany: Sealer._completed,
     c.FailJobs: Sealer._failed,
@@ -426,12 +442,15 @@ _SEALS: dict[type, Callable[[Sealer, Any], Any]] = {
     c.PutSchedule: Sealer._schedule,
     c.PutLinkedSchedule: Sealer._linked_schedule,
     PutOpenSchedule: Sealer._linked_schedule,
+    PutPipelineSchedule: Sealer._pipeline_schedule,
+    TriggerDatedSchedule: Sealer._trigger,
     c.TriggerSchedule: Sealer._trigger,
     c.RetryJobs: Sealer._retry,
     RetryFunctions: Sealer._retry,
     ChangeJob: Sealer._change,
     RemakeJobs: Sealer._remade,
     SubmitWorkflow: Sealer._workflow,
+    SubmitDatedWorkflow: Sealer._workflow,
     MarkStep: Sealer._mark,
     **dict.fromkeys(DECLARED, Sealer._declared),
 }

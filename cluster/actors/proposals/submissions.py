@@ -19,6 +19,7 @@ from cluster.actors.services import NotLeader, Overloaded
 from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.jobs.keys.table import KeyCommand
+from cluster.machine.jobs.links.requests import SubmitDated
 from cluster.machine.jobs.notes import NoteJobs
 from cluster.machine.results import Rejected, Result, Submitted
 
@@ -87,7 +88,7 @@ class Submissions:
 
     def submit_alone(
         self,
-        command: SubmitJobs | SubmitMixed | SubmitLinked,
+        command: SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated,
         *beside: KeyCommand | NoteJobs | AdvanceFunctions,
     ) -> asyncio.Future[Result]:
         """Submit a command without merging it. Errors are the same as for `Proposer.propose`.

@@ -20,6 +20,7 @@ from cluster.policy.timing import (
     Occurrence,
     Omitted,
     check,
+    interval_start,
     may_omit,
     next_occurrence,
     walk_in_steps,
@@ -95,6 +96,11 @@ class Planner:
                 found.append(what.nominal_ms)
             await slices.step()
         return found, True
+
+    async def interval_start(self, plan: Plan, schedule_id: str, nominal_ms: int) -> int:
+        """Return the start of the data interval of a run at this time."""
+        work = interval_start(plan, schedule_id, nominal_ms, self.calendars)
+        return await Slices(self._clock).run(work)
 
     async def resume(
         self, plan: Plan, schedule_id: str, accounted_ms: int, now_ms: int

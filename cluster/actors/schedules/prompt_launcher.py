@@ -73,5 +73,8 @@ class PromptLauncher:
         return None
 
     def _starts(self, row: ScheduleRow) -> bool:
-        """Return whether the overlap policy lets the schedule's next run start at once."""
-        return row.overlap == "allow_all" or row.id not in self._raft.state.tables.runs
+        """Return whether the overlap policy lets the schedule's next job start at once."""
+        tables = self._raft.state.tables
+        if row.id in tables.schedule_workflows.by_id:
+            return False  # The dispatcher assigns the steps of a workflow.
+        return row.overlap == "allow_all" or row.id not in tables.runs

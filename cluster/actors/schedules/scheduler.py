@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict, deque
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from cluster.actors.actor import Actor
@@ -25,12 +26,15 @@ from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.access import views as access_views
+from cluster.machine.base.levels import ISOLATION
 from cluster.machine.commands import FireSchedule
 from cluster.machine.effects import Effects
 from cluster.machine.results import Result
+from cluster.machine.schedules.commands import FireDatedSchedule
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.plan import Missed
+from cluster.policy.timing import interval_start
 from cluster.policy.timing.catchup import COUNTED_MAX, Decision, decide
 from cluster.raft_state import RaftState
 
@@ -195,10 +199,17 @@ def decision_of(
         row.plan, row.id, nearest, now_ms, days, row.accounted_ms, counted_max
     )
     launches = [*decision.late, *decision.launches]
-    if not launches or not _is_full(state, row.spec.queue):
+    if launches and _is_full(state, row.spec.queue):
+        missed = Missed(NO_ROOM, min(launches), max(launches), len(launches))
+        return decision._replace(launches=[], late=[], missed=[*decision.missed, missed])
+    if state.level < ISOLATION:
         return decision
-    missed = Missed(NO_ROOM, min(launches), max(launches), len(launches))
-    return decision._replace(launches=[], late=[], missed=[*decision.missed, missed])
+    if launches == [row.next_nominal_ms] and 0 < row.last_nominal_ms == row.accounted_ms:
+        return decision._replace(starts=(row.last_nominal_ms,))  # The previous occurrence has run.
+    starts: list[int] = []
+    for guess_ms, nominal_ms in pairwise([0, *launches]):
+        starts.append((yield from interval_start(row.plan, row.id, nominal_ms, days, guess_ms)))
+    return decision._replace(starts=tuple(starts))
 
 
 def _is_full(state: State, queue: str) -> bool:
@@ -213,7 +224,10 @@ def command_of(row: ScheduleRow, decision: Decision | None, ended: str) -> FireS
     if decision is None:
         return FireSchedule(row.id, row.next_fire_ms, 0, version=row.version, ended=ended)
     following = decision.next
-    return FireSchedule(
+    kind: Callable[..., FireSchedule] = FireSchedule
+    if decision.starts:
+        kind = partial(FireDatedSchedule, starts=[*decision.starts])
+    return kind(
         row.id,
         row.next_fire_ms,
         following.fire_ms if following is not None else 0,

@@ -19,8 +19,9 @@ from cluster.machine.commands import (
 )
 from cluster.machine.jobs.links.requests import Callback
 from cluster.machine.jobs.links.tables import CALLBACKS
+from cluster.machine.schedules.commands import CancelBackfill
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import MarkStep, RerunSteps, RetryWorkflow
+from cluster.machine.workflows.commands import MarkStep, RerunSteps, RetryWorkflow, StepPlan
 
 
 def follow_up_queues(work: object) -> Iterator[str]:
@@ -37,6 +38,12 @@ def require_follow_ups(state: State, command: Command) -> None:
     request's key is not for."""
     who = WHO.get()
     for work in _started_by(state, command) if who.queues else ():
+        if isinstance(work, StepPlan) and not who.sees(work.spec.queue):
+            raise ProblemError(
+                "forbidden",
+                "The workflow has a step in a queue that this key is not for. Use a key that "
+                "includes the queues of all its steps.",
+            )
         if not all(map(who.sees, follow_up_queues(work))):
             raise ProblemError(
                 "forbidden",
@@ -47,8 +54,10 @@ def require_follow_ups(state: State, command: Command) -> None:
 
 def _started_by(state: State, command: Command) -> Iterator[object]:
     tables = state.tables
-    if isinstance(command, TriggerSchedule | StartBackfill | ResumeSchedule):
+    if isinstance(command, TriggerSchedule | StartBackfill | ResumeSchedule | CancelBackfill):
         yield tables.schedule_links.find(command.schedule_id)
+        if (workflow := tables.schedule_workflows.find(command.schedule_id)) is not None:
+            yield from workflow.steps
     elif isinstance(command, RetryJobs) and len(tables.callbacks):
         for job_id in command.job_ids:
             watchers = tables.watched.of(job_id)

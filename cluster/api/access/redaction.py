@@ -16,6 +16,7 @@ from cluster.api.http.numbers import decode_any_numbers
 from quorate.wire.template_parameters import VALUE
 
 HIDDEN_FIELDS = frozenset(("payload", "payloads", "output", "outputs"))
+HIDDEN_CHANGES = HIDDEN_FIELDS | {"parameters"}  # the fields whose values a diff does not show
 # Fields of a definition that become payloads: a command line, and the items of a workflow step.
 GIVEN_FIELDS = frozenset(("command", "each"))
 HIDDEN_HEADER = {"X-Quorate-Payloads": "hidden"}
@@ -56,12 +57,14 @@ def hidden(value: Any) -> Any:
         return items
     if not isinstance(value, dict):
         return value
-    if isinstance(field := value.get("field"), str) and field in HIDDEN_FIELDS:
+    if isinstance(field := value.get("field"), str) and field in HIDDEN_CHANGES:
         return {"field": field, "before": None, "after": None}  # An entry of a diff.
     fields = {}
     for name, inner in value.items():
         is_hidden = name in HIDDEN_FIELDS or (name in GIVEN_FIELDS and _is_given(name, inner))
         fields[name] = None if is_hidden else hidden(inner)
+    if "parameters" in fields and "template_version" in fields:
+        fields["parameters"] = None  # These are a schedule's values, not a template's declarations.
     return fields
 
 

@@ -44,17 +44,19 @@ from cluster.machine.commands import (
     JobGroup,
     MixedGroup,
 )
-from cluster.machine.jobs.links.requests import Callback, Dependency, LinkedGroup
+from cluster.machine.jobs.links.requests import Callback, DatedGroup, Dependency, LinkedGroup
 from cluster.machine.jobs.storage.groups import ON_CONFLICT_CACHE
 from cluster.machine.model import JobSpec, RetrySpec
 from cluster.machine.time.shift import unnamed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
+from quorate.wire.logical_time import LogicalTime
 from quorate.wire.parsing.job_fields import (
     BUILT_IN_OPTIONS,
     TAGS_MAX,
     CallbackRequest,
     LaterRequest,
+    LogicalTimeRequest,
     RetryRequest,
 )
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, SHALLOW_BYTES, is_too_deep
@@ -224,6 +226,7 @@ def group_of(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
         or request.locks
         or request.on_success is not None
         or request.on_failure is not None
+        or request.logical_time is not None
     ):
         return _linked(group, request, settings)
     return group
@@ -243,7 +246,9 @@ def _linked(group: JobGroup, request: JobRequest, settings: Settings) -> LinkedG
     waits = bool(waits_for or request.locks)
     if waits and queue_timeout_s is not None:
         fields["expires_at_ms"] = 0  # The queue timeout starts when the wait ends.
-    return LinkedGroup(
+    if request.logical_time is not None:
+        fields["logical"] = logical_time_of(request.logical_time)
+    return (DatedGroup if "logical" in fields else LinkedGroup)(
         **fields,
         depends_on=tuple(waits_for),
         queue_timeout_ms=ms(queue_timeout_s or 0) if waits else 0,
@@ -251,6 +256,29 @@ def _linked(group: JobGroup, request: JobRequest, settings: Settings) -> LinkedG
         on_failure=callback_of(request.on_failure, "/on_failure", settings),
         locks=locks_of(request),
     )
+
+
+def logical_time_of(request: LogicalTimeRequest | None) -> LogicalTime | None:
+    """Validates the field `logical_time` of a job or a workflow. Raises ProblemError."""
+    if request is None:
+        return None
+    from quorate.wire.parsing.cron.errors import TimingError
+    from quorate.wire.parsing.cron.zones import zone
+
+    try:
+        zone(request.timezone)
+    except TimingError as error:
+        raise refuse("/logical_time/timezone", str(error)) from None
+    start = request.interval_start
+    nominal_ms = instant_ms(request.nominal_at, "/logical_time/nominal_at")
+    start_ms = 0 if start is None else instant_ms(start, "/logical_time/interval_start")
+    if not 0 < nominal_ms < INSTANT_MS_END - 86_400_000:
+        raise refuse("/logical_time/nominal_at", "this time must be between 1970 and 9999")
+    if not 0 <= start_ms <= nominal_ms:
+        raise refuse("/logical_time/interval_start", "this must be between 1970 and nominal_at")
+    if request.schedule_id:
+        check_label(request.schedule_id, "/logical_time/schedule_id")
+    return LogicalTime(nominal_ms, start_ms, request.timezone, request.schedule_id)
 
 
 def callback_of(request: LaterRequest | None, pointer: str, settings: Settings) -> Callback | None:

@@ -7,8 +7,9 @@ includes them in the command.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from cluster.actors.services import Services
 from cluster.actors.time_slicing import Slices
@@ -18,8 +19,8 @@ from cluster.api.jobs.lookup import find_job
 from cluster.machine.commands import JobGroup, SubmitLinked
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcomes import cause_text
-from cluster.machine.jobs.links.requests import Dependency, LinkedGroup
-from cluster.machine.levels import SHARING
+from cluster.machine.jobs.links.requests import DatedGroup, Dependency, LinkedGroup, SubmitDated
+from cluster.machine.levels import ISOLATION, SHARING
 from cluster.machine.results import Rejected, Result
 
 LOOKS_MAX = 5  # A dependency may end between the lookup and the commit, which forces a retry.
@@ -66,12 +67,28 @@ async def submit_linked(
             await slices.step()
         if unknown:
             raise UnknownJobs(unknown)
-        result = await services.submissions.submit_alone(SubmitLinked(resolved, *key), *beside)
+        command = _command(services, groups, resolved, key)
+        result = await services.submissions.submit_alone(command, *beside)
         if result is not Rejected.FINISHED:
             return result
     raise ProblemError(
         "overloaded", "the jobs in depends_on end faster than they can be looked up; try again"
     )
+
+
+def _command(
+    services: Services,
+    groups: Sequence[JobGroup],
+    resolved: list[LinkedGroup],
+    key: tuple[str, int, int],
+) -> SubmitLinked | SubmitDated:
+    """Builds the command for the resolved groups, with the logical times of the original ones."""
+    times = [group.logical if isinstance(group, DatedGroup) else None for group in groups]
+    if not any(times):
+        return SubmitLinked(resolved, *key)
+    require_level(services.raft.feature_level, ISOLATION, "`logical_time` needs")
+    dated: list[Any] = [(*astuple(each), time) for each, time in zip(resolved, times, strict=True)]
+    return SubmitDated([DatedGroup(*fields) for fields in dated], *key)
 
 
 def require_links(services: Services) -> None:
@@ -83,10 +100,13 @@ def require_links(services: Services) -> None:
 async def with_known_jobs(
     services: Services, group: JobGroup, known: dict[int, Dependency]
 ) -> LinkedGroup:
-    """Returns the group as a `LinkedGroup`, with the outcomes of its finished dependencies."""
+    """Returns the group as a `LinkedGroup`, with the outcomes of its finished dependencies and
+    without a logical time."""
     if not isinstance(group, LinkedGroup):
         fields = (getattr(group, name) for name in JobGroup.__struct_fields__)
         return LinkedGroup(*fields)
+    if isinstance(group, DatedGroup):
+        group = LinkedGroup(*astuple(group)[:-1])
     if not group.depends_on:
         return group
     for place, each in enumerate(group.depends_on):

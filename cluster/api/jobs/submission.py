@@ -37,7 +37,7 @@ from cluster.machine.commands import (
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.jobs.keys.relays import COUNTED, counted_key
 from cluster.machine.jobs.keys.unique import find_request
-from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.jobs.links.requests import DatedGroup, LinkedGroup
 from cluster.machine.jobs.storage import bulk
 from cluster.machine.levels import COMMAND_LEVELS, RELAYS
 from cluster.machine.results import Rejected, Result, Submitted
@@ -242,9 +242,10 @@ async def _create(
     if any(group.unique_keys is not None for group in groups):
         await scope_keys_to_tasks(services, groups)
     kinds = set(map(type, groups))
-    if LinkedGroup in kinds or services.raft.feature_level < COMMAND_LEVELS[SubmitMixed]:
+    is_linked = LinkedGroup in kinds or DatedGroup in kinds
+    if is_linked or services.raft.feature_level < COMMAND_LEVELS[SubmitMixed]:
         groups = _by_priority(groups)
-    if LinkedGroup in kinds:
+    if is_linked:
         result = await submit_linked(services, groups, key, beside)
     elif not (key.key or beside) and len(groups) == 1 and may_gather(groups[0]):
         result = await services.submissions.submit(groups[0])

@@ -1,4 +1,4 @@
-"""Keeps the options of schedules in step with the declarations of their tasks.
+"""Keeps the options of schedules in step with the declarations of their tasks, and with templates.
 
 A leader duty. It compares the schedules with the declarations when it starts and after either has
 changed, so the next leader finishes what this one has begun.
@@ -14,6 +14,7 @@ from cluster.actors.actor import Actor
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.machine.declarations import declarations
 from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
+from cluster.machine.templates import templates
 
 POLL_S = 2.0
 
@@ -29,7 +30,7 @@ async def _follow(
 
 
 async def follow_at_once(services: Services, tasks: Collection[str]) -> None:
-    """Updates the schedules of these tasks right after a request has changed their declarations. If
+    """Updates the schedules of these tasks or templates right after a request has changed them. If
     this fails, `DeclarationFollower` finishes the work later."""
     if tasks and len(services.raft.state.tables[ScheduleOmissionTable]):
         with suppress(NotLeader, OutcomeUnknown, Overloaded):
@@ -43,7 +44,7 @@ class DeclarationFollower(Actor):
         super().__init__()
         self._services = services
         self._checked: dict[str, int] = {}
-        self._followed: tuple[int, int] | None = None
+        self._followed: tuple[int, ...] | None = None
 
     async def on_start(self) -> None:
         self._checked, self._followed = {}, None
@@ -53,7 +54,7 @@ class DeclarationFollower(Actor):
         services = self._services()
         state = services.raft.state
         schedules = state.tables[ScheduleOmissionTable]
-        writes = declarations(state).writes, schedules.writes
+        writes = declarations(state).writes, schedules.writes, templates(state).writes
         if len(schedules) and writes != self._followed:
             with suppress(NotLeader, OutcomeUnknown, Overloaded):
                 if await _follow(services, self._checked):

@@ -21,11 +21,13 @@ from cluster.machine.jobs.creator_tags import split_tags
 from cluster.machine.jobs.links.requests import Callback, Needs
 from cluster.machine.jobs.notes import read_notes
 from cluster.machine.levels import SHARING
+from cluster.machine.schedules.commands import PutPipelineSchedule, ScheduledWorkflow
 from cluster.machine.views import ScheduleView
 from cluster.machine.workers.placement import PARTS, Wants
 from quorate.wire import schedules as wire
 
 Links = tuple[Callback | None, Callback | None, Needs | None]
+WithRunIndex = PutPipelineSchedule | ScheduleView
 NO_NEEDS = Needs()
 NEEDS_NOTHING: dict[str, None] = dict.fromkeys(
     (
@@ -40,6 +42,14 @@ def links_of(definition: PutSchedule | ScheduleView) -> Links:
     if isinstance(definition, PutLinkedSchedule | ScheduleView):
         return definition.on_success, definition.on_failure, definition.needs
     return None, None, None
+
+
+def workflow_of(definition: PutSchedule | ScheduleView) -> ScheduledWorkflow | None:
+    return definition.workflow if isinstance(definition, WithRunIndex) else None
+
+
+def keep_runs_of(definition: PutSchedule | ScheduleView) -> int:
+    return definition.keep_runs if isinstance(definition, WithRunIndex) else 0
 
 
 def linked(

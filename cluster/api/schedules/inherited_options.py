@@ -3,7 +3,8 @@
 A schedule holds its final options, so that starting a run needs no declaration. The state also
 records which options the request gave, and which queues its key could use. When a declaration
 changes, the leader computes the other options again on behalf of that key, and stores the schedule
-with the same plan and the same next run.
+with the same plan and the same next run. The steps of a scheduled workflow follow their tasks'
+declarations and their template in the same way.
 
 The request that changes a declaration does this at once. `DeclarationFollower` finishes the work
 after a change of leader, and catches schedules that were stored or restored at the same time.
@@ -17,7 +18,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from cluster.actors.payloads.data_keys import KeyMissing
 from cluster.actors.proposals.audit_context import SIGNER
@@ -37,7 +38,7 @@ from cluster.api.jobs.defaults import (
     with_defaults,
 )
 from cluster.api.jobs.intake import ms, spec_of
-from cluster.api.schedules.follow_up_jobs import linked, links_of, opened
+from cluster.api.schedules.follow_up_jobs import keep_runs_of, linked, links_of, opened, workflow_of
 from cluster.api.schedules.render import definition_of
 from cluster.machine import views
 from cluster.machine.commands import PutSchedule
@@ -45,8 +46,14 @@ from cluster.machine.jobs.creator_tags import split_tags
 from cluster.machine.jobs.links.requests import Callback
 from cluster.machine.levels import ISOLATION
 from cluster.machine.results import Rejected
-from cluster.machine.schedules.commands import Omissions, PutOpenSchedule
+from cluster.machine.schedules.commands import (
+    Omissions,
+    PutOpenSchedule,
+    PutPipelineSchedule,
+    ScheduledWorkflow,
+)
 from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
+from cluster.machine.templates import templates
 from cluster.machine.views import ScheduleView
 from quorate.wire import schedules as wire
 from quorate.wire.parsing.job_fields import CallbackRequest
@@ -88,6 +95,10 @@ def filled(
 def _of_current_key(given: set[str], *, has_defaults: bool) -> Omissions:
     who = WHO.get()
     return Omissions(tuple(sorted(given)), who.tenant, tuple(sorted(who.queues)), has_defaults)
+
+
+def nothing_omitted(request: wire.ScheduleRequest) -> Omissions:
+    return _of_current_key({*_all_options(request)}, has_defaults=False)
 
 
 def _given(job: Any, path: str = "") -> Iterator[str]:
@@ -153,9 +164,19 @@ def changed_options(view: ScheduleView, request: wire.ScheduleRequest) -> set[st
 def with_omissions(put: PutSchedule, omissions: Omissions) -> PutOpenSchedule:
     fields: dict[str, Any] = {name: getattr(put, name) for name in PutSchedule.__struct_fields__}
     on_success, on_failure, needs = links_of(put)
-    return PutOpenSchedule(
+    command = PutOpenSchedule(
         **fields, on_success=on_success, on_failure=on_failure, needs=needs, omissions=omissions
     )
+    return with_run_index(command, workflow_of(put), keep_runs_of(put))
+
+
+def with_run_index(
+    put: PutOpenSchedule, workflow: ScheduledWorkflow | None, keep_runs: int
+) -> PutOpenSchedule:
+    """Adds the size of the run index and the workflow, if the schedule has them."""
+    if not keep_runs:
+        return put
+    return PutPipelineSchedule(**{**asdict(put), "workflow": workflow, "keep_runs": keep_runs})
 
 
 # -- computing the options again -------------------------------------------------------------------
@@ -211,15 +232,32 @@ def with_current_defaults(
             total_timeout_ms=ms(request.total_timeout_seconds or 0),
         )
         changed = linked(services, changed, request, stored)
-    return with_omissions(changed, replace(omissions, has_defaults=request is not bare))
+    command = with_omissions(changed, replace(omissions, has_defaults=request is not bare))
+    return with_run_index(command, None, keep_runs_of(put))
+
+
+async def _with_current_workflow(
+    services: Services, put: PutOpenSchedule, omissions: Omissions, stored: ScheduleView
+) -> PutOpenSchedule:
+    """The command with the workflow built from the current template and declarations. Raises
+    ProblemError and KeyMissing."""
+    from cluster.api.schedules.scheduled_workflows import build, without_job_options
+
+    with _on_behalf(omissions, split_tags(put.spec)[1] or ""):
+        bare = _only_given(without_job_options(request_of(put)), omissions.given)
+        request = with_defaults(services, bare)
+        spec, _, workflow = await build(services, request, stored)
+        changed = linked(services, replace(put, spec=spec), request, stored)
+    return with_run_index(with_omissions(changed, omissions), workflow, stored.keep_runs)
 
 
 def _options(definition: ScheduleView | PutSchedule) -> tuple[object, ...]:
     timeouts = definition.queue_timeout_ms, definition.total_timeout_ms
-    return definition.spec, timeouts, links_of(definition)
+    workflow = workflow_of(definition)
+    return definition.spec, timeouts, links_of(definition), workflow and workflow.digest
 
 
-def _update(services: Services, schedule_id: str) -> PutOpenSchedule | None:
+async def _update(services: Services, schedule_id: str) -> PutOpenSchedule | None:
     """The command that brings a schedule up to date. None: it is up to date."""
     view = views.schedule(services.raft.state, schedule_id)
     omissions = omissions_of(services, schedule_id)
@@ -232,7 +270,11 @@ def _update(services: Services, schedule_id: str) -> PutOpenSchedule | None:
         expected_version=view.version, reason=REASON,
         on_success=view.on_success, on_failure=view.on_failure, needs=view.needs,
     )  # fmt: skip
-    command = with_current_defaults(services, stored, omissions, view)
+    stored = with_run_index(stored, view.workflow, view.keep_runs)
+    if view.workflow is None:
+        command = with_current_defaults(services, stored, omissions, view)
+    else:
+        command = await _with_current_workflow(services, stored, omissions, view)
     if _options(command) == _options(view):
         return None
     return replace(command, expected_omissions=omissions)
@@ -252,20 +294,31 @@ def _basis(services: Services, schedule_id: str, only: Collection[str] | None) -
         return None
     links = tables.schedule_links.find(schedule_id)
     tasks = [*_tasks(row.spec.name, links.on_success, links.on_failure)]
-    if only is not None and not any(task in only for task in tasks):
+    workflow, versions = tables.schedule_workflows.find(schedule_id), list[object]()
+    if workflow is not None:
+        for step in workflow.steps:
+            tasks += _tasks(step.spec.name, step.undo, step.on_success, step.on_failure)
+        tasks = [*dict.fromkeys(tasks)]
+    names = [*tasks]
+    if workflow is not None and workflow.template:  # the tenant's own, or a shared one
+        names += [prefix_of(omissions.tenant) + workflow.template, workflow.template]
+        rows = map(templates(services.raft.state).find, names[-2:])
+        versions = [each and (each.active, each.changed_ms) for each in rows]
+    if only is not None and not any(name in only for name in names):
         return None
     tenants = dict.fromkeys(("", omissions.tenant, row.spec.queue.partition(".")[0]))
     found = tuple(find_declaration(services, tenant, task) for task in tasks for tenant in tenants)
-    if not omissions.has_defaults and not any(found):
+    if workflow is None and not omissions.has_defaults and not any(found):
         return None
-    return hash((row.version, omissions, found))
+    return hash((row.version, omissions, found, *versions))
 
 
 async def follow_declarations(
     services: Services, checked: Checked, only: Collection[str] | None = None
 ) -> bool:
     """Stores the schedules again whose options are out of date. With `only`, looks at a limited
-    number of schedules of these tasks. Returns False if some must be tried again."""
+    number of schedules of these tasks or templates. Returns False if some must be tried
+    again."""
     slices, is_done, count = Slices(services.clock), True, 0
     commands: list[PutOpenSchedule] = []
     before = checked.copy()
@@ -281,7 +334,7 @@ async def follow_declarations(
         if before.get(schedule_id) == basis:
             continue
         try:
-            command = _update(services, schedule_id)
+            command = await _update(services, schedule_id)
         except (ProblemError, KeyMissing) as error:
             log.warning("schedule %s keeps its options: %s", schedule_id, error)
             continue

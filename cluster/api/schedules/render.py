@@ -9,7 +9,7 @@ import msgspec
 
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import ANYBODY, WHO
-from cluster.api.access.redaction import HIDDEN_FIELDS, hidden
+from cluster.api.access.redaction import HIDDEN_CHANGES, hidden
 from cluster.api.access.tenants import shown
 from cluster.api.http.codec import encode_json
 from cluster.api.http.numbers import decode_any_numbers
@@ -17,8 +17,10 @@ from cluster.api.render import NULL, retry_answer, seconds_or_none, time_field, 
 from cluster.api.schedules.follow_up_jobs import (
     NEEDS_NOTHING,
     callback_answer,
+    keep_runs_of,
     links_of,
     needs_answer,
+    workflow_of,
 )
 from cluster.api.schedules.intake import WEEKDAYS, is_drawn
 from cluster.clock import Clock
@@ -42,6 +44,9 @@ def definition_of(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
     assert plan is not None  # Only commands in old logs have no plan.
     on_success, on_failure, needs = links_of(view)
     flat = _trigger(plan.triggers[0]) if len(plan.triggers) == 1 else NO_TRIGGER
+    payload, workflow = msgspec.Raw(view.payload) if view.payload else NULL, workflow_of(view)
+    template = workflow.template if workflow is not None else ""
+    version = workflow.template_version if workflow is not None else ""
     return wire.ScheduleDefinition(
         name=spec.name,
         schedule=flat.schedule,
@@ -65,7 +70,7 @@ def definition_of(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
         catchup=plan.catchup,
         catchup_window_seconds=plan.catchup_window_ms / 1000,
         catchup_max_runs=plan.catchup_max,
-        payload=msgspec.Raw(view.payload) if view.payload else NULL,
+        payload=payload if workflow is None else NULL,
         queue=shown(spec.queue),
         priority=spec.priority,
         max_retries=spec.max_retries,
@@ -77,6 +82,11 @@ def definition_of(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
         **{**NEEDS_NOTHING, **needs_answer(needs)},
         on_success=callback_answer(on_success),
         on_failure=callback_answer(on_failure),
+        workflow=payload if workflow is not None and not template else None,
+        template=template or None,
+        template_version=int(version) if version.isdecimal() else version or None,
+        parameters=payload if template else None,
+        keep_runs=keep_runs_of(view) or None,
     )
 
 
@@ -180,6 +190,7 @@ def _fields(view: ScheduleView) -> dict[str, Any]:
         "status": view.status,
         "ended_reason": view.ended or None,
         "created_by": split_tags(view.spec)[1],
+        "starts": None if view.workflow is None else "workflow",
         "paused": view.paused,
         "note": view.note or None,
         "explanation": explanation(view.plan, view.id),
@@ -263,8 +274,10 @@ def change_text(changes: list[wire.FieldChange], before_ms: int, after_ms: int) 
 
 def _change_text(change: wire.FieldChange) -> str:
     before, after = change.before, change.after
+    if change.field == "workflow":
+        return "workflow: changed"
     if not WHO.get().sees_payloads:
-        if change.field in HIDDEN_FIELDS:
+        if change.field in HIDDEN_CHANGES:
             return f"{change.field}: changed"
         before, after = hidden(before), hidden(after)
     return f"{change.field}: {_short(before)} -> {_short(after)}"

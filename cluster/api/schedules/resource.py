@@ -1,4 +1,4 @@
-"""/v1/schedules: creates, lists, changes, pauses and deletes schedules (recurring jobs)."""
+"""/v1/schedules: creates, lists, changes, pauses and deletes schedules (recurring work)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cluster.api.access.tenants import own, shown
 from cluster.api.errors import refusal
 from cluster.api.http.codec import BodyDecoder
 from cluster.api.http.idempotency import REPLAYED
-from cluster.api.jobs.defaults import declared_since, with_defaults
+from cluster.api.jobs.defaults import declared_since
 from cluster.api.jobs.lookup import beginning, fitting_answers
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import IDEMPOTENCY_KEY, RequestKey, propose, request_key
@@ -140,7 +140,7 @@ async def _made_before(
     existing = known(services, schedule_id)
     if existing is None:
         return None
-    command = await draft(services, with_defaults(services, request), schedule_id, existing)
+    command = await draft(services, whole(services, request).request, schedule_id, existing)
     if not same(existing, command) and declared_since(services, request, existing.created_ms):
         command = await draft(services, as_first_stored(request, existing), schedule_id, existing)
     return existing if same(existing, command) else None
@@ -175,7 +175,7 @@ def _answers(
 ) -> Iterator[wire.ScheduleView]:
     for each in found:
         view = opened(call.services, each)
-        if call.query.preview:
+        if call.query.preview and view.workflow is None:
             view.payload = beginning(call.services, view.payload, call.query.preview)
         yield schedule_answer(view)
 

@@ -5,6 +5,7 @@ Both merge the replicated state (unfinished jobs) with this node's history, newe
 
 from __future__ import annotations
 
+from heapq import nlargest
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from cluster.machine import views
 from cluster.machine.model import ScheduleEvent
 from cluster.machine.schedules.recent_history import LAUNCHES, OMISSIONS
 from cluster.machine.views import JobView
+from cluster.plan import TIME_MS_MAX
 from quorate.wire import schedules as wire
 
 routes = Routes("schedules")
@@ -45,6 +47,9 @@ REASONS = {
     "excluded": "excluded by `except`",
     "paused": "the schedule was paused",
     "quota": "the tenant had reached its quota of pending jobs",
+    "too_many_workflows": "the cluster or the tenant had reached its limit of running workflows",
+    "already_running": "a run of this occurrence was still active",
+    "already_succeeded": "a run of this occurrence had succeeded",
     "ran_ahead": "it had run already, while the cluster's time was wrong",
     "uncounted": "at least one, in a period too long to count",
     "exhausted": "the schedule has no further occurrences",
@@ -79,7 +84,29 @@ async def runs_of(
     rows = await services.history.runs(schedule_id, nominal_ms, before_id or None, limit)
     found |= {row.job_id: finished_view(row) for row in rows}
     found |= {view.id: view for view in views.schedule_runs(*asked)}
+    found |= {view.id: view for view in _workflow_runs(services, *asked[1:])}
     return [found[job_id] for job_id in sorted(found, reverse=True)[:limit]]
+
+
+def _workflow_runs(
+    services: Services, schedule_id: str, nominal_ms: int | None, before_id: int, limit: int
+) -> list[JobView]:
+    """Returns the latest workflow of each occurrence in the form of a job, newest first."""
+    tables = services.raft.state.tables
+    times = (0, TIME_MS_MAX) if nominal_ms is None else (nominal_ms, nominal_ms + 1)
+    records = [
+        each
+        for each in tables.run_index.between(schedule_id, *times)
+        if each.is_workflow and not 0 < before_id <= each.run_id
+    ]
+    return [
+        JobView(
+            each.run_id, tables.schedules[schedule_id].spec, b"null", each.state, each.started_ms,
+            each.started_ms, 1, 0, started_ms=each.started_ms, finished_ms=each.ended_ms,
+            schedule_id=schedule_id, nominal_ms=each.nominal_ms,
+        )
+        for each in nlargest(limit, records, key=lambda each: each.run_id)
+    ]  # fmt: skip
 
 
 def _require_known(services: Services, schedule_id: str, found: object) -> None:
@@ -98,7 +125,8 @@ def _require_known(services: Services, schedule_id: str, found: object) -> None:
 )
 async def list_runs(call: Call[None, RunsQuery]) -> wire.RunsPage:
     """`nominal` selects the runs of one occurrence, which has a single run unless it was
-    backfilled. The runs of a deleted schedule stay until the history prunes them."""
+    backfilled. The runs of a deleted schedule stay until the history prunes them. A workflow is
+    shown like a job, with the workflow's id in `job_id`."""
     services, query, schedule_id = call.services, call.query, call.path("schedule_id")
     nominal_ms = None if query.nominal is None else instant_ms(query.nominal, "/nominal")
     before_id = decode_cursor(query.cursor)
@@ -159,7 +187,8 @@ async def schedule_timeline(call: Call[None, TimelineQuery]) -> wire.ScheduleTim
     events = await services.history.schedule_events(schedule_id, place.seq or None, limit + 1)
     runs = await runs_of(services, schedule_id, None, place.job_id, limit + 1)
     view = views.schedule(services.raft.state, schedule_id)
-    entries = [_of_event(event) for event in events] + [_of_run(run) for run in runs]
+    noun = "job" if view is None or view.workflow is None else "workflow"
+    entries = [_of_event(event) for event in events] + [_of_run(run, noun) for run in runs]
     if not events and not call.query.cursor and view is not None:
         # A node that joined recently has no history yet.
         entries += [_of_ring(event) for event in view.events]
@@ -204,11 +233,12 @@ def _of_ring(event: ScheduleEvent) -> TimelineEntry:
     return TimelineEntry(event.at_ms, _answer(event), 0, 0)
 
 
-def _of_run(view: JobView) -> TimelineEntry:
+def _of_run(view: JobView, noun: str) -> TimelineEntry:
     launched = ScheduleEvent(
         view.created_ms, "launched", view.nominal_ms, view.nominal_ms, job_id=view.id
     )
-    return TimelineEntry(view.created_ms, _answer(launched), 0, view.id)
+    event = replace(_answer(launched), text=f"started: {noun} {view.id}")
+    return TimelineEntry(view.created_ms, event, 0, view.id)
 
 
 def _answer(event: PastEvent | ScheduleEvent) -> wire.ScheduleEvent:

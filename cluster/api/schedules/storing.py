@@ -15,7 +15,8 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 from aiohttp import web
-from msgspec import Meta, Raw
+from msgspec import UNSET, Meta, Raw
+from msgspec.structs import replace
 
 from cluster.actors.payloads.envelopes import literal
 from cluster.actors.proposals.audit_context import replacing
@@ -24,33 +25,45 @@ from cluster.api.access.creators import with_creator_of
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.tenants import own, shown
 from cluster.api.access.usage import room_for_schedule
-from cluster.api.errors import ProblemError, refusal
+from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.codec import BodyDecoder, encode_json
+from cluster.api.http.numbers import decode_any_numbers
 from cluster.api.jobs.defaults import FOLLOW_UPS, OPTIONS, given_options, with_defaults
 from cluster.api.jobs.intake import BY_ADDRESS, definition_payload, instant_ms, ms, spec_of
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
 from cluster.api.routing import Header
-from cluster.api.schedules.follow_up_jobs import linked, links_of, opened
+from cluster.api.schedules.follow_up_jobs import keep_runs_of, linked, links_of, opened, workflow_of
 from cluster.api.schedules.inherited_options import (
     after_change,
     filled,
+    nothing_omitted,
     omissions_of,
     with_current_defaults,
     with_omissions,
+    with_run_index,
 )
 from cluster.api.schedules.intake import adopt_anchors, plan_of, refuse_past_times, timing_problem
 from cluster.api.schedules.render import definition_of, render_times, whole_definition
 from cluster.machine import views
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
-from cluster.machine.levels import REPAIRS
+from cluster.machine.levels import ISOLATION, REPAIRS
+from cluster.machine.model import JobSpec
 from cluster.machine.results import Rejected, Result, Scheduled, Versioned
-from cluster.machine.schedules.commands import NoteOmissions, Omissions, PutOpenSchedule
+from cluster.machine.schedules.commands import (
+    NoteOmissions,
+    Omissions,
+    PutOpenSchedule,
+    ScheduledWorkflow,
+)
+from cluster.machine.templates import templates
 from cluster.machine.views import ScheduleView
 from cluster.plan import COUNT_MAX, Missed, Plan
 from cluster.policy.timing import Occurrence, TimingError, is_recent
 from quorate.wire import schedules as wire
+from quorate.wire.logical_time import PLACEHOLDER
 from quorate.wire.parsing.payload_flags import ABSENT
+from quorate.wire.parsing.schedule_fields import KEEP_RUNS_DEFAULT
 from quorate.wire.parsing.secret_references import respelled
 
 IF_MATCH = Header(
@@ -61,6 +74,8 @@ IF_MATCH = Header(
 ETAG = Header("ETag", "The version of the schedule, for If-Match.")
 TRIES_MAX = 8  # The most tries of an update that conflicts with concurrent updates.
 SOURCES = ("schedule", "every_seconds", "at", "any_of")
+WORK = ("name", "command", "workflow", "template")
+WHOLE_RUN = ("tags", *FOLLOW_UPS)  # the job options that a schedule of workflows has too
 MERGED = ("dst", "retry")  # changed field by field; everything else is replaced as a whole
 
 Outcome = Literal["created", "changed", "unchanged"]
@@ -132,7 +147,18 @@ class Wanted(NamedTuple):
 
 
 def whole(services: Services, request: wire.ScheduleRequest) -> Wanted:
-    return Wanted(*filled(services, request))
+    if request.name is not UNSET and len(templates(services.raft.state)):
+        from cluster.api.schedules.scheduled_workflows import with_template_named
+
+        request = request if starts_workflow(request) else with_template_named(services, request)
+    if not starts_workflow(request):
+        return Wanted(*filled(services, request))
+    complete, omissions = filled(services, replace(request, name=UNSET))
+    return Wanted(replace(complete, name=request.name), omissions)
+
+
+def starts_workflow(request: wire.ScheduleRequest) -> bool:
+    return request.workflow is not None or request.template is not None
 
 
 def partly(
@@ -151,8 +177,10 @@ async def command_for(
     ProblemError."""
     command = await draft(services, wanted.request, schedule_id, stored)
     if wanted.omissions is None:
-        return command
-    if wanted.is_partial:  # another task or queue may have other defaults
+        is_open = isinstance(command, PutOpenSchedule)
+        return with_omissions(command, nothing_omitted(wanted.request)) if is_open else command
+    if wanted.is_partial and not starts_workflow(wanted.request):
+        # Another task or queue may have other defaults.
         return with_current_defaults(services, command, wanted.omissions, stored)
     return with_omissions(command, wanted.omissions)
 
@@ -185,13 +213,11 @@ async def draft(
     if stored is not None and plan == stored.plan and stored.next_nominal_ms:
         next_fire_ms, next_nominal_ms = stored.next_fire_ms, stored.next_nominal_ms
     queue_s, total_s = request.queue_timeout_seconds, request.total_timeout_seconds
-    spec = spec_of(request, services.settings)
-    require_queue(spec.queue)
-    payload = definition_payload(request, services.settings, BY_ADDRESS)
+    spec, payload, workflow = await _work_of(services, request, stored)
     put = PutSchedule(
         schedule_id,
         spec if stored is None else with_creator_of(spec, stored.spec),
-        payload if stored is None else respelled(payload, stored.payload),
+        payload,
         "",
         0,
         next_fire_ms,
@@ -206,7 +232,35 @@ async def draft(
         note=request.note or "",
         expected_version=stored.version if stored is not None else 0,
     )
-    return linked(services, put, request, stored)
+    put = linked(services, put, request, stored)
+    keep_runs = request.keep_runs or (KEEP_RUNS_DEFAULT if workflow else 0)
+    if not keep_runs:
+        return put
+    require_level(services.raft.feature_level, ISOLATION, "`keep_runs` needs")
+    return with_run_index(with_omissions(put, Omissions()), workflow, keep_runs)
+
+
+async def _work_of(
+    services: Services, request: wire.ScheduleRequest, stored: ScheduleView | None
+) -> tuple[JobSpec, bytes, ScheduledWorkflow | None]:
+    """Returns the spec and the payload of the schedule, and its workflow if it starts one."""
+    for name in ("parameters", "template_version") if request.template is None else ():
+        if getattr(request, name) is not None:
+            raise refuse(f"/{name}", f"`{name}` belongs to a template: give `template` too")
+    if starts_workflow(request):
+        from cluster.api.schedules.scheduled_workflows import build
+
+        require_level(services.raft.feature_level, ISOLATION, "schedules of workflows need")
+        return await build(services, request, stored)
+    spec = spec_of(request, services.settings)
+    require_queue(spec.queue)
+    payload = definition_payload(request, services.settings, BY_ADDRESS)
+    if b"quorate." in payload and PLACEHOLDER.search(payload):
+        from cluster.api.schedules.scheduled_workflows import require_known_placeholders
+
+        require_level(services.raft.feature_level, ISOLATION, "placeholders in payloads need")
+        require_known_placeholders(payload, "/payload" if request.command is None else "/command")
+    return spec, payload if stored is None else respelled(payload, stored.payload), None
 
 
 def _require_level(services: Services, plan: Plan) -> None:
@@ -302,7 +356,7 @@ def _as_stored(view: ScheduleView, command: PutSchedule, version: int) -> Schedu
         return view
     assert command.plan is not None
     on_success, on_failure, needs = links_of(command)
-    return msgspec.structs.replace(
+    return replace(
         view,
         version=version,
         spec=command.spec,
@@ -315,6 +369,8 @@ def _as_stored(view: ScheduleView, command: PutSchedule, version: int) -> Schedu
         on_success=on_success,
         on_failure=on_failure,
         needs=needs,
+        workflow=workflow_of(command),
+        keep_runs=keep_runs_of(command),
     )
 
 
@@ -343,7 +399,7 @@ async def _paused(services: Services, request: wire.ScheduleRequest, stored: Sto
         raise OutcomeUnknown from None
     now = find(services, view.id)
     if now.version != view.version:
-        now = msgspec.structs.replace(view, paused=request.paused, note=request.note or "")
+        now = replace(view, paused=request.paused, note=request.note or "")
     return Stored("changed", now, stored.before)
 
 
@@ -369,13 +425,27 @@ def same(view: ScheduleView, command: PutSchedule) -> bool:
     """Whether the command's definition equals the stored one."""
     return (
         view.spec == command.spec
-        and literal(view.payload) == literal(command.payload)
+        and same_work(view, command)
+        and view.keep_runs == keep_runs_of(command)
         and view.plan == command.plan
         and view.overlap == command.overlap
         and view.max_executions == command.max_executions
         and view.queue_timeout_ms == command.queue_timeout_ms
         and view.total_timeout_ms == command.total_timeout_ms
         and links_of(view) == links_of(command)
+    )
+
+
+def same_work(view: ScheduleView, command: PutSchedule) -> bool:
+    """Whether the payloads are equal, or the workflows. The stored steps may be encrypted, so their
+    digests are compared."""
+    old, new = view.workflow, workflow_of(command)
+    if old is None or new is None:
+        return old is new and literal(view.payload) == literal(command.payload)
+    names = ("digest", "template", "template_version")
+    return all(getattr(old, name) == getattr(new, name) for name in names) and (
+        view.payload == command.payload
+        or decode_any_numbers(view.payload) == decode_any_numbers(command.payload)
     )
 
 
@@ -421,7 +491,7 @@ def _with_omitted(request: Any, stored: Any) -> Any:
     for name in given.intersection(FOLLOW_UPS):
         if getattr(stored, name) is not None:
             changes[name] = _with_omitted(getattr(request, name), getattr(stored, name))
-    return msgspec.structs.replace(request, **changes)
+    return replace(request, **changes)
 
 
 def changed_request(services: Services, view: ScheduleView, fields: dict[str, Raw]) -> Wanted:
@@ -433,6 +503,7 @@ def changed_request(services: Services, view: ScheduleView, fields: dict[str, Ra
     stored = _decode_fields(encode_json(definition_of(view)))
     if view.payload in (b"", ABSENT):
         del stored["payload"]
+    _drop_replaced_work(stored, fields, was_workflow=view.workflow is not None)
     if any(name in fields and bytes(fields[name]) != b"null" for name in SOURCES):
         for name in (*SOURCES, "anchor"):
             stored.pop(name, None)  # the new source replaces the old one, whatever its kind
@@ -452,6 +523,23 @@ def changed_request(services: Services, view: ScheduleView, fields: dict[str, Ra
     if "start_at" in fields and not {"anchor", "any_of"} & fields.keys():
         _follow_start(request, view.plan.start_ms)
     return partly(services, view, named(request, view.id), fields.keys())
+
+
+def _drop_replaced_work(
+    stored: dict[str, Raw], fields: dict[str, Raw], *, was_workflow: bool
+) -> None:
+    """Removes the stored fields that do not fit what the schedule starts after the change. A new
+    `name`, `command`, `workflow` or `template` replaces any of the others."""
+    given = {name for name in WORK if name in fields and bytes(fields[name]) != b"null"}
+    dropped: list[str] = []
+    if was_workflow or given & {"workflow", "template"}:
+        dropped += ["name", "payload", *(each for each in OPTIONS if each not in WHOLE_RUN)]
+    if given:
+        dropped += ["workflow", "template", "template_version"]
+    if given - {"template"}:
+        dropped.append("parameters")
+    for name in dropped:
+        stored.pop(name, None)
 
 
 def _follow_start(request: wire.ScheduleRequest, old_start_ms: int) -> None:

@@ -27,6 +27,7 @@ from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.render import time_field
 from cluster.api.routing import Also, Call, Query, ReadQuery, Routes
 from cluster.api.schedules import resource as schedules
+from cluster.api.schedules.declaration_follower import follow_at_once
 from cluster.api.templates.content import (
     check,
     content_in,
@@ -185,6 +186,8 @@ def _require_share(table: Templates, size: int) -> None:
 async def change(services: Services, command: Any) -> None:
     require_level(services.raft.feature_level, RELAYS, "templates need")
     await propose(services, command)
+    if len(services.raft.state.tables.schedule_workflows):
+        await follow_at_once(services, [command.name])
 
 
 @routes.add(

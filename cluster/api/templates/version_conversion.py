@@ -44,7 +44,12 @@ LINKS = frozenset(
         *("locks", "on_success", "on_failure"),
     )
 )
-OF_JOBS = frozenset(JobRequest.__struct_fields__) - {"schedule", "timezone", "traceparent"}
+OF_JOBS = frozenset(JobRequest.__struct_fields__) - {
+    "schedule",
+    "timezone",
+    "traceparent",
+    "logical_time",
+}
 NOTES = frozenset(("description", "metadata"))
 KNOWN_MAX = 1_000
 CANNOT = "cancel it, and submit it again"

@@ -180,14 +180,14 @@ def encode_brief(frame: Registered | Drain) -> bytes:
 
 
 def encode_jobs(rows: list[Assignment]) -> bytes:
-    """Encodes a `jobs` frame. The fields for checkpoint and steps are omitted where unused."""
+    """Encodes a `jobs` frame. The last three fields are omitted where unused."""
     return encode(("jobs", [_brief(row) for row in rows]))
 
 
 def _brief(row: Assignment) -> Assignment | tuple[Any, ...]:
-    if row.has_steps:
+    if row.logical is not None:
         return row
-    return astuple(row)[: -1 if row.checkpoint else -2]
+    return astuple(row)[: -1 if row.has_steps else -2 if row.checkpoint else -3]
 
 
 def put_off(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:

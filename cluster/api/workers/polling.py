@@ -111,7 +111,15 @@ def assignment_answer(job: Assignment) -> AssignmentAnswer:
         payload != ABSENT,
         _checkpoint_of(job),
         traceparent or UNSET,
+        _logical_time_of(job),
     )
+
+
+def _logical_time_of(job: Assignment) -> dict[str, str] | UnsetType:
+    if job.logical is None:
+        return UNSET
+    names = {"timezone": job.logical.timezone, "schedule_id": shown(job.logical.schedule_id)}
+    return job.logical.texts() | names
 
 
 def _checkpoint_of(job: Assignment) -> Raw | UnsetType:

@@ -141,7 +141,7 @@ class Connection:
             rest = self._without_functions(rest)
         if self._prefix:
             groups = [replace(each, queue=self._name_in_tenant(each.queue)) for each in groups]
-            rest = [replace(each, queue=self._name_in_tenant(each.queue)) for each in rest]
+            rest = [*map(self._in_tenant, rest)]
         if not self._origins:
             groups, rest = frames.without_origins(groups, rest)
         if not self._nulls:
@@ -196,6 +196,13 @@ class Connection:
 
     def close_moved(self, leader_http: str | None) -> None:
         self._outbox.close(encode(from_node.Moved(leader_http)))
+
+    def _in_tenant(self, row: from_node.Assignment) -> from_node.Assignment:
+        """Removes the worker's tenant prefix from the names in an assignment."""
+        logical = row.logical
+        if logical is not None:
+            logical = replace(logical, schedule_id=self._name_in_tenant(logical.schedule_id))
+        return replace(row, queue=self._name_in_tenant(row.queue), logical=logical)
 
     def _name_in_tenant(self, queue: str) -> str:
         """Removes the worker's tenant prefix from a queue name."""

@@ -21,13 +21,13 @@ from cluster.api.access.follow_ups import require_follow_ups
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import key_as_given, stored_workflow_key
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
-from cluster.api.access.tenants import shown
+from cluster.api.access.tenants import own, shown
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.defaults import with_defaults
-from cluster.api.jobs.intake import ms
+from cluster.api.jobs.intake import logical_time_of, ms
 from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.lookup import beginning, decode_cursor, encode_cursor, find_job
 from cluster.api.jobs.submission import (
@@ -43,7 +43,7 @@ from cluster.api.routing import Also, Call, Empty, Query, Routes, respond
 from cluster.api.workflows.event_data import quote_event_data
 from cluster.api.workflows.intake import plans_of
 from cluster.machine import views as job_views
-from cluster.machine.levels import CORRECTIONS, HOLDS
+from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION
 from cluster.machine.results import Rejected, Submitted
 from cluster.machine.workflows import views
 from cluster.machine.workflows.commands import (
@@ -51,6 +51,7 @@ from cluster.machine.workflows.commands import (
     PauseWorkflow,
     RetryWorkflow,
     StepPlan,
+    SubmitDatedWorkflow,
     SubmitWorkflow,
 )
 from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
@@ -76,6 +77,7 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     template: Annotated[str, Meta(description="A template's name, or name@version.")] = ""
     since: Annotated[Instant | None, Meta(description="Started at or after this time.")] = None
     until: Annotated[Instant | None, Meta(description="Started before this time.")] = None
+    schedule: Annotated[str, Meta(description="Only the runs of this schedule.")] = ""
 
 
 @routes.add(
@@ -101,6 +103,9 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
         request.name, plans, stored_workflow_key(request.key or ""), *key,
         timeout_ms=ms(request.timeout_seconds or 0), key_ttl_ms=_key_ttl_ms(services, request),
     )  # fmt: skip
+    if request.logical_time is not None:
+        logical = logical_time_of(request.logical_time)
+        command = SubmitDatedWorkflow(**msgspec.structs.asdict(command), logical=logical)
     result: Submitted
     try:
         wanted = Counter(plan.spec.queue for plan in plans if plan.has_job)
@@ -162,6 +167,8 @@ def require_supported_features(
     if judged or request.timeout_seconds:
         message = "conditions on outputs, and timeouts of workflows, need"
         require_level(services.raft.feature_level, CORRECTIONS, message)
+    if request.logical_time is not None:
+        require_level(services.raft.feature_level, ISOLATION, "`logical_time` needs")
     if any(plan.is_followed for plan in plans):
         message = "steps with `on_success` or `on_failure` need"
         require_level(services.raft.feature_level, HOLDS, message)
@@ -187,6 +194,8 @@ async def list_workflows(call: Call[None, WorkflowsQuery]) -> Page[wire.Workflow
     for view in views.workflows(state, before_id, query.status, query.name, seen):
         await slices.step()
         if view is None or not since_ms <= view.created_ms < until_ms:
+            continue
+        if query.schedule and view.schedule_id != own(query.schedule):
             continue
         if (summary := _listed(call.services, view, query)) is None:
             continue
@@ -345,7 +354,12 @@ def _is_seen(view: WorkflowView) -> bool:
 
 
 def head(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
+    logical = view.logical
     return {
+        "schedule_id": shown(view.schedule_id) or None,
+        "run_date": logical and logical.texts()["run_date"],
+        "nominal_at": logical and time_field(logical.nominal_ms),
+        "interval_start": logical and time_field(logical.start_ms),
         "id": str(view.id),
         "name": view.name,
         "key": key_as_given(view.key) or None,

@@ -46,6 +46,7 @@ OPEN_IN = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id
     *((kind, "reason") for kind in ("Missed", "ScheduleEvent", "PutSchedule", "PutLinkedSchedule")),
     ("ReplanSchedule", "reason"),
     ("PutOpenSchedule", "reason"),
+    ("PutPipelineSchedule", "reason"),
 }
 NO_TEXT = {("BlockEntry", "ends"), ("BlockEntry", "gone"), ("MixedGroup", "priorities")}
 # Prefixes of audit targets whose names stay unmasked.

@@ -25,13 +25,13 @@ from cluster.machine.commands import (
     decode_command,
     decode_raw_batch,
 )
-from cluster.machine.jobs.links.requests import LinkedGroup, SubmitLinked
+from cluster.machine.jobs.links.requests import DatedGroup, LinkedGroup, SubmitDated, SubmitLinked
 from cluster.plan import Ms
 
 LARGE_BYTES = 256 << 10
 GROUPS_AT_ONCE = 500
 
-Submission = SubmitJobs | SubmitMixed | SubmitLinked
+Submission = SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated
 
 
 class _RawSubmission(Struct, array_like=True, frozen=True, gc=False):
@@ -49,6 +49,7 @@ SUBMISSIONS: dict[object, tuple[type[Submission], Callable[[Raw], JobGroup]]] = 
     1: (SubmitJobs, msgspec.msgpack.Decoder(JobGroup).decode),
     61: (SubmitMixed, msgspec.msgpack.Decoder(MixedGroup).decode),
     75: (SubmitLinked, msgspec.msgpack.Decoder(LinkedGroup).decode),
+    266: (SubmitDated, msgspec.msgpack.Decoder(DatedGroup).decode),
 }
 _decode_submission = msgspec.msgpack.Decoder(_RawSubmission).decode
 

@@ -27,7 +27,7 @@ from cluster.machine.durable.waking import end_wait, functions
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcomes import outcome_json
-from cluster.machine.jobs.job_transitions import cancel_one
+from cluster.machine.jobs.job_transitions import attach_logical_time, cancel_one, logical_time_of
 from cluster.machine.jobs.links.linking import create_behind, create_callbacks, submit_linked
 from cluster.machine.jobs.links.priority_inheritance import hurry
 from cluster.machine.jobs.links.requests import LinkedGroup, SubmitLinked
@@ -109,6 +109,8 @@ def _create(state: State, job: Job, move: Call, effects: Effects) -> int | Rejec
         return result
     called = result.first if result.ids is None else result.ids[0]
     if called >= first:
+        if (logical := logical_time_of(job)) is not None:
+            attach_logical_time(state, range(called, called + 1), logical)
         if move.notes and called in state.tables.jobs:
             state.tables.job_notes.put(called, move.notes)
         if move.keys is not None:
@@ -289,6 +291,8 @@ def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -
     callers.drop(row.job_id)
     first = state.next_job_id
     last_undo = yield from _create_undos(state, done, effects)
+    if (logical := logical_time_of(finished.job)) is not None:
+        attach_logical_time(state, range(first, last_undo + 1), logical)
     state.tables.undo_log.follow_undos(row.job_id, first, last_undo)
     if has_failed:
         _prepare_retry(state, row, done, last_undo)

@@ -18,6 +18,7 @@ from cluster.machine.model import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry, JobExtra, SpecRow
 from cluster.machine.time.wheel import DEADLINE, EXPIRE
+from quorate.wire.logical_time import LogicalTime
 
 CANCEL = lifecycle.transitions("cancel")
 
@@ -119,6 +120,18 @@ def attach_time_limits(
         extra = extra_of(entry)
         extra.expires_at_ms, extra.expire_timer = expires_at_ms, expire
         extra.deadline_ms, extra.deadline_timer = deadline_ms, deadline
+
+
+def attach_logical_time(state: State, ids: range, logical: LogicalTime) -> None:
+    """Give a logical time to jobs that this command has just created."""
+    for entry in map(state.tables.jobs.find, ids):
+        if entry is not None:
+            extra = extra_of(entry)
+            extra.logical, extra.nominal_ms = logical, logical.nominal_ms
+
+
+def logical_time_of(job: Job) -> LogicalTime | None:
+    return None if job.extra is None else job.extra.logical
 
 
 def extra_of(job: JobEntry) -> JobExtra:

@@ -33,7 +33,7 @@ from cluster.machine.jobs.dead_letters.table import (
 from cluster.machine.jobs.ending.stopping import StoppingJobs
 from cluster.machine.jobs.keys.relays import Relays, forget_relays
 from cluster.machine.jobs.keys.table import JobKeys, KeyColumns, KeyJobs
-from cluster.machine.jobs.links.requests import AssignNext, SubmitLinked
+from cluster.machine.jobs.links.requests import AssignNext, SubmitDated, SubmitLinked
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
 from cluster.machine.jobs.lock_queues import Turns
 from cluster.machine.jobs.notes import JobNotes, NoteJobs
@@ -103,7 +103,7 @@ NOUN = Noun(
             *(JobNotes, NoteJobs, "ChangeJob.notes", "Needs.notes"),
             *(Spending, MeasureJobs),
         ),
-        ISOLATION: (RetryFunctions, AssignSubmitted),
+        ISOLATION: (SubmitDated, RetryFunctions, AssignSubmitted),
     },
     tables=(
         *(DeadLetters, DependentTable, CallbackTable, JobKeys, Turns, StoppingJobs, Relays),
@@ -113,6 +113,7 @@ NOUN = Noun(
         SubmitJobs,
         SubmitMixed,
         SubmitLinked,
+        SubmitDated,
         KeyJobs,
         KeyColumns,
         NoteJobs,

@@ -6,15 +6,17 @@ from cluster.machine.base.registry import reduces
 from cluster.machine.commands import StartBackfill, StopBackfill
 from cluster.machine.effects import Effects
 from cluster.machine.results import DONE, BackfillStarted, Rejected, Result
-from cluster.machine.schedules.overlap import tick, waiting_of
+from cluster.machine.schedules.commands import CancelBackfill, StartDatedBackfill
+from cluster.machine.schedules.overlap import cancel_run, tick, waiting_of
 from cluster.machine.schedules.recent_history import record
 from cluster.machine.state import State
-from cluster.machine.tables import Backfill, Waiting, nominals
+from cluster.machine.tables import Backfill, BackfillRuns, Waiting, nominals
 
 OPEN_MAX = 5
 KEPT_MAX = 10  # per schedule; finished backfills are evicted first
 
 
+@reduces(StartDatedBackfill)
 @reduces(StartBackfill)
 def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Result:
     row = state.tables.schedules.get(command.schedule_id)
@@ -30,6 +32,14 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
         row.next_backfill_id, command.overlap, command.per_minute, command.note, state.now_ms,
         len(command.nominals), nominals(command.nominals), nominals(),
     )  # fmt: skip
+    if isinstance(command, StartDatedBackfill):
+        if command.newest_first:
+            backfill.waiting.reverse()
+        backfill.runs = BackfillRuns(
+            command.nominals[0], command.nominals[-1],
+            dict(zip(command.nominals, command.starts, strict=True)),
+            command.max_parallel, command.newest_first, command.skip_succeeded,
+        )  # fmt: skip
     row.next_backfill_id += 1
     waiting.backfills[backfill.id] = backfill
     record(
@@ -48,15 +58,21 @@ def _make_room(waiting: Waiting) -> None:
         del waiting.backfills[finished.pop(0)]
 
 
+@reduces(CancelBackfill)
 @reduces(StopBackfill)
 def stop_backfill(state: State, command: StopBackfill, effects: Effects) -> Result:
-    """Stop a backfill. Runs that it has already launched continue."""
+    """Stop a backfill. Runs that it has already launched continue. `CancelBackfill` cancels them,
+    even after the backfill has stopped."""
     row = state.tables.schedules.get(command.schedule_id)
     if row is None:
         return Rejected.UNKNOWN_SCHEDULE
     backfill = row.waiting.backfills.get(command.backfill_id) if row.waiting is not None else None
-    if backfill is None or backfill.finished_ms:
+    runs = backfill.runs if backfill is not None else None
+    cancelled = sorted(runs.active) if runs and isinstance(command, CancelBackfill) else []
+    if backfill is None or (backfill.finished_ms and not cancelled):
         return Rejected.UNKNOWN_BACKFILL
+    if runs is not None:
+        runs.starts, runs.is_stopped = {}, True
     if backfill.timer is not None:
         state.timers.drop(backfill.timer)
         backfill.timer, backfill.next_ms = None, 0
@@ -65,4 +81,6 @@ def stop_backfill(state: State, command: StopBackfill, effects: Effects) -> Resu
     backfill.waiting, backfill.buffer = nominals(), nominals()
     backfill.finished_ms = state.now_ms
     record(state, row, effects, "backfill_stopped", count=left, reason=backfill.note)
+    for run_id in cancelled:
+        cancel_run(state, run_id, f"backfill {backfill.id} was cancelled", effects)
     return DONE

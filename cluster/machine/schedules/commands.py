@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from cluster.machine.base.columns import is_increasing
 from cluster.machine.jobs.links.requests import Callback, Needs
 from cluster.machine.model import JobChanges, JobSpec, Overlap
+from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
 from cluster.plan import Count, Id, Missed, Ms, Plan
+from quorate.wire.parsing.size_limits import STEPS_MAX
 
 BACKFILL_NOMINALS_MAX = 10_000
 
@@ -60,12 +64,35 @@ class Omissions(Struct, array_like=True, frozen=True, gc=False):
     has_defaults: bool = False
 
 
+class ScheduledWorkflow(Struct, array_like=True, frozen=True, gc=False):
+    """The workflow that a schedule starts. The schedule's spec has its name, and the schedule's
+    payload has the request from which the leader built it: the workflow's definition, or the
+    parameters of `template`. `digest` identifies the steps before encryption."""
+
+    steps: Annotated[tuple[StepPlan, ...], Meta(min_length=1, max_length=STEPS_MAX)]
+    timeout_ms: Ms = 0
+    digest: int = 0
+    template: str = ""  # as the request named it
+    template_version: str = ""  # a number or a tag; empty: the active version
+
+    def __post_init__(self) -> None:
+        SubmitWorkflow("", self.steps)  # checks the order of the steps
+
+
 class PutOpenSchedule(PutLinkedSchedule, array_like=True, frozen=True, gc=False, tag=251):
     """Stores a schedule whose request omitted some job options. `expected_omissions` is compared
     like `expected_version`, because `NoteOmissions` does not change the version."""
 
     omissions: Omissions = Omissions()
     expected_omissions: Omissions | None = None
+
+
+class PutPipelineSchedule(PutOpenSchedule, array_like=True, frozen=True, gc=False, tag=260):
+    """Stores a schedule with a run index of `keep_runs` records. With `workflow`, each run is a
+    workflow."""
+
+    workflow: ScheduledWorkflow | None = None
+    keep_runs: Count = 0
 
 
 class NoteOmissions(Struct, array_like=True, frozen=True, gc=False, tag=252):
@@ -115,6 +142,12 @@ class FireSchedule(Struct, array_like=True, frozen=True, gc=False, tag=12):
     ended: str = ""
 
 
+class FireDatedSchedule(FireSchedule, array_like=True, frozen=True, gc=False, tag=261):
+    """A `FireSchedule` with the start of the data interval for each of `late` and `launches`."""
+
+    starts: list[Ms] = []
+
+
 class TriggerSchedule(Struct, array_like=True, frozen=True, gc=False, tag=13):
     """Run a schedule now, outside its plan, optionally with changes such as another payload."""
 
@@ -122,6 +155,12 @@ class TriggerSchedule(Struct, array_like=True, frozen=True, gc=False, tag=13):
     changes: JobChanges = JobChanges()
     overlap: Overlap = "allow_all"
     expected_version: Count = 0  # 0: any
+
+
+class TriggerDatedSchedule(TriggerSchedule, array_like=True, frozen=True, gc=False, tag=262):
+    """A `TriggerSchedule` with the start of the run's data interval."""
+
+    start_ms: Ms = 0
 
 
 class DeleteSchedule(Struct, array_like=True, frozen=True, gc=False, tag=14):
@@ -153,9 +192,31 @@ class StartBackfill(Struct, array_like=True, frozen=True, gc=False, tag=19):
             raise ValueError("nominal times must increase")
 
 
+class StartDatedBackfill(StartBackfill, array_like=True, frozen=True, gc=False, tag=263):
+    """A `StartBackfill` with the start of the data interval for each of `nominals`.
+
+    `max_parallel` replaces the overlap policy: the backfill then counts only its own runs, and the
+    schedule's other runs ignore them.
+    """
+
+    starts: list[Ms] = []
+    max_parallel: Count = 0
+    newest_first: bool = False
+    skip_succeeded: bool = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if len(self.starts) != len(self.nominals):
+            raise ValueError("a backfill needs one interval start for each nominal time")
+
+
 class StopBackfill(Struct, array_like=True, frozen=True, gc=False, tag=20):
     schedule_id: str
     backfill_id: int
+
+
+class CancelBackfill(StopBackfill, array_like=True, frozen=True, gc=False, tag=264):
+    """Stop a backfill, and cancel its active runs."""
 
 
 class ReplanSchedule(Struct, array_like=True, frozen=True, gc=False, tag=23):

@@ -19,12 +19,18 @@ from cluster.machine.effects import Effects
 from cluster.machine.levels import REPAIRS, SHARING
 from cluster.machine.results import DONE, Fired, Rejected, Result, Scheduled, Versioned
 from cluster.machine.schedules import run_links as links
-from cluster.machine.schedules.commands import NoteOmissions, PutOpenSchedule
+from cluster.machine.schedules.commands import (
+    NoteOmissions,
+    PutOpenSchedule,
+    PutPipelineSchedule,
+    TriggerDatedSchedule,
+)
 from cluster.machine.schedules.launching import (
     EXHAUSTED,
     MAX_EXECUTIONS,
     drop_planned,
     end,
+    forget_used_starts,
     is_used_up,
     plan_next,
     plan_of,
@@ -43,10 +49,11 @@ MANUAL_MAX = 100  # waiting manual runs per schedule
 KEPT = (
     "created_ms", "run_count", "skipped_count", "executions", "last_fire_ms", "last_job_id",
     "last_nominal_ms", "paused", "note", "next_backfill_id", "waiting", "recent", "events",
-    "ran_ahead",
+    "ran_ahead", "starts",
 )  # fmt: skip
 
 
+@reduces(PutPipelineSchedule)
 @reduces(PutOpenSchedule)
 @reduces(PutLinkedSchedule)
 @reduces(PutSchedule)
@@ -70,6 +77,9 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
     links.store(state, command, schedule_id)
     omissions = command.omissions if isinstance(command, PutOpenSchedule) else None
     state.tables[ScheduleOmissionTable].store(schedule_id, omissions)
+    pipeline = command if isinstance(command, PutPipelineSchedule) else None
+    state.tables.schedule_workflows.store(schedule_id, pipeline.workflow if pipeline else None)
+    state.tables.run_index.resize(schedule_id, pipeline.keep_runs if pipeline else 0)
     _follow_calendars(state, row)
     if old is not None:
         record(state, row, effects, "changed", reason=command.reason)
@@ -262,6 +272,7 @@ def _resume_floor_ms(state: State, row: ScheduleRow, command: ResumeSchedule) ->
     return max([_floor_ms(state, row, 0), passed_ms, *missed_until])
 
 
+@reduces(TriggerDatedSchedule)
 @reduces(TriggerSchedule)
 def trigger_schedule(state: State, command: TriggerSchedule, effects: Effects) -> Result:
     row = _expected_row(state, command)
@@ -269,7 +280,11 @@ def trigger_schedule(state: State, command: TriggerSchedule, effects: Effects) -
         return row
     if row.waiting is not None and len(row.waiting.manual) >= MANUAL_MAX:
         return Rejected.FULL
-    return Fired(offer_manual(state, row, command.changes, command.overlap, effects))
+    if isinstance(command, TriggerDatedSchedule):
+        row.starts = {**(row.starts or {}), state.now_ms: min(command.start_ms, state.now_ms)}
+    run_id = offer_manual(state, row, command.changes, command.overlap, effects)
+    forget_used_starts(row)
+    return Fired(run_id)
 
 
 @reduces(DeleteSchedule)
@@ -283,6 +298,8 @@ def delete_schedule(state: State, command: DeleteSchedule, effects: Effects) -> 
     del state.tables.schedules[row.id]
     state.tables.schedule_links.put(links.ScheduleLinks(row.id))
     state.tables[ScheduleOmissionTable].store(row.id, None)
+    state.tables.schedule_workflows.store(row.id, None)
+    state.tables.run_index.drop(row.id)
     state.forget_version(row.version)
     unplan(state, row)
     _leave_calendars(state, row)

@@ -9,7 +9,7 @@ from cluster.machine.levels import SHARING
 from cluster.machine.schedules.backfills import KEPT_MAX, OPEN_MAX
 from cluster.machine.schedules.definitions import MANUAL_MAX
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, is_used_up
-from cluster.machine.schedules.overlap import BUFFERED_MAX, LATE_MAX, has_room
+from cluster.machine.schedules.overlap import BUFFERED_MAX, LATE_MAX, backfill_has_room, has_room
 from cluster.machine.schedules.recent_history import EVENTS_MAX, OUTCOMES_MAX, outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ScheduleRow, Waiting
@@ -23,6 +23,7 @@ def check_schedules(state: State) -> None:
         "a deleted schedule awaits replanning"
     )
     linked = {row.schedule_id for row in state.tables.schedule_links.rows()}
+    linked |= {*state.tables.schedule_workflows.by_id, *state.tables.run_index.by_id}
     assert linked <= set(state.tables.schedules), "a deleted schedule has links"
     for schedule_id, row in state.tables.schedules.items():
         assert row.id == schedule_id, f"schedule {schedule_id}: wrong id"
@@ -40,6 +41,8 @@ def _check_runs(state: State) -> None:
     for job_id, stopping in state.tables.stopping.by_job.items():
         if stopping.schedule_id:
             alive.setdefault(stopping.schedule_id, []).append(job_id)
+    for schedule_id, workflow_id in state.tables.workflows.scheduled():
+        alive.setdefault(schedule_id, []).append(workflow_id)
     alive = {schedule_id: sorted(ids) for schedule_id, ids in alive.items()}
     runs = {schedule_id: sorted(ids) for schedule_id, ids in state.tables.runs.items()}
     assert runs == alive, "the index of live runs does not match the jobs"
@@ -119,9 +122,17 @@ def _check_backfill(state: State, row: ScheduleRow, backfill: Backfill) -> None:
     assert backfill.launched + backfill.skipped + left == backfill.total, (
         f"{name}: the counts do not add up"
     )
-    assert (left == 0) == (backfill.finished_ms > 0), f"{name}: wrong finished_ms"
+    runs, is_done = backfill.runs, left == 0
+    if runs is not None:
+        ended = runs.succeeded + runs.failed + runs.cancelled
+        assert ended + len(runs.active) == backfill.launched, f"{name}: has lost runs"
+        assert runs.active.keys() <= {*state.tables.runs.get(row.id, ())}, f"{name}: ended runs"
+        if runs.max_parallel:
+            assert len(runs.active) <= runs.max_parallel, f"{name}: too many runs"
+            is_done = is_done and (runs.is_stopped or not runs.active)
+    assert is_done == (backfill.finished_ms > 0), f"{name}: wrong finished_ms"
     offered: Sequence[int] = backfill.buffer if backfill.per_minute else backfill.waiting
-    assert not offered or not has_room(state, row, backfill.overlap), (
+    assert not offered or not backfill_has_room(state, row, backfill), (
         f"{name}: an occurrence waits although it could start"
     )
     ticks = bool(backfill.per_minute and backfill.waiting)

@@ -1,20 +1,29 @@
-"""Creates the job for an occurrence of a schedule, and sets the timer for the next occurrence."""
+"""Creates the run for an occurrence of a schedule, and sets the timer for the next occurrence."""
 
 from __future__ import annotations
 
+from cluster.machine.base.steps import at_once
 from cluster.machine.commands import JobChanges
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.job_transitions import attach_time_limits, create_run
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.job_transitions import attach_time_limits, create_run, extra_of
 from cluster.machine.model import changed_spec
 from cluster.machine.schedules.recent_history import record
+from cluster.machine.schedules.run_index import RunRecord
 from cluster.machine.schedules.run_links import follow
 from cluster.machine.state import State
-from cluster.machine.tables import ScheduleRow
+from cluster.machine.tables import Backfill, ScheduleRow
 from cluster.machine.time.wheel import SCHEDULE
+from cluster.machine.workflows.commands import SubmitWorkflow
+from cluster.machine.workflows.requests import add_workflow
+from cluster.machine.workflows.running import advance
+from cluster.machine.workflows.table import Workflow
 from cluster.plan import Plan, Trigger
+from quorate.wire.logical_time import LogicalTime
 
 MAX_EXECUTIONS = "max_executions"
 EXHAUSTED = "exhausted"
+NO_WORKFLOW_ROOM = "too_many_workflows"
 UNCHANGED = JobChanges()
 PLANNED = frozenset(("launched", "late"))  # the launches that count towards `max_executions`
 
@@ -26,14 +35,66 @@ def launch(
     effects: Effects,
     kind: str,
     changes: JobChanges = UNCHANGED,
+    backfill: Backfill | None = None,
 ) -> int:
-    """Create the job for an occurrence and return its id."""
+    """Create the job or the workflow for an occurrence and return its id. If the cluster has no
+    room for another workflow, record the occurrence as skipped and return 0."""
+    tables = state.tables
+    runs = backfill.runs if backfill is not None else None
+    if backfill is None:
+        start_ms = row.starts.get(nominal_ms, 0) if row.starts else 0
+    else:
+        start_ms = runs.starts.pop(nominal_ms, 0) if runs is not None else 0
+    logical, flow = LogicalTime(nominal_ms, start_ms, row.plan.timezone, row.id), None
+    if row.id not in tables.schedule_workflows.by_id:
+        run_id = _create_job(state, row, logical, changes, effects)
+    elif (flow := _create_workflow(state, row, logical)) is not None:
+        run_id = flow.id
+    else:
+        if backfill is not None:
+            backfill.skipped += 1
+        record(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=NO_WORKFLOW_ROOM)
+        return 0
+    row.last_fire_ms, row.last_job_id = nominal_ms, run_id
+    row.run_count += 1
+    record(state, row, effects, kind, nominal_ms=nominal_ms, job_id=run_id)
+    if kind in PLANNED:
+        _count_execution(state, row, nominal_ms, effects)
+    if backfill is not None:
+        backfill.launched += 1
+    if runs is not None:
+        runs.active[run_id] = None
+    if row.id in tables.run_index.by_id:
+        run = RunRecord(nominal_ms, start_ms, run_id, lifecycle.RUNNING, kind, state.now_ms)
+        run.backfill_id, run.is_workflow = backfill.id if backfill else 0, flow is not None
+        tables.run_index.add(row.id, run)
+    if flow is not None:
+        at_once(advance(state, flow, effects))  # last, because the workflow may end at once
+    return run_id
+
+
+def _create_workflow(state: State, row: ScheduleRow, logical: LogicalTime) -> Workflow | None:
+    stored = state.tables.schedule_workflows.by_id[row.id].workflow
+    if not state.tables.workflows.has_room(state, stored.steps):
+        return None
+    request = SubmitWorkflow(row.spec.name, stored.steps, timeout_ms=stored.timeout_ms)
+    flow = add_workflow(state, request)
+    flow.schedule_id, flow.logical = row.id, logical
+    state.tables.add_run(row.id, flow.id)
+    return flow
+
+
+def _create_job(
+    state: State, row: ScheduleRow, logical: LogicalTime, changes: JobChanges, effects: Effects
+) -> int:
     spec, payload = row.spec, row.payload
     if changes is not UNCHANGED:
         spec = changed_spec(spec, changes)
         payload = changes.payload if changes.payload is not None else payload
-    job = create_run(state, spec, payload, row.id, nominal_ms, effects)
+    job = create_run(state, spec, payload, row.id, logical.nominal_ms, effects)
     job_id = job.id
+    if logical.start_ms:  # The commands of older feature levels have no data intervals.
+        extra_of(job).logical = logical
     if state.tables.schedule_links.by_id:
         follow(state, row.id, job_id)
     if row.queue_timeout_ms or row.total_timeout_ms:
@@ -41,12 +102,16 @@ def launch(
         expires_at_ms = now_ms + row.queue_timeout_ms if row.queue_timeout_ms else 0
         deadline_ms = now_ms + row.total_timeout_ms if row.total_timeout_ms else 0
         attach_time_limits(state, expires_at_ms, deadline_ms, (job,), (job_id,))
-    row.last_fire_ms, row.last_job_id = nominal_ms, job_id
-    row.run_count += 1
-    record(state, row, effects, kind, nominal_ms=nominal_ms, job_id=job_id)
-    if kind in PLANNED:
-        _count_execution(state, row, nominal_ms, effects)
     return job_id
+
+
+def forget_used_starts(row: ScheduleRow) -> None:
+    """Keep only the interval starts of the runs that still wait."""
+    waiting, starts = row.waiting, row.starts
+    row.starts = None
+    if waiting is not None and starts:
+        times = (*waiting.late, *waiting.buffer, *(each.nominal_ms for each in waiting.manual))
+        row.starts = {each: starts[each] for each in times if each in starts} or None
 
 
 def _count_execution(state: State, row: ScheduleRow, nominal_ms: int, effects: Effects) -> None:

@@ -11,22 +11,28 @@ from cluster.machine.base.levels import BASE_LEVEL, ISOLATION, RELAYS, REPAIRS, 
 from cluster.machine.base.noun import Noun
 from cluster.machine.results import Rejected
 from cluster.machine.schedules.commands import (
+    CancelBackfill,
     DeleteSchedule,
+    FireDatedSchedule,
     FireSchedule,
     NoteOmissions,
     PauseSchedule,
     PutLinkedSchedule,
     PutOpenSchedule,
+    PutPipelineSchedule,
     PutSchedule,
     ReplanSchedule,
     ResumeSchedule,
     SetReleases,
     StartBackfill,
+    StartDatedBackfill,
     StopBackfill,
+    TriggerDatedSchedule,
     TriggerSchedule,
 )
 from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
-from cluster.machine.schedules.run_links import ScheduleLinkTable
+from cluster.machine.schedules.run_index import RunIndex
+from cluster.machine.schedules.run_links import ScheduleLinkTable, ScheduleWorkflowTable
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -62,20 +68,28 @@ NOUN = Noun(
         ),
         SHARING: (ScheduleLinkTable, PutLinkedSchedule),
         RELAYS: ("DeleteSchedule.undo_id",),
-        ISOLATION: (ScheduleOmissionTable, PutOpenSchedule, NoteOmissions),
+        ISOLATION: (
+            *(ScheduleOmissionTable, PutOpenSchedule, NoteOmissions),
+            *(ScheduleWorkflowTable, RunIndex, PutPipelineSchedule, FireDatedSchedule),
+            *(TriggerDatedSchedule, StartDatedBackfill, CancelBackfill),
+        ),
     },
-    tables=(ScheduleLinkTable, ScheduleOmissionTable),
-    commands=(FireSchedule, ReplanSchedule, SetReleases, NoteOmissions),
+    tables=(ScheduleLinkTable, ScheduleOmissionTable, ScheduleWorkflowTable, RunIndex),
+    commands=(FireSchedule, FireDatedSchedule, ReplanSchedule, SetReleases, NoteOmissions),
     audited={
         PutSchedule: "store",
         PutLinkedSchedule: "store",
         PutOpenSchedule: "store",
+        PutPipelineSchedule: "store",
         PauseSchedule: "pause",
         ResumeSchedule: "resume",
         TriggerSchedule: "trigger",
+        TriggerDatedSchedule: "trigger",
         DeleteSchedule: "delete",
         StartBackfill: "backfill",
+        StartDatedBackfill: "backfill",
         StopBackfill: "stop backfill",
+        CancelBackfill: "cancel backfill",
     },
     reducers=("schedules.backfills", "schedules.definitions", "schedules.occurrences"),
     look=_audit_view,

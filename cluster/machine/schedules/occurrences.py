@@ -12,7 +12,15 @@ from cluster.machine.base.registry import reduces
 from cluster.machine.commands import FireSchedule, ReplanSchedule, SetReleases
 from cluster.machine.effects import Effects
 from cluster.machine.results import DONE, Fired, Rejected, Result
-from cluster.machine.schedules.launching import EXHAUSTED, MAX_EXECUTIONS, end, plan_next, unplan
+from cluster.machine.schedules.commands import FireDatedSchedule
+from cluster.machine.schedules.launching import (
+    EXHAUSTED,
+    MAX_EXECUTIONS,
+    end,
+    forget_used_starts,
+    plan_next,
+    unplan,
+)
 from cluster.machine.schedules.overlap import IMPATIENT, add_late, offer_planned, release
 from cluster.machine.schedules.recent_history import record, record_missed
 from cluster.machine.state import State
@@ -22,6 +30,7 @@ from cluster.machine.time.schedules import forget_old_early_runs, split_off_earl
 RAN_AHEAD = "ran_ahead"
 
 
+@reduces(FireDatedSchedule)
 @reduces(FireSchedule)
 def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Result:
     row = state.tables.schedules.get(command.schedule_id)
@@ -40,11 +49,16 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
     if command.missed:
         record_missed(state, row, command.missed, effects)
     late = command.late
+    if isinstance(command, FireDatedSchedule):
+        starts = dict(zip((*late, *launches), command.starts, strict=False))
+        row.starts = row.starts | starts if row.starts else starts
     if row.ran_ahead is not None:
         launches = _not_run_yet(state, row, launches, effects)
         late = _not_run_yet(state, row, late, effects)
         forget_old_early_runs(row)
     first_id = _start(state, row, launches, late, effects)
+    if row.starts is not None:
+        forget_used_starts(row)
     if launches:
         effects.schedule_lags_ms.append(state.now_ms - command.expected_fire_ms)
     if row.ended != MAX_EXECUTIONS:

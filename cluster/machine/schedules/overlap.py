@@ -1,21 +1,24 @@
 """The six overlap policies, which decide whether an occurrence starts while earlier runs are
 active.
 
-A run is active from its launch until its job has ended, retries included. The policy is applied
-when an occurrence is *offered*. Waiting occurrences are checked again inside the command that ends
-a run, so the decision depends only on the state and no crash can come between.
+A run is active from its launch until its job or workflow has ended, retries included. The policy is
+applied when an occurrence is *offered*. Waiting occurrences are checked again inside the command
+that ends a run,
+ so the decision depends only on the state and no crash can come between.
 
 Late occurrences, and backfills without a rate, are never offered. They wait until there is room:
-when no run is active or, under `allow_all`, when fewer than CATCHUP_RUNS_MAX are.
+when no run is active or, under `allow_all`, when fewer than CATCHUP_RUNS_MAX are. A backfill with
+`max_parallel` is outside the policy: it counts only its own runs, and no other run counts them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any
 
 from msgspec import Struct
 
+from cluster.machine.base.steps import at_once
 from cluster.machine.commands import JobChanges
 from cluster.machine.durable.cancel_cleanup import begin_clean_up, has_clean_up
 from cluster.machine.effects import Effects
@@ -23,12 +26,15 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import end_run
 from cluster.machine.jobs.ending.failed_attempts import cancelled_for
 from cluster.machine.jobs.job_transitions import cancel_one, extra_of
-from cluster.machine.levels import HOLDS
+from cluster.machine.results import DONE
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, UNCHANGED, drop_planned, launch
-from cluster.machine.schedules.recent_history import note_outcome, record
+from cluster.machine.schedules.recent_history import record
+from cluster.machine.schedules.run_tracking import nominal_of, overlapping_runs, run_ended
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ManualRun, ScheduleRow, Waiting, new_waiting
 from cluster.machine.time.wheel import BACKFILL, STOP
+from cluster.machine.workflows.commands import CancelWorkflow
+from cluster.machine.workflows.requests import cancel_workflow
 
 CATCHUP_RUNS_MAX = 10
 LATE_MAX = 1_000
@@ -52,9 +58,8 @@ class Offer(Struct):
     backfill: Backfill | None = None
 
     def launch(self, state: State, effects: Effects) -> int:
-        if self.backfill is not None:
-            self.backfill.launched += 1
-        return launch(state, self.row, self.nominal_ms, effects, self.kind, self.changes)
+        row, backfill = self.row, self.backfill
+        return launch(state, row, self.nominal_ms, effects, self.kind, self.changes, backfill)
 
     def wait(self, state: State, effects: Effects) -> int:
         manual = self.kind == "triggered"
@@ -93,7 +98,7 @@ def _cancel_other(state: State, offer: Offer, effects: Effects) -> int:
         offer.skip(state, effects, "replaced", nominal_ms)
     del offer.line[:]
     _stop_others(state, offer, effects, _ask_to_stop, "asked")
-    if offer.row.id not in state.tables.runs:
+    if not overlapping_runs(state, offer.row):
         return offer.launch(state, effects)  # No worker was executing the other runs.
     return offer.wait(state, effects)
 
@@ -129,18 +134,36 @@ def _stop_others(
 ) -> None:
     """Stop the other runs, with one event for all, so that a thousand runs do not push out other
     events."""
-    runs = state.tables.runs.get(offer.row.id, {})
-    stopped = [
-        job_id
-        for job_id in sorted(runs)
-        if (_clean_up if _has_clean_up(state, job_id) else stop)(state, job_id, effects)
-    ]
+    runs = sorted(overlapping_runs(state, offer.row))
+    stopped = [run_id for run_id in runs if _stop_run(state, run_id, stop, effects)]
     if stopped:
         record(
             state, offer.row, effects, "cancelled_other",
             nominal_ms=offer.nominal_ms, count=len(stopped), reason=reason, job_id=stopped[0],
         )  # fmt: skip
     _record_ends(state)
+
+
+def _stop_run(
+    state: State, run_id: int, stop: Callable[[State, int, Effects], bool], effects: Effects
+) -> bool:
+    """Stop a run, and return False if it is already stopping. A workflow is cancelled, so it stays
+    active until its completed steps are undone."""
+    if run_id in state.tables.workflows.by_id:
+        return cancel_run(state, run_id, REPLACED_TEXT, effects)
+    return (_clean_up if _has_clean_up(state, run_id) else stop)(state, run_id, effects)
+
+
+def cancel_run(state: State, run_id: int, reason: str, effects: Effects) -> bool:
+    """Cancel a run as a client would. Return False if it is already stopping."""
+    flow = state.tables.workflows.by_id.get(run_id)
+    if flow is not None:
+        command = CancelWorkflow(run_id, reason)
+        return flow.cancelled is None and at_once(cancel_workflow(state, command, effects)) is DONE
+    job = state.own(run_id)
+    if job is not None and not begin_clean_up(state, job, reason, effects):
+        cancel_one(state, job, reason, effects)
+    return job is not None
 
 
 def _has_clean_up(state: State, job_id: int) -> bool:
@@ -211,7 +234,7 @@ def offer_planned(state: State, row: ScheduleRow, nominal_ms: int, effects: Effe
     if row.ended == MAX_EXECUTIONS:
         record(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=MAX_EXECUTIONS)
         return 0
-    if row.id not in state.tables.runs or row.overlap == "allow_all":
+    if row.overlap == "allow_all" or not overlapping_runs(state, row):
         return launch(state, row, nominal_ms, effects, "launched")
     line = waiting_of(row).buffer
     return POLICIES[row.overlap](state, Offer(row, "launched", nominal_ms, line), effects)
@@ -220,7 +243,7 @@ def offer_planned(state: State, row: ScheduleRow, nominal_ms: int, effects: Effe
 def offer_manual(
     state: State, row: ScheduleRow, changes: JobChanges, overlap: str, effects: Effects
 ) -> int:
-    if row.id not in state.tables.runs or overlap == "allow_all":
+    if overlap == "allow_all" or not overlapping_runs(state, row):
         return launch(state, row, state.now_ms, effects, "triggered", changes)
     line = waiting_of(row).manual
     offer = Offer(row, "triggered", state.now_ms, line, changes)
@@ -262,12 +285,7 @@ def _record_ends(state: State) -> None:
     for job in ended:
         extra = job.extra
         assert extra is not None
-        state.tables.drop_run(extra.schedule_id, job.id)
-        row = state.tables.schedules.get(extra.schedule_id)
-        if row is not None:
-            note_outcome(row, job, state.now_ms, keeps_success=state.level >= HOLDS)
-            if row.waiting is not None:
-                state.schedules_freed[row.id] = None
+        run_ended(state, extra.schedule_id, job.id, job.state, extra.nominal_ms)
 
 
 def release(state: State, row: ScheduleRow, effects: Effects) -> None:
@@ -276,7 +294,7 @@ def release(state: State, row: ScheduleRow, effects: Effects) -> None:
     waiting = row.waiting
     if waiting is None:
         return
-    while waiting.manual and row.id not in state.tables.runs:
+    while waiting.manual and not overlapping_runs(state, row):
         manual = waiting.manual.pop(0)
         launch(state, row, manual.nominal_ms, effects, "triggered", manual.changes)
     while not row.paused and (waiting.late or waiting.buffer) and has_room(state, row, row.overlap):
@@ -289,10 +307,15 @@ def release(state: State, row: ScheduleRow, effects: Effects) -> None:
 
 
 def has_room(state: State, row: ScheduleRow, overlap: str) -> bool:
-    runs = state.tables.runs.get(row.id)
-    if runs is None:
-        return True
-    return overlap == "allow_all" and len(runs) < CATCHUP_RUNS_MAX
+    runs = overlapping_runs(state, row)
+    return not runs or (overlap == "allow_all" and len(runs) < CATCHUP_RUNS_MAX)
+
+
+def backfill_has_room(state: State, row: ScheduleRow, backfill: Backfill) -> bool:
+    runs = backfill.runs
+    if runs is not None and runs.max_parallel:
+        return len(runs.active) < runs.max_parallel
+    return has_room(state, row, backfill.overlap)
 
 
 def _next_line(row: ScheduleRow, waiting: Waiting) -> tuple[Any, str]:
@@ -308,10 +331,35 @@ def _release_backfill(state: State, row: ScheduleRow, backfill: Backfill, effect
     if backfill.finished_ms:
         return
     line = backfill.buffer if backfill.per_minute else backfill.waiting
-    while line and has_room(state, row, backfill.overlap):
-        backfill.launched += 1
-        launch(state, row, line.pop(0), effects, "backfilled")
+    active: set[int] | None = None
+    while line and backfill_has_room(state, row, backfill):
+        if active is None:
+            active = _active_nominals(state, row, backfill)
+        offer = Offer(row, "backfilled", line.pop(0), line, backfill=backfill)
+        if reason := _why_needless(state, offer, active):
+            offer.skip(state, effects, reason)
+        else:
+            offer.launch(state, effects)
     finish_if_done(state, row, backfill, effects)
+
+
+def _active_nominals(state: State, row: ScheduleRow, backfill: Backfill) -> set[int]:
+    """Return the occurrences that a parallel backfill must not start, because they are running."""
+    runs = state.tables.runs.get(row.id, ()) if backfill.max_parallel else ()
+    return {nominal_of(state, run_id) for run_id in runs}
+
+
+def _why_needless(state: State, offer: Offer, active: Container[int]) -> str:
+    """Return why a backfill skips this occurrence, or an empty string. The leader leaves out the
+    occurrences that have succeeded, but more may succeed while the backfill waits."""
+    runs = offer.backfill.runs if offer.backfill is not None else None
+    if offer.nominal_ms in active:
+        return "already_running"
+    if runs is not None and runs.skip_succeeded:
+        latest = state.tables.run_index.find(offer.row.id, offer.nominal_ms)
+        if latest is not None and latest.state == lifecycle.COMPLETED:
+            return "already_succeeded"
+    return ""
 
 
 # -- backfills with a rate -----------------------------------------------------------------------
@@ -323,7 +371,12 @@ def tick(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -
     backfill.timer, backfill.next_ms = None, 0
     nominal_ms = backfill.waiting.pop(0)
     offer = Offer(row, "backfilled", nominal_ms, backfill.buffer, backfill=backfill)
-    if row.id in state.tables.runs:
+    if backfill.max_parallel:
+        backfill.buffer.append(nominal_ms)
+        state.schedules_freed[row.id] = None
+    elif reason := _why_needless(state, offer, ()):
+        offer.skip(state, effects, reason)
+    elif overlapping_runs(state, row):
         POLICIES[backfill.overlap](state, offer, effects)
     else:
         offer.launch(state, effects)
@@ -345,7 +398,14 @@ def ticks_due(state: State, due_ms: int, schedule_ids: Sequence[str], effects: E
 
 
 def finish_if_done(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -> None:
-    if not backfill.waiting and not backfill.buffer and not backfill.finished_ms:
+    """Finish a backfill that has nothing left to start. With `max_parallel`, its runs must also
+    have ended."""
+    if backfill.waiting or backfill.buffer or backfill.finished_ms:
+        return
+    runs = backfill.runs
+    if runs is not None:
+        runs.starts = {}
+    if runs is None or not (runs.max_parallel and runs.active):
         backfill.finished_ms = state.now_ms
         record(
             state, row, effects, "backfill_finished",

@@ -15,7 +15,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import REPAIRS
 from cluster.machine.model import ScheduleEvent
 from cluster.machine.state import State
-from cluster.machine.tables import Job, ScheduleRow, nominals
+from cluster.machine.tables import ScheduleRow, nominals
 from cluster.machine.time.shift import Shift
 from cluster.plan import Missed
 
@@ -102,19 +102,26 @@ def record_missed(
         )  # fmt: skip
 
 
-def note_outcome(row: ScheduleRow, job: Job, ended_ms: int, *, keeps_success: bool) -> None:
+def note_outcome(
+    row: ScheduleRow,
+    run_id: int,
+    outcome: int,
+    nominal_ms: int,
+    ended_ms: int,
+    *,
+    keeps_success: bool,
+) -> None:
     """Record the end of a run, replacing an earlier end if the job was retried. With
     `keeps_success`, the last success is never evicted, because users ask how long ago it was."""
     if row.recent is None:
         row.recent = nominals()
-    recent, extra = row.recent, job.extra
-    assert extra is not None
-    code = job.id << _STATE_BITS | (job.state - lifecycle.COMPLETED)
+    recent = row.recent
+    code = run_id << _STATE_BITS | (outcome - lifecycle.COMPLETED)
     for at in range(0, len(recent), _FIELDS):
-        if recent[at] >> _STATE_BITS == job.id:
+        if recent[at] >> _STATE_BITS == run_id:
             recent[at], recent[at + 2] = code, ended_ms
             return
-    recent.extend((code, extra.nominal_ms, ended_ms))
+    recent.extend((code, nominal_ms, ended_ms))
     if len(recent) > OUTCOMES_MAX * _FIELDS:
         states = [each & ((1 << _STATE_BITS) - 1) for each in recent[::_FIELDS]]
         first = _FIELDS if keeps_success and not states[0] and all(states[1:]) else 0

@@ -1,4 +1,5 @@
-"""The callbacks, locks, keys and notes that a schedule gives to each of its runs.
+"""The callbacks, locks, keys and notes that a schedule gives to each of its runs, and the
+workflow that it starts.
 
 Only schedules that set any of these have a row. A run gets them when it is created, so a change
 affects only later runs.
@@ -13,7 +14,7 @@ from msgspec import Struct
 from cluster.machine.base.registry import Rows
 from cluster.machine.jobs.links.requests import Callback, Needs
 from cluster.machine.jobs.links.tables import Callbacks
-from cluster.machine.schedules.commands import PutLinkedSchedule, PutSchedule
+from cluster.machine.schedules.commands import PutLinkedSchedule, PutSchedule, ScheduledWorkflow
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -50,6 +51,35 @@ class ScheduleLinkTable(Rows[str, ScheduleLinks]):
     def check(self) -> None:
         for row in self._rows.values():
             assert not row.says_nothing, f"schedule {row.schedule_id} has an empty row of links"
+
+
+class ScheduleWorkflow(Struct, array_like=True, frozen=True, gc=False):
+    schedule_id: str
+    workflow: ScheduledWorkflow
+
+
+class ScheduleWorkflowTable(Rows[str, ScheduleWorkflow]):
+    """The workflows that schedules start, by schedule id."""
+
+    section = "schedule_workflows"
+    row = ScheduleWorkflow
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_id = self._rows
+
+    def find(self, schedule_id: str) -> ScheduledWorkflow | None:
+        row = self._rows.get(schedule_id)
+        return None if row is None else row.workflow
+
+    def put(self, row: ScheduleWorkflow) -> None:
+        self._rows[row.schedule_id] = row
+
+    def store(self, schedule_id: str, workflow: ScheduledWorkflow | None) -> None:
+        if workflow is None:
+            self._rows.pop(schedule_id, None)
+        else:
+            self.put(ScheduleWorkflow(schedule_id, workflow))
 
 
 def store(state: State, command: PutSchedule, schedule_id: str) -> None:

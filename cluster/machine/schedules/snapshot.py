@@ -34,7 +34,8 @@ def schedule_entry(row: ScheduleRow, is_astray: bool = False) -> ScheduleEntry:
         row.next_backfill_id, _list(row.recent), list(row.events or ()),
         _list(waiting.late), _list(waiting.buffer), waiting.manual,
         [_backfill_entry(each) for each in waiting.backfills.values()],
-        _list(row.ran_ahead), is_astray,
+        _list(row.ran_ahead), is_astray, row.starts,
+        {each.id: each.runs for each in waiting.backfills.values() if each.runs is not None},
     )  # fmt: skip
 
 
@@ -60,7 +61,7 @@ def schedule_row(s: ScheduleEntry) -> ScheduleRow:
         s.executions, s.version, s.changed_ms, s.ended, s.next_nominal_ms, s.last_nominal_ms,
         s.accounted_ms, s.next_backfill_id, _waiting(s),
         nominals(s.recent) if s.recent else None, s.events or None,
-        nominals(s.ran_ahead) if s.ran_ahead else None,
+        nominals(s.ran_ahead) if s.ran_ahead else None, s.starts,
     )  # fmt: skip
 
 
@@ -71,7 +72,7 @@ def _waiting(s: ScheduleEntry) -> Waiting | None:
         each.id: Backfill(
             each.id, each.overlap, each.per_minute, each.note, each.created_ms, each.total,
             nominals(each.waiting), nominals(each.buffer), each.launched, each.skipped,
-            each.finished_ms, each.next_ms,
+            each.finished_ms, each.next_ms, runs=s.backfill_runs.get(each.id),
         )
         for each in s.backfills
     }  # fmt: skip

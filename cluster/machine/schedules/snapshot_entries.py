@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from cluster.machine.model import JobSpec, ScheduleEvent
-from cluster.machine.tables import ManualRun
+from cluster.machine.tables import BackfillRuns, ManualRun
 from cluster.plan import Plan
 
 
@@ -60,3 +60,5 @@ class ScheduleEntry(Struct, array_like=True, gc=False):
     backfills: list[BackfillEntry]
     ran_ahead: list[int] = []
     astray: bool = False
+    starts: dict[int, int] | None = None
+    backfill_runs: dict[int, BackfillRuns] = {}  # by backfill id

@@ -13,9 +13,10 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.requests import Callback, Needs
 from cluster.machine.model import JobSpec, ScheduleEvent
 from cluster.machine.queues import SomeQueues
+from cluster.machine.schedules.commands import ScheduledWorkflow
 from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.state import State
-from cluster.machine.tables import Backfill, ScheduleRow
+from cluster.machine.tables import Backfill, BackfillRuns, ScheduleRow
 from cluster.plan import Plan
 
 
@@ -71,6 +72,8 @@ class ScheduleView(Struct, gc=False):
     on_success: Callback | None
     on_failure: Callback | None
     needs: Needs | None
+    workflow: ScheduledWorkflow | None = None
+    keep_runs: int = 0
 
     @property
     def status(self) -> str:
@@ -95,6 +98,7 @@ class BackfillView(Struct, gc=False):
     waiting: int
     finished_ms: int
     next_ms: int
+    runs: BackfillRuns | None = None
 
 
 def schedule(state: State, schedule_id: str) -> ScheduleView | None:
@@ -145,6 +149,7 @@ def _schedule(state: State, row: ScheduleRow) -> ScheduleView:
         late, buffered, manual, open_backfills,
         [OccurrenceOutcome(*each) for each in outcomes(row)], list(row.events or ()),
         links.on_success, links.on_failure, links.needs,
+        state.tables.schedule_workflows.find(row.id), state.tables.run_index.keep_of(row.id),
     )  # fmt: skip
 
 
@@ -164,7 +169,7 @@ def backfills(state: State, schedule_id: str) -> list[BackfillView] | None:
 def _backfill(row: Backfill) -> BackfillView:
     return BackfillView(
         row.id, row.overlap, row.per_minute, row.note, row.created_ms, row.total, row.launched,
-        row.skipped, len(row.waiting) + len(row.buffer), row.finished_ms, row.next_ms,
+        row.skipped, len(row.waiting) + len(row.buffer), row.finished_ms, row.next_ms, row.runs,
     )  # fmt: skip
 
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from cluster.machine.schedules.launching import EXHAUSTED
 from cluster.machine.schedules.recent_history import OUTCOMES_MAX, outcomes, shift_outcomes
+from cluster.machine.schedules.run_tracking import nominal_of
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow, nominals
 from cluster.machine.time.shift import Shift, is_named
@@ -96,12 +97,9 @@ def _ran(state: State, row: ScheduleRow, shift: Shift, after_ms: int) -> Iterato
     known = list(outcomes(row))
     for _, _, nominal_ms, _ in known:
         yield nominal_ms, nominal_ms
-    for job_id in state.tables.runs.get(row.id, ()):
-        stopping = state.tables.stopping.by_job.get(job_id)
-        job = stopping.letter.job if stopping is not None else state.tables.jobs[job_id]
-        extra = job.extra
-        assert extra is not None
-        yield extra.nominal_ms, extra.nominal_ms
+    for run_id in state.tables.runs.get(row.id, ()):
+        nominal_ms = nominal_of(state, run_id)
+        yield nominal_ms, nominal_ms
     waiting = row.waiting
     for backfill in waiting.backfills.values() if waiting is not None else ():
         for nominal_ms in chain(backfill.waiting, backfill.buffer):

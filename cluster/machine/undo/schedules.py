@@ -6,12 +6,15 @@ from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from cluster.machine.results import Rejected
-from cluster.machine.schedules.commands import Omissions
+from cluster.machine.schedules.commands import Omissions, ScheduledWorkflow
 from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
 from cluster.machine.schedules.recent_history import record
+from cluster.machine.schedules.run_index import ScheduleRuns
 from cluster.machine.schedules.run_links import ScheduleLinks
+from cluster.machine.schedules.run_tracking import catch_up_after_deletion
 from cluster.machine.schedules.snapshot import schedule_entry, schedule_row
 from cluster.machine.schedules.snapshot_entries import ScheduleEntry
 from cluster.machine.time.wheel import BACKFILL, SCHEDULE
@@ -26,17 +29,16 @@ if TYPE_CHECKING:
 class ScheduleBeforeImage(Struct, array_like=True, gc=False):
     entry: ScheduleEntry
     links: ScheduleLinks
-
-
-class FormerOpenSchedule(ScheduleBeforeImage, array_like=True, gc=False):
-    """A before-image with omitted options. It is a separate type so that pages written at older
-    feature levels keep their bytes."""
-
     omissions: Omissions | None = None
+    workflow: ScheduledWorkflow | None = None
+    runs: ScheduleRuns | None = None
 
+
+# A page that needs none of the later fields leaves them out, so that old logs give the same bytes.
+EARLIER_FIELDS = ScheduleEntry.__struct_fields__.index("starts")
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(FormerOpenSchedule).decode
+_decode = msgspec.msgpack.Decoder(ScheduleBeforeImage).decode
 
 
 def keep_schedule(state: State, undo_id: int, row: ScheduleRow) -> None:
@@ -44,11 +46,13 @@ def keep_schedule(state: State, undo_id: int, row: ScheduleRow) -> None:
     log, links = state.tables[UndoLog], state.tables.schedule_links.find(row.id)
     log.writes_to = undo_id
     entry, omissions = schedule_entry(row), state.tables[ScheduleOmissionTable].find(row.id)
-    data = _encode(
-        FormerOpenSchedule(entry, links, omissions)
-        if omissions
-        else ScheduleBeforeImage(entry, links)
-    )
+    workflow = state.tables.schedule_workflows.find(row.id)
+    runs = state.tables.run_index.by_id.get(row.id)
+    if workflow or runs or entry.starts or entry.backfill_runs:
+        data = _encode(ScheduleBeforeImage(entry, links, omissions, workflow, runs))
+    else:
+        short = astuple(entry)[:EARLIER_FIELDS]
+        data = _encode((short, links, omissions) if omissions else (short, links))
     log.write_page(UndoPage(0, 0, "schedule", 1, data))
 
 
@@ -68,6 +72,8 @@ def return_schedule(state: State, data: bytes, effects: Effects) -> Rejected | N
     state.tables.schedules[row.id] = row
     state.tables.schedule_links.put(former.links)
     state.tables[ScheduleOmissionTable].store(row.id, former.omissions)
+    state.tables.schedule_workflows.store(row.id, former.workflow)
+    catch_up_after_deletion(state, row, former.runs)
     for name in row.plan.calendars:
         calendars[name].users[row.id] = None
     if row.next_fire_ms > state.now_ms:

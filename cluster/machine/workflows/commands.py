@@ -10,6 +10,7 @@ from cluster.machine.jobs.links.requests import Callback, Needs
 from cluster.machine.model import JobSpec
 from cluster.machine.workflows.conditions import Condition
 from cluster.plan import Count, Ms
+from quorate.wire.logical_time import LogicalTime
 from quorate.wire.parsing.size_limits import STEPS_MAX
 
 ITEM = -1  # in `StepPlan.inputs`: the current item of a map step
@@ -121,6 +122,12 @@ class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):
                 raise ValueError("a step depends on a step that does not come before it")
             if len(step.texts) != len(step.inputs) + 1:
                 raise ValueError("a payload needs exactly one more text than it has inputs")
+
+
+class SubmitDatedWorkflow(SubmitWorkflow, array_like=True, frozen=True, gc=False, tag=265):
+    """A `SubmitWorkflow` whose jobs get the logical time of a scheduled run."""
+
+    logical: LogicalTime | None = None
 
 
 class CancelWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=77):

@@ -69,7 +69,7 @@ def create_undo(
     assert plan.undo is not None
     undo = with_queue(state, plan.undo, plan.spec.queue)
     undo = replace(undo, spec=tagged(undo.spec, flow, plan))
-    return create_callbacks(state, undo, outcomes, effects)
+    return create_callbacks(state, undo, outcomes, effects, flow.logical)
 
 
 def undo_items(state: State, flow: Workflow, place: int, effects: Effects) -> None:

@@ -17,6 +17,7 @@ from cluster.machine.workflows.commands import (
     PauseWorkflow,
     RerunSteps,
     RetryWorkflow,
+    SubmitDatedWorkflow,
     SubmitWorkflow,
 )
 from cluster.machine.workflows.table import WAITING, WORKFLOWS_MAX, WORKFLOWS_SHARE, WorkflowTable
@@ -65,9 +66,9 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 NOUN = Noun(
     name="workflow",
     level=SHARING,
-    later={ISOLATION: (RerunSteps, MarkStep)},
+    later={ISOLATION: (SubmitDatedWorkflow, RerunSteps, MarkStep)},
     tables=(WorkflowTable,),
-    commands=(SubmitWorkflow,),
+    commands=(SubmitWorkflow, SubmitDatedWorkflow),
     audited={
         CancelWorkflow: "cancel",
         RetryWorkflow: "retry",

@@ -18,7 +18,12 @@ from cluster.machine.jobs.storage.groups import SubmitJobs
 from cluster.machine.levels import HOLDS
 from cluster.machine.results import DONE, Rejected, Result, Submitted
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import CancelWorkflow, RetryWorkflow, SubmitWorkflow
+from cluster.machine.workflows.commands import (
+    CancelWorkflow,
+    RetryWorkflow,
+    SubmitDatedWorkflow,
+    SubmitWorkflow,
+)
 from cluster.machine.workflows.failure_handling import BAD, has_begun_without, unhandled
 from cluster.machine.workflows.graph import NOBODY
 from cluster.machine.workflows.running import advance, begin_anew, create_items, reopen, start_clock
@@ -28,6 +33,7 @@ from cluster.machine.workflows.workflow_keys import hold_key, holder
 CANCELLED_AT_ONCE = 500
 
 
+@reduces(SubmitDatedWorkflow)
 @reduces(SubmitWorkflow)
 def submit_workflow(state: State, command: SubmitWorkflow, effects: Effects) -> Steps[Result]:
     """Start a workflow. Its id comes from the sequence of job ids."""
@@ -39,20 +45,28 @@ def submit_workflow(state: State, command: SubmitWorkflow, effects: Effects) -> 
         return Submitted(known, 0)
     if not table.has_room(state, command.steps):
         return Rejected.FULL
+    flow = add_workflow(state, command)
+    yield from advance(state, flow, effects)
+    result = Submitted(flow.id, 1)
+    if command.request_key:
+        remember_request(state, request, result)
+    return result
+
+
+def add_workflow(state: State, command: SubmitWorkflow) -> Workflow:
+    """Store a new workflow. The caller starts its first steps with `advance`."""
     workflow_id = state.next_job_id
     state.next_job_id += 1
     steps = [Step() for _ in command.steps]
     flow = Workflow(workflow_id, command.name, command.key, command.steps, steps, state.now_ms)
     flow.timeout_ms = command.timeout_ms
+    if isinstance(command, SubmitDatedWorkflow):
+        flow.logical = command.logical
     start_clock(state, flow)
     flow.key_ttl_ms = command.key_ttl_ms
-    table.add(flow)
+    state.tables.workflows.add(flow)
     hold_key(state, flow)
-    yield from advance(state, flow, effects)
-    result = Submitted(workflow_id, 1)
-    if command.request_key:
-        remember_request(state, request, result)
-    return result
+    return flow
 
 
 @reduces(CancelWorkflow)

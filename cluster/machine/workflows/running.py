@@ -13,6 +13,7 @@ from cluster.machine.jobs.links.linking import create_later, follow
 from cluster.machine.jobs.links.watchers import RETRY_VETOES, Watcher, on_end, on_purge, on_revival
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION
+from cluster.machine.schedules.run_tracking import workflow_ended, workflow_reopened
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.compensation import (
@@ -200,7 +201,7 @@ def _create(
         expires_at_ms=now_ms + wait_ms if wait_ms else 0,
         deadline_ms=_deadline_ms(state, flow, plan),
     )
-    return create_later(state, group, plan.needs, effects)
+    return create_later(state, group, plan.needs, effects, flow.logical)
 
 
 @on_end(WORKFLOWS)
@@ -331,6 +332,8 @@ def _close(state: State, flow: Workflow, effects: Effects) -> None:
     leave_key(state, flow)
     state.tables.workflows.end(flow)
     effects.others_ended.append(flow.id)
+    if flow.schedule_id:
+        workflow_ended(state, flow, effects)
 
 
 def _is_undoing(state: State, flow: Workflow, effects: Effects) -> bool:
@@ -432,6 +435,8 @@ def reopen(state: State, flow: Workflow) -> None:
         start_clock(state, flow)
     state.tables.workflows.reopen(flow)
     flow.state, flow.ended_ms = RUNNING, 0
+    if flow.schedule_id:
+        workflow_reopened(state, flow)
     hold_key(state, flow)
 
 

@@ -12,6 +12,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.watchers import Watched, Watcher
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.graph import Graph, graph_of
+from quorate.wire.logical_time import LogicalTime
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.ending.stopping import StoppingJobs
@@ -105,6 +106,8 @@ class Workflow(Struct, array_like=True, gc=False):
     key_ttl_ms: int = 0  # how long it keeps its key after its end
     # From level ISOLATION on: how often each step was reset after it had started, by step index.
     reruns: dict[int, int] = {}
+    logical: LogicalTime | None = None  # All of its jobs get this logical time.
+    schedule_id: str = ""  # set if the workflow is a run of that schedule
 
     @property
     def owner(self) -> str:
@@ -180,6 +183,12 @@ class WorkflowTable:
         """Yield all workflows: first the finished ones in order of their end, then the rest."""
         yield from (self.by_id[workflow_id] for workflow_id in self._over)
         yield from (self.by_id[i] for i in sorted(self.by_id) if i not in self._over)
+
+    def scheduled(self) -> Iterator[tuple[str, int]]:
+        """Yield the schedule id and the workflow id of each running workflow of a schedule."""
+        for row in self.by_id.values():
+            if row.schedule_id and row.state == RUNNING:
+                yield row.schedule_id, row.id
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:

@@ -16,6 +16,7 @@ from cluster.machine.workflows.progress import items_output
 from cluster.machine.workflows.step_readiness import output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.workflow_keys import stored_key
+from quorate.wire.logical_time import LogicalTime
 
 
 class EdgeView(NamedTuple):
@@ -66,6 +67,8 @@ class WorkflowView(NamedTuple):
     deadline_ms: int
     ended_ms: int
     steps: list[StepView]
+    logical: LogicalTime | None = None
+    schedule_id: str = ""
 
 
 class WorkflowSummary(NamedTuple):
@@ -81,6 +84,8 @@ class WorkflowSummary(NamedTuple):
     ended_ms: int
     steps: dict[str, int]
     queues: set[str]
+    logical: LogicalTime | None = None
+    schedule_id: str = ""
 
 
 def workflow(state: State, workflow_id: int) -> WorkflowView | None:
@@ -180,18 +185,28 @@ def _is_looked_into(flow: Workflow, place: int) -> bool:
 
 def _view(state: State, flow: Workflow) -> WorkflowView:
     return WorkflowView(
-        flow.id, flow.name, flow.key, _status(flow), _reason(state, flow), flow.created_ms,
+        flow.id, flow.name, flow.key, _status(flow), end_reason(state, flow), flow.created_ms,
         flow.deadline_ms, flow.ended_ms,
         [_step(state.level, flow, place) for place in range(len(flow.steps))],
+        flow.logical, flow.schedule_id,
     )  # fmt: skip
 
 
 def _summary(state: State, flow: Workflow) -> WorkflowSummary:
     return WorkflowSummary(
-        flow.id, flow.name, flow.key, _status(flow), _reason(state, flow), flow.created_ms,
+        flow.id, flow.name, flow.key, _status(flow), end_reason(state, flow), flow.created_ms,
         flow.deadline_ms, flow.ended_ms,
         dict(Counter(map(_step_status, flow.steps))), {plan.spec.queue for plan in flow.plans},
+        flow.logical, flow.schedule_id,
     )  # fmt: skip
+
+
+def step_statuses(state: State, workflow_id: int) -> dict[str, str] | None:
+    """Return the status of each step, or None if the workflow is no longer kept."""
+    flow = state.tables.workflows.by_id.get(workflow_id)
+    if flow is None:
+        return None
+    return {plan.id: _step_status(step) for plan, step in zip(flow.plans, flow.steps, strict=True)}
 
 
 def _step_status(step: Step) -> str:
@@ -204,7 +219,8 @@ def _status(flow: Workflow) -> str:
     return "paused" if flow.paused_ms else lifecycle.STATUS[flow.state]
 
 
-def _reason(state: State, flow: Workflow) -> str:
+def end_reason(state: State, flow: Workflow) -> str:
+    """Return why the workflow was cancelled or has failed, or an empty string."""
     if flow.cancelled is not None:
         return flow.cancelled
     if flow.state == lifecycle.COMPLETED:

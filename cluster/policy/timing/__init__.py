@@ -14,6 +14,7 @@ from cluster.policy.timing.triggers import next_every_ms
 from cluster.policy.timing.walk import (
     Occurrence,
     Omitted,
+    interval_start,
     may_omit,
     next_occurrence,
     search,

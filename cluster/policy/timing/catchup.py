@@ -74,12 +74,13 @@ class Records:
 
 class Decision(NamedTuple):
     """The nominal times to launch on time and late, both ascending, with the missed occurrences and
-    the next occurrence."""
+    the next occurrence. `starts` has the interval start of each of `late` and `launches`."""
 
     launches: list[int]
     late: list[int]
     missed: list[Missed]
     next: Occurrence | None
+    starts: tuple[int, ...] = ()
 
 
 def decide(

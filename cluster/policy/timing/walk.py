@@ -227,6 +227,45 @@ def search(
     return (yield from _jittered(plan, schedule_id, hit, None, calendars))
 
 
+def interval_start(
+    plan: Plan, schedule_id: str, nominal_ms: int, calendars: Calendars, guess_ms: int = 0
+) -> Steps[int]:
+    """Return the start of a run's data interval: the last occurrence before `nominal_ms`.
+
+    The plan's start and end are ignored, so that the first run has a whole interval too. If nothing
+    comes before, as for the first of a list of times, the interval is empty. `guess_ms` is an
+    earlier occurrence, if the caller knows one. Plans can only be walked forwards, so this looks
+    ever further back until it finds an occurrence, and then bisects.
+    """
+    unbounded = structs.replace(plan, start_ms=0, end_ms=0, jitter_ms=0)
+
+    def first_after(after_ms: int) -> Steps[int]:
+        """The first occurrence between `after_ms` and `nominal_ms`, or 0."""
+        yield
+        if may_omit(unbounded):
+            key, holidays = _key(unbounded, schedule_id), named_days(plan, calendars)
+            hit = yield from _search(*key, holidays, after_ms, nominal_ms, SEARCHED_MAX)
+            at_ms = hit.at_ms if hit is not None else 0
+        else:
+            found = next_occurrence(unbounded, schedule_id, after_ms, calendars)
+            at_ms = found.nominal_ms if found is not None else 0
+        return at_ms if at_ms < nominal_ms else 0
+
+    best_ms, span_ms = guess_ms, 60_000
+    while not best_ms:
+        best_ms = yield from first_after(max(nominal_ms - span_ms, 0))
+        if not best_ms and span_ms > min(nominal_ms, HORIZON_MS):
+            every_ms = plan.triggers[0].every_ms if len(plan.triggers) == 1 else 0
+            return max(nominal_ms - every_ms, 1)
+        span_ms *= 12
+    until_ms = nominal_ms  # Invariant: no occurrence lies between this and `nominal_ms`.
+    while following_ms := (yield from first_after(best_ms)):
+        middle_ms = (following_ms + until_ms) // 2
+        later_ms = yield from first_after(middle_ms)
+        best_ms, until_ms = (later_ms, until_ms) if later_ms else (following_ms, middle_ms)
+    return best_ms
+
+
 @lru_cache(maxsize=CACHE_NEXT_MAX)
 def _next(plan: Plan, hash_id: str, holidays: frozenset[int], after_ms: int) -> Hit | None:
     """Return the next hit that runs. Schedules with the same plan share the cached result."""

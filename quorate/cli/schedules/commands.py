@@ -1,5 +1,5 @@
 """`quorate schedules`: inspect and operate existing schedules. `define` has the subcommands that
-create and change them, and `forecast` has the previews."""
+create and change them, `forecast` has the previews, and `backfill` the runs of past dates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ..output import print_done, print_item, wants_json
 from ..pagination import all_of
 from ..request_commands import Shown, ask, done, item, rows
 from ..undo import way_back
-from . import define, flags, forecast
+from . import backfill, define, flags, forecast
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -78,6 +78,7 @@ def add(verbs: Commands) -> None:
     pruning.add_argument("app", help="module:name of the Scheduler that declared them")
     define.add(verbs)
     forecast.add(verbs)
+    backfill.add(verbs)
     extend.hook("schedules.import")(verbs)
 
 
@@ -174,7 +175,7 @@ def run_trigger(args: Namespace) -> int:
         args, lambda client: client.transport.json("POST", path, body, replayable=False)
     )
     result = {
-        "started": f"submitted job {view['job_id']}",
+        "started": f"submitted {'workflow' if view.get('workflow_id') else 'job'} {view['job_id']}",
         "buffered": f"schedule {args.id}: the run waits until another one has ended",
         "skipped": f"schedule {args.id}: the run is skipped, because another run has not ended",
     }

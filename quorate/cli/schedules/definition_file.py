@@ -13,12 +13,13 @@ from ..config_files import read_document
 from ..options import UsageError
 
 SEVERAL = "schedules"
+DATA = ("payload", "parameters", "each")  # These fields hold the user's own values.
 MOMENTS = ("start_at", "end_at", "anchor", "at")
 # Read-only fields that `schedules list` and `show` print with the definition.
 ANSWERED = frozenset({
     "schedule_id", "job_id", "status", "ended_reason", "explanation", "version", "next_run",
     "next_nominal", "last_run", "last_job_id", "run_count", "skipped_count", "running",
-    "running_jobs", "buffered", "recent", "created_at", "created_by",
+    "running_jobs", "buffered", "recent", "created_at", "created_by", "starts",
 })  # fmt: skip
 
 
@@ -33,6 +34,14 @@ def read_schedules(path: str) -> list[dict[str, Any]]:
         return [_converted(_definition(each)) for each in content]
     except ValueError as error:
         raise UsageError(f"{path}: {error}") from error
+
+
+def read_workflow(path: str) -> dict[str, Any]:
+    """Returns the workflow in a JSON, TOML or YAML file. Raises UsageError."""
+    content = read_document(path, has_yaml=True)
+    if not isinstance(content, dict) or "steps" not in content:
+        raise UsageError(f"{path} holds no workflow: write its `name` and its `steps`")
+    return content
 
 
 def _definition(each: dict[str, Any]) -> dict[str, Any]:
@@ -54,9 +63,7 @@ def _converted(value: Any, name: str = "") -> Any:
 
         return ranges(value)
     if isinstance(value, dict):
-        return {
-            key: part if key == "payload" else _converted(part, key) for key, part in value.items()
-        }
+        return {key: part if key in DATA else _converted(part, key) for key, part in value.items()}
     if isinstance(value, list):
         return [_converted(part, name) for part in value]
     if isinstance(value, str) and name.endswith("_seconds"):

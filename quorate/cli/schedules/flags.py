@@ -10,6 +10,7 @@ from typing import Any
 
 from .. import secret_option
 from ..options import UsageError, json_value, option
+from .definition_file import read_workflow
 
 SCOPE = "schedule"
 OVERLAPS = ("skip", "buffer_one", "buffer_all", "cancel_other", "terminate_other", "allow_all")
@@ -97,11 +98,27 @@ _JOB: tuple[tuple[str, dict[str, Any]], ...] = (
     ("--timeout", {"help": "the time limit of each attempt, e.g. 30 or 5m"}),
     ("--tag", {"action": "append", "help": "a tag for the jobs; may be repeated"}),
 )
+_WORKFLOW: tuple[tuple[str, dict[str, Any]], ...] = (
+    ("--workflow", {"help": "a JSON, TOML or YAML file with the workflow that each run starts"}),
+    ("--template", {"help": "the workflow template that each run starts"}),
+    ("--template-version", {"help": "a version number or tag (the active version)"}),
+    (
+        "--param",
+        {
+            "action": "append",
+            "help": "NAME=VALUE for the template, where VALUE is JSON or text; may be repeated",
+        },
+    ),
+    (
+        "--keep-runs",
+        {"type": int, "help": "for how many dates the status is kept (1000 for workflows)"},
+    ),
+)
 # Options of `schedule_fields` that have the same name as their flag.
 _SAME = (
     *("every", "anchor", "at", "except_", "timezone", "on_holiday", "outside_window", "start_at"),
     *("end_at", "max_executions", "jitter", "overlap", "catchup", "catchup_window"),
-    *("catchup_max_runs", "queue", "max_retries", "timeout", "note"),
+    *("catchup_max_runs", "queue", "max_retries", "timeout", "note", "template", "keep_runs"),
 )
 OVERRIDES = (*_JOB[:-1], next(row for row in _TIMING if row[0] == "--overlap"))  # For `trigger`.
 
@@ -115,6 +132,12 @@ def add_timing(parser: argparse.ArgumentParser) -> None:
 def add_job(parser: argparse.ArgumentParser) -> None:
     """Adds the flags that describe a schedule's job."""
     for flag, more in _JOB:
+        option(parser, flag, scope=SCOPE, **more)
+
+
+def add_workflow(parser: argparse.ArgumentParser) -> None:
+    """Adds the flags that make a schedule start workflows."""
+    for flag, more in _WORKFLOW:
         option(parser, flag, scope=SCOPE, **more)
 
 
@@ -156,6 +179,9 @@ def _given(args: argparse.Namespace) -> list[tuple[str, Callable[[Any], Any], An
         ("payload", partial(_payload, flag("secret") or ()), flag("payload")),
         ("priority", _number_or_name, flag("priority")),
         ("tags", _unchanged, flag("tag")),
+        ("workflow", read_workflow, flag("workflow")),
+        ("template_version", _number_or_name, flag("template_version")),
+        ("parameters", _parameters, flag("param")),
         ("paused", _unchanged, flag("paused") or None),
     ]
 
@@ -167,6 +193,22 @@ def _payload(secrets: Sequence[str], text: str) -> Any:
 
     value = secret_option.with_secrets(json_value(text), secrets)
     return Raw(b"null") if value is None else value
+
+
+def _parameters(pairs: Sequence[str]) -> dict[str, Any]:
+    """Parses NAME=VALUE pairs. A value that is not JSON is a text."""
+    import msgspec
+
+    values: dict[str, Any] = {}
+    for pair in pairs:
+        name, equals, text = pair.partition("=")
+        if not equals or name in values:
+            raise UsageError(f"--param {pair}: write NAME=VALUE, once for each name")
+        try:
+            values[name] = msgspec.json.decode(text)
+        except msgspec.DecodeError:
+            values[name] = text
+    return values
 
 
 def _unchanged(value: Any) -> Any:

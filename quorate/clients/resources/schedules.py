@@ -6,7 +6,8 @@ history and the paused state are kept.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from datetime import date
 from typing import Any, Unpack
 
 import msgspec
@@ -15,10 +16,12 @@ from ...wire.base import Page
 from ...wire.jobs import JobView
 from ...wire.schedules import (
     Backfill,
+    BackfillOrder,
     BackfillProgress,
     Backfills,
     Forecast,
     PauseRequest,
+    RunDates,
     ScheduleChange,
     ScheduleDiff,
     ScheduleEvent,
@@ -27,7 +30,7 @@ from ...wire.schedules import (
     ScheduleView,
     Triggered,
 )
-from ..durations import Duration, to_rfc3339
+from ..durations import Duration, to_date_or_time, to_rfc3339
 from ..pagination import items_of
 from ..requests import Priority, option_fields
 from ..schedule_options import (
@@ -36,6 +39,7 @@ from ..schedule_options import (
     ScheduleChanges,
     ScheduleOptions,
     Trigger,
+    WorkflowScheduleOptions,
     change_fields,
     schedule_fields,
 )
@@ -43,21 +47,27 @@ from ..transport import Consistency
 from .base import Resource
 
 PAGE_SCHEDULES = 200
+# The job options that apply to a whole workflow, with their names in its definition.
+OF_WORKFLOW = {"timeout_seconds": "timeout_seconds", "priority": "priority", "keys": "keys"}
 
 
 class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A schedule that is declared in code. `options` are the keyword arguments of
-    `Schedules.put`."""
+    `Schedules.put`. For a workflow, `steps` returns its steps, which may be declared later."""
 
     id: str
     name: str
     payload: Any = msgspec.UNSET
     options: Mapping[str, Any] = {}
+    steps: Callable[[], list[dict[str, Any]]] | None = None
 
     def body(self) -> dict[str, Any]:
         """Returns the body of the request that stores this schedule."""
-        fields = {"name": self.name, **schedule_fields(self.options)}
-        return with_payload(fields, self.payload)
+        fields = schedule_fields(self.options)
+        if self.steps is None:
+            return with_payload({"name": self.name, **fields}, self.payload)
+        workflow = {new: fields.pop(old) for old, new in OF_WORKFLOW.items() if old in fields}
+        return {**fields, "workflow": {"name": self.name, "steps": self.steps(), **workflow}}
 
 
 def with_payload(fields: dict[str, Any], payload: Any) -> dict[str, Any]:
@@ -72,7 +82,7 @@ class Schedules(Resource[ScheduleView]):
 
     async def create(
         self,
-        name: str,
+        name: str | None = None,
         schedule: str | None = None,
         *,
         every: Duration | None = None,
@@ -81,9 +91,10 @@ class Schedules(Resource[ScheduleView]):
         any_of: Sequence[Trigger] | None = None,
         id: str | None = None,
         payload: Any = msgspec.UNSET,
-        **options: Unpack[ScheduleOptions],
+        **options: Unpack[WorkflowScheduleOptions],
     ) -> ScheduleView:
-        """Creates a schedule for the task `name`. Pass exactly one trigger.
+        """Creates a schedule for the task `name`, or for a `workflow` or a `template`. Pass exactly
+        one trigger.
 
         Args:
             schedule: A cron expression.
@@ -102,7 +113,7 @@ class Schedules(Resource[ScheduleView]):
     async def put(
         self,
         schedule_id: str,
-        name: str,
+        name: str | None = None,
         schedule: str | None = None,
         *,
         every: Duration | None = None,
@@ -110,7 +121,7 @@ class Schedules(Resource[ScheduleView]):
         any_of: Sequence[Trigger] | None = None,
         payload: Any = msgspec.UNSET,
         if_version: int | None = None,
-        **options: Unpack[ScheduleOptions],
+        **options: Unpack[WorkflowScheduleOptions],
     ) -> ScheduleChange:
         """Creates a schedule or replaces its definition, keeping its history and paused state.
 
@@ -174,8 +185,8 @@ class Schedules(Resource[ScheduleView]):
         timeout: Duration | None = None,
         overlap: Overlap | None = None,
     ) -> str | None:
-        """Runs the schedule once now, optionally with other options. Returns the job's id, or None
-        if the `overlap` policy (default allow_all) buffers or skips the run."""
+        """Runs the schedule once now, optionally with other options. Returns the id of the job or
+        the workflow, or None if the `overlap` policy (default allow_all) buffers or skips it."""
         options = {
             "queue": queue, "priority": priority, "max_retries": max_retries, "timeout": timeout,
         }  # fmt: skip
@@ -190,17 +201,36 @@ class Schedules(Resource[ScheduleView]):
     async def backfill(
         self,
         schedule_id: str,
-        start: Moment,
-        end: Moment,
+        start: date | str,
+        end: date | str,
         *,
         overlap: Overlap | None = None,
         per_minute: int | None = None,
         note: str | None = None,
         dry_run: bool = False,
+        max_parallel: int | None = None,
+        order: BackfillOrder | None = None,
+        skip_succeeded: bool = False,
     ) -> Backfill:
-        """Runs the occurrences from `start` (inclusive) to `end`. A dry run only lists them."""
-        body: dict[str, Any] = {"from": to_rfc3339(start), "to": to_rfc3339(end)}
-        more = {"overlap": overlap, "per_minute": per_minute, "note": note}
+        """Runs the schedule's past occurrences from `start` to `end`.
+
+        Args:
+            start: The first date in the schedule's time zone, or a timestamp.
+            end: The last date, which is included, or a timestamp, which is excluded.
+            overlap: An overlap policy to use instead of `max_parallel`.
+            per_minute: The maximum number of starts per minute.
+            dry_run: Only lists the occurrences.
+            max_parallel: The maximum number of runs at a time. The default is 10, except that jobs
+                between two timestamps run one after another.
+            order: "oldest_first" (default) or "newest_first".
+            skip_succeeded: Leaves out the occurrences whose latest run has completed. If that
+                leaves none, the result's `backfill_id` is None.
+        """
+        body: dict[str, Any] = {"from": to_date_or_time(start), "to": to_date_or_time(end)}
+        more = {
+            "overlap": overlap, "per_minute": per_minute, "note": note,
+            "max_parallel": max_parallel, "order": order, "skip_succeeded": skip_succeeded or None,
+        }  # fmt: skip
         body |= {name: value for name, value in more.items() if value is not None}
         if dry_run:
             body["dry_run"] = True
@@ -214,9 +244,46 @@ class Schedules(Resource[ScheduleView]):
         path, params = self._at(schedule_id, "backfills"), {"consistency": consistency}
         return (await self._ask(Backfills, "GET", path, params=params)).items
 
-    async def stop_backfill(self, schedule_id: str, backfill_id: int) -> None:
-        """Stops a backfill from starting further runs."""
-        await self._transport.request("DELETE", self._at(schedule_id, f"backfills/{backfill_id}"))
+    async def backfill_progress(
+        self, schedule_id: str, backfill_id: int, *, consistency: Consistency | None = None
+    ) -> BackfillProgress:
+        """Returns the progress of one backfill."""
+        path = self._at(schedule_id, f"backfills/{backfill_id}")
+        return await self._ask(BackfillProgress, "GET", path, params={"consistency": consistency})
+
+    async def stop_backfill(
+        self, schedule_id: str, backfill_id: int, *, cancel_runs: bool = False
+    ) -> None:
+        """Stops a backfill from starting further runs. `cancel_runs` also cancels those that have
+        started."""
+        path = self._at(schedule_id, f"backfills/{backfill_id}")
+        params = {"cancel_runs": "true" if cancel_runs else None}
+        await self._transport.request("DELETE", path, params=params)
+
+    async def dates(
+        self,
+        schedule_id: str,
+        start: date | str | None = None,
+        end: date | str | None = None,
+        *,
+        status: str | None = None,
+        steps: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        consistency: Consistency | None = None,
+    ) -> RunDates:
+        """Returns a page of the occurrences that have run, newest first, each with its latest run.
+        Both dates are included. `steps` adds the status of each step of a workflow."""
+        params = {
+            "from": None if start is None else to_date_or_time(start),
+            "to": None if end is None else to_date_or_time(end),
+            "status": status,
+            "steps": "true" if steps else None,
+            "limit": limit,
+            "cursor": cursor,
+            "consistency": consistency,
+        }
+        return await self._ask(RunDates, "GET", self._at(schedule_id, "dates"), params=params)
 
     async def next(
         self,

@@ -41,7 +41,7 @@ from ..batching import is_about_trace
 from ..child_jobs import BAD, awaited, claim, is_repeated
 from ..connection import blocking
 from ..connection.retry_conflicts import or_done
-from ..current_job import CURRENT, comes_first, waiting_for_others
+from ..current_job import CURRENT, comes_first, inherited_time, waiting_for_others
 from ..deadlock_detection import unless_endless
 from ..durations import Duration, to_seconds
 from ..large_outputs import LargeOutputs
@@ -106,6 +106,7 @@ class Workflows(Resource[WorkflowView]):
         body = WorkflowRequest(name, graph, key, keys=None if keys is None else dict(keys))
         if priority is not None or comes_first():
             body.priority = FIRST if priority is None else priority  # type: ignore[assignment]
+        body.logical_time = inherited_time()  # type: ignore[assignment]
         if key_ttl is not None:
             body.key_ttl_seconds = to_seconds(key_ttl)
         if timeout is not None:

@@ -316,6 +316,8 @@ async def _environment(
         **variables_of("QUORATE_PAYLOAD", payload),
         **variables_of("QUORATE_CHECKPOINT", checkpoint),
     }
+    if context.logical_time is not None:
+        environment |= context.logical_time.environment()
     if context.traceparent:
         environment["TRACEPARENT"] = context.traceparent
     if (size := sum(map(len, environment.values()))) > INPUT_BYTES_MAX:

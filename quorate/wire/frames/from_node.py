@@ -6,13 +6,15 @@ from typing import get_args
 
 from msgspec import Struct
 
+from ..logical_time import LogicalTime
 from . import Attempt
 
 
 class Assignment(Struct, array_like=True, frozen=True, gc=False):
     """One attempt to run. `timeout_ms` (0 for none) runs on the worker's clock and ends no later
     than the job's `deadline_ms` (epoch ms). `checkpoint` comes from an earlier attempt. `has_steps`
-    is true if the durable function has saved steps or waits."""
+    is true if the durable function has saved steps or waits. `logical` is set for the jobs of a
+    scheduled run."""
 
     job_id: int
     attempt: int
@@ -25,6 +27,7 @@ class Assignment(Struct, array_like=True, frozen=True, gc=False):
     max_retries: int = 0
     checkpoint: bytes = b""
     has_steps: bool = False
+    logical: LogicalTime | None = None
 
 
 class Registered(Struct, array_like=True, tag="registered"):

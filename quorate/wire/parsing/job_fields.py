@@ -186,6 +186,15 @@ class RetryRequest(Struct, forbid_unknown_fields=True, frozen=True, gc=False):
     jitter: bool = True
 
 
+class LogicalTimeRequest(Struct, forbid_unknown_fields=True, frozen=True, gc=False):
+    """The scheduled run that this work belongs to. The SDK passes it on from the running job."""
+
+    nominal_at: Instant
+    interval_start: Instant | None = None
+    timezone: Annotated[str, Meta(max_length=64)] = "UTC"
+    schedule_id: Annotated[str, Meta(max_length=256)] = ""
+
+
 LockNames = Annotated[
     list[Label],
     Meta(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta, Raw, Struct, field
 
 from ..cross_field_rules import (
     Broken,
@@ -33,6 +33,7 @@ WINDOWS_MAX = 32
 BLACKOUTS_MAX = 256
 CALENDARS_MAX = 16
 CATCHUP_RUNS_MAX = 1_000
+KEEP_RUNS_DEFAULT, KEEP_RUNS_MAX = 1_000, 10_000
 NOTE_CHARACTERS_MAX = 1_000
 DAY_SECONDS = 86_400.0
 
@@ -153,7 +154,8 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
     """The fields of a schedule, other than its id."""
 
     RULES = Rules(
-        work(),
+        work("workflow", "template"),
+        not_both("workflow", "template"),
         *SAYS_WHEN,
         needs("note", "paused", "this says why the schedule is paused: give paused, too"),
     )
@@ -201,6 +203,30 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
     ] = "one"
     catchup_window_seconds: Annotated[float, Meta(gt=0, le=10 * YEAR_SECONDS)] = YEAR_SECONDS
     catchup_max_runs: Annotated[int, Meta(ge=1, le=CATCHUP_RUNS_MAX)] = 100
+    workflow: Annotated[
+        dict[str, Raw] | None,
+        Meta(
+            description="The workflow that each run starts, instead of a job: the body of POST "
+            "/v1/workflows, without `key`."
+        ),
+    ] = None
+    template: Annotated[
+        Label | None, Meta(description="The workflow template that each run starts.")
+    ] = None
+    template_version: Annotated[
+        Annotated[int, Meta(ge=1, le=2**31 - 1)] | Label | None,
+        Meta(description="A version number or tag. Default: whichever version is active."),
+    ] = None
+    parameters: Annotated[
+        dict[str, Any] | None, Meta(description="The values of the template's parameters.")
+    ] = None
+    keep_runs: Annotated[
+        Annotated[int, Meta(ge=1, le=KEEP_RUNS_MAX)] | None,
+        Meta(
+            description="For how many occurrences the schedule remembers the status of the run. "
+            "Default: 1,000 for workflows, and as long as the history keeps them for jobs."
+        ),
+    ] = None
     on_success: Annotated[
         CallbackRequest | None, Meta(description="Submitted when a run has completed.")
     ] = None

@@ -49,7 +49,7 @@ async def test_pause_resume_and_trigger(api, node):
     triggered = await api("POST", "/v1/schedules/x/trigger")
     assert (triggered.status, triggered.json) == (
         201,
-        {"job_id": "1", "schedule_id": "x", "outcome": "started"},
+        {"job_id": "1", "schedule_id": "x", "outcome": "started", "workflow_id": None},
     )
     job = await api.get("/v1/jobs/1")
     assert (job["schedule_id"], job["nominal_at"]) == ("x", "2026-11-18T11:06:40.000Z")

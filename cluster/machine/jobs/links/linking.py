@@ -17,11 +17,23 @@ from cluster.machine.base.steps import Steps, at_once, in_steps
 from cluster.machine.effects import Effects, Finished, new_effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcomes import as_data, outcome_json, root_cause
-from cluster.machine.jobs.job_transitions import create_group, extra_of
+from cluster.machine.jobs.job_transitions import (
+    attach_logical_time,
+    create_group,
+    extra_of,
+    logical_time_of,
+)
 from cluster.machine.jobs.keys.predecessors import next_before
 from cluster.machine.jobs.keys.unique import find_request
 from cluster.machine.jobs.links.priority_inheritance import HURRIED_MAX, hurry
-from cluster.machine.jobs.links.requests import Callback, LinkedGroup, Needs, SubmitLinked
+from cluster.machine.jobs.links.requests import (
+    Callback,
+    DatedGroup,
+    LinkedGroup,
+    Needs,
+    SubmitDated,
+    SubmitLinked,
+)
 from cluster.machine.jobs.links.tables import (
     CALLBACKS,
     DEPENDENTS,
@@ -36,6 +48,7 @@ from cluster.machine.results import Rejected, Result, Submitted
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 from cluster.machine.time.wheel import DUE, EXPIRE
+from quorate.wire.logical_time import LogicalTime
 
 
 class Followed(Protocol):
@@ -53,8 +66,11 @@ SKIP = lifecycle.transitions("skip")
 HEAR_AT_ONCE.add(DEPENDENTS)  # dependents of a cancelled job are skipped at once
 
 
+@reduces(SubmitDated)
 @reduces(SubmitLinked)
-def submit_linked(state: State, command: SubmitLinked, effects: Effects) -> Steps[Result]:
+def submit_linked(
+    state: State, command: SubmitLinked | SubmitDated, effects: Effects
+) -> Steps[Result]:
     key, fingerprint, ttl_ms = command.request_key, command.fingerprint, command.request_ttl_ms
     plain = SubmitJobs([*command.groups], key, fingerprint, ttl_ms)
     if key and find_request(state, plain) is not None:
@@ -102,6 +118,8 @@ def _is_unknown(state: State, group: LinkedGroup) -> bool:
 
 def _link(state: State, group: LinkedGroup, ids: range, effects: Effects) -> None:
     first, count = ids[0], len(ids)
+    if isinstance(group, DatedGroup) and group.logical is not None:
+        attach_logical_time(state, ids, group.logical)
     if group.on_success or group.on_failure:
         row = Callbacks(first, count, count, group.on_success, group.on_failure)
         state.tables.callbacks.put(row)
@@ -215,13 +233,21 @@ def _skip(state: State, row: Dependents, reason: str, effects: Effects) -> None:
         state.finish(job, after, finished, effects)
 
 
-def create_later(state: State, group: JobGroup, needs: Needs | None, effects: Effects) -> range:
-    """Create follow-up jobs with their locks, keys and notes."""
-    if needs is None:
-        return create_group(state, group, effects)
-    if needs.locks:
+def create_later(
+    state: State,
+    group: JobGroup,
+    needs: Needs | None,
+    effects: Effects,
+    logical: LogicalTime | None = None,
+) -> range:
+    """Create follow-up jobs with their locks, keys, notes and logical time."""
+    if needs is not None and needs.locks:
         group = replace(group, run_at_ms=lifecycle.FOR_JOBS_MS)
     ids = create_group(state, group, effects)
+    if logical is not None:
+        attach_logical_time(state, ids, logical)
+    if needs is None:
+        return ids
     for job_id in ids:
         _give_needs(state, job_id, needs)
     if needs.locks:
@@ -256,7 +282,14 @@ def follow(state: State, told: Followed, finished: Finished, effects: Effects) -
     callback = told.on_success if has_completed else told.on_failure
     if callback is None:
         return
-    (job_id,) = create_callbacks(state, callback, [outcome_json(finished)], effects)
+    start_callback(state, callback, outcome_json(finished), effects, logical_time_of(finished.job))
+
+
+def start_callback(
+    state: State, callback: Callback, outcome: bytes, effects: Effects, logical: LogicalTime | None
+) -> None:
+    """Create one callback job, with its own callbacks."""
+    (job_id,) = create_callbacks(state, callback, [outcome], effects, logical)
     state.tables.undo_log.follow(job_id)
     if callback.on_success or callback.on_failure:
         follows = Callbacks(job_id, 1, 1, callback.on_success, callback.on_failure)
@@ -264,10 +297,15 @@ def follow(state: State, told: Followed, finished: Finished, effects: Effects) -
 
 
 def create_callbacks(
-    state: State, callback: Callback, outcomes: Iterable[bytes], effects: Effects
+    state: State,
+    callback: Callback,
+    outcomes: Iterable[bytes],
+    effects: Effects,
+    logical: LogicalTime | None = None,
 ) -> range:
     """Create one callback job per outcome, with the outcome in its payload."""
-    return create_later(state, _group_of(state, callback, outcomes), callback.needs, effects)
+    group = _group_of(state, callback, outcomes)
+    return create_later(state, group, callback.needs, effects, logical)
 
 
 def _group_of(state: State, callback: Callback, outcomes: Iterable[bytes]) -> JobGroup:

@@ -11,6 +11,7 @@ from cluster.machine.jobs.notes import NoteText
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.model import JobSpec
 from cluster.plan import Count, Ms
+from quorate.wire.logical_time import LogicalTime
 from quorate.wire.parsing import size_limits as limits
 
 LOCKS_MAX = limits.LOCKS_MAX  # the total of lock places that one job may take
@@ -67,6 +68,22 @@ class SubmitLinked(Struct, array_like=True, frozen=True, gc=False, tag=75):
     the leader did not supply its status."""
 
     groups: list[LinkedGroup]
+    request_key: str = ""
+    fingerprint: int = 0
+    request_ttl_ms: Ms = 0
+
+
+class DatedGroup(LinkedGroup, array_like=True, frozen=True, gc=False):
+    """A group of jobs that belong to a scheduled run. Only `SubmitDated` may carry it, because the
+    decoders of other commands would drop its logical time."""
+
+    logical: LogicalTime | None = None
+
+
+class SubmitDated(Struct, array_like=True, frozen=True, gc=False, tag=266):
+    """A `SubmitLinked` whose groups may have a logical time."""
+
+    groups: list[DatedGroup]
     request_key: str = ""
     fingerprint: int = 0
     request_ttl_ms: Ms = 0

@@ -26,6 +26,7 @@ from cluster.machine.jobs.storage.slices import (
     rows_like,
 )
 from cluster.timerwheel import Timer
+from quorate.wire.logical_time import LogicalTime
 
 BLOCK_JOBS_MIN = 8  # for fewer jobs, rows are no more expensive
 BLOCK_JOBS_MAX = 1_000
@@ -299,3 +300,4 @@ class BlockEntry(Struct, array_like=True, gc=False):
     run_at_ms: int
     expires_at_ms: int = 0
     deadline_ms: int = 0
+    logical: LogicalTime | None = None

@@ -15,12 +15,13 @@ from msgspec.structs import asdict, replace
 
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
 from cluster.machine.model import Attempt
+from quorate.wire.logical_time import LogicalTime
 
 Column = int | list[int]
 
 
-class ExtraRow(Struct, array_like=True, gc=False):
-    """A `JobExtra` in a snapshot. For the timers it stores only whether they exist."""
+class ShortExtraRow(Struct, array_like=True, gc=False):
+    """An `ExtraRow` without a logical time. Pages of the undo log keep their size with it."""
 
     unique_key: str
     unique_ttl_ms: int
@@ -32,6 +33,12 @@ class ExtraRow(Struct, array_like=True, gc=False):
     expire_timer: bool
     deadline_timer: bool
     stop_by_ms: int = 0
+
+
+class ExtraRow(ShortExtraRow, array_like=True, gc=False):
+    """A `JobExtra` in a snapshot. For the timers it stores only whether they exist."""
+
+    logical: LogicalTime | None = None
 
 
 class JobColumns(Struct, array_like=True, gc=False):
@@ -110,12 +117,13 @@ def _column(values: list[int]) -> Column:
     return first if values.count(first) == len(values) else values
 
 
-def _extra_row(extra: JobExtra) -> ExtraRow:
-    return ExtraRow(
+def _extra_row(extra: JobExtra) -> Any:
+    fields = (
         extra.unique_key, extra.unique_ttl_ms, extra.schedule_id, extra.nominal_ms,
         extra.expires_at_ms, extra.deadline_ms, extra.attempts,
         extra.expire_timer is not None, extra.deadline_timer is not None, extra.stop_by_ms,
     )  # fmt: skip
+    return ShortExtraRow(*fields) if extra.logical is None else ExtraRow(*fields, extra.logical)
 
 
 # -- reading -------------------------------------------------------------------------------------
@@ -154,6 +162,7 @@ def job_extra(row: ExtraRow) -> JobExtra:
     return JobExtra(
         row.unique_key, row.unique_ttl_ms, row.schedule_id, row.nominal_ms,
         row.expires_at_ms, row.deadline_ms, row.attempts, stop_by_ms=row.stop_by_ms,
+        logical=getattr(row, "logical", None),
     )  # fmt: skip
 
 

@@ -14,6 +14,7 @@ from msgspec import Struct, field
 
 from cluster.machine.model import Attempt, JobSpec
 from cluster.timerwheel import Timer
+from quorate.wire.logical_time import LogicalTime
 
 
 class QueueRow(Struct, gc=False):
@@ -63,6 +64,7 @@ class JobExtra(Struct, gc=False):
     deadline_timer: Timer | None = None
     stop_by_ms: int = 0  # it was asked to stop, and is ended at this time even without a report
     stop_timer: Timer | None = None
+    logical: LogicalTime | None = None  # of the scheduled run that the job belongs to
 
 
 class Job(Struct, gc=False):

@@ -58,7 +58,7 @@ def block_entry(block: Block, spec: int) -> BlockEntry:
     extra = block.extra if block.extra is not None else NO_EXTRA
     return BlockEntry(
         block.id, spec, blob, _ends_entry(ends), bytes(block.gone or b""), block.state,
-        block.created_ms, block.run_at_ms, extra.expires_at_ms, extra.deadline_ms,
+        block.created_ms, block.run_at_ms, extra.expires_at_ms, extra.deadline_ms, extra.logical,
     )  # fmt: skip
 
 
@@ -104,10 +104,11 @@ def block_of(entry: BlockEntry, kind: SpecRow, next_id: int) -> Block:
 
 
 def bound(block: Block, entry: BlockEntry, timers: Timers) -> None:
-    """Restore the expiry and deadline timers of a block's jobs."""
-    if not entry.expires_at_ms and not entry.deadline_ms:
+    """Restore the expiry and deadline timers of a block's jobs, and their logical time."""
+    if not entry.expires_at_ms and not entry.deadline_ms and entry.logical is None:
         return
-    extra = block.extra = JobExtra()
+    extra = block.extra = JobExtra(logical=entry.logical)
+    extra.nominal_ms = entry.logical.nominal_ms if entry.logical is not None else 0
     extra.expires_at_ms, extra.deadline_ms = entry.expires_at_ms, entry.deadline_ms
     if entry.expires_at_ms:
         extra.expire_timer = timers.add_for_entry(entry.expires_at_ms, EXPIRE, block)

@@ -1,0 +1,252 @@
+"""Builds the workflow that a schedule starts, from a definition or from a workflow template.
+
+The steps are validated and stored with the schedule, so that the state machine can start a run by
+itself. When a template or a task's declaration changes, `inherited_options` builds them again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from cluster.actors.payloads.data_keys import tenant_of
+from cluster.actors.services import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.principals import WHO
+from cluster.api.access.tenants import own, shown
+from cluster.api.errors import ProblemError
+from cluster.api.http.codec import encode_json, escape
+from cluster.api.jobs.defaults import FOLLOW_UPS, OPTIONS, find_declaration, with_defaults
+from cluster.api.jobs.intake import check_payload, ms, spec_of
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.templates import content as template_content
+from cluster.api.templates.finding import find, version_of
+from cluster.api.workflows.intake import plans_of
+from cluster.api.workflows.resource import require_supported_features
+from cluster.machine.jobs.creator_tags import split_tags
+from cluster.machine.model import JobSpec
+from cluster.machine.schedules.commands import ScheduledWorkflow
+from cluster.machine.views import ScheduleView
+from cluster.machine.workers.pools import have_served
+from cluster.machine.workflows.commands import StepPlan
+from quorate.wire.logical_time import NAMES, PLACEHOLDER, SAMPLE_TIME, placeholder
+from quorate.wire.parsing.job_fields import CallbackRequest, RetryRequest
+from quorate.wire.parsing.secret_references import respelled
+from quorate.wire.schedules import ScheduleRequest
+from quorate.wire.template_parameters import Parameter, Unfit
+from quorate.wire.templates import TemplateContent, kind_of
+from quorate.wire.workflows import WorkflowRequest
+
+# The options of a job that mean nothing for a whole workflow, and the values that the schedule's
+# answer shows for them. A definition that was read from the API can thus be sent back.
+STEP_OPTIONS = tuple(name for name in OPTIONS if name not in ("tags", *FOLLOW_UPS))
+NO_SPEC = JobSpec("")
+SHOWN_OPTIONS: dict[str, Any] = {
+    "priority": NO_SPEC.priority,
+    "max_retries": NO_SPEC.max_retries,
+    "retry": RetryRequest(),
+    "timeout_seconds": NO_SPEC.timeout_ms / 1000,
+}
+LEFT_OUT = {name: getattr(CallbackRequest(), name) for name in STEP_OPTIONS}
+
+
+class Built(NamedTuple):
+    """The parts of the command that stores a schedule of workflows."""
+
+    spec: JobSpec
+    payload: bytes
+    workflow: ScheduledWorkflow
+
+
+def with_template_named(services: Services, request: ScheduleRequest) -> ScheduleRequest:
+    """Reads `name` as `template` if it names a workflow template and no known task. Such a schedule
+    would otherwise create jobs that no worker ever runs."""
+    name = request.name
+    if name is UNSET or request.command is not None:
+        return request
+    try:
+        row = find(services, name)
+        content = template_content.content_in(services, row, version_of(row, None))
+    except ProblemError:
+        return request
+    is_task = find_declaration(services, WHO.get().tenant, name) is not None or have_served(
+        services.raft.state, own(request.queue or "default"), name
+    )
+    if is_task or kind_of(content) != "workflow":
+        return request
+    if request.payload is not UNSET and bytes(request.payload).strip() != b"null":
+        raise refuse(
+            "/payload", f"{name} is a workflow template, which has no payload: give `parameters`"
+        )
+    return replace(request, name=UNSET, payload=UNSET, template=name)
+
+
+async def build(services: Services, request: ScheduleRequest, stored: ScheduleView | None) -> Built:
+    """Builds the workflow of a schedule. A changed schedule keeps its creator, and so do its steps.
+    Raises ProblemError."""
+    who = WHO.get()
+    token = WHO.set(who if stored is None else who._replace(label=split_tags(stored.spec)[1] or ""))
+    try:
+        return await _build(services, request, stored)
+    finally:
+        WHO.reset(token)
+
+
+async def _build(
+    services: Services, request: ScheduleRequest, stored: ScheduleView | None
+) -> Built:
+    is_inline = request.template is None
+    payload = encode_json(request.workflow if is_inline else request.parameters or {})
+    if is_inline and stored is not None:
+        payload = respelled(payload, stored.payload)
+    pointer = "/workflow" if is_inline else "/template"
+    try:
+        check_payload(payload, services.settings, "store the workflow as a template")
+    except ProblemError as problem:
+        problem.pointer = "/workflow" if is_inline else "/parameters"
+        raise
+    made = msgspec.Raw(payload) if is_inline else await _filled_template(services, request)
+    try:
+        workflow = await template_content.read_request(services, "workflow", made)
+        steps = await _steps_of(services, workflow)
+    except ProblemError as problem:
+        if not is_inline:
+            place = f" at {problem.pointer}" if problem.pointer else ""
+            detail = f"the workflow of template {request.template}{place}: {problem.detail}"
+            raise ProblemError(problem.code, detail, pointer=pointer) from None
+        raise problem.under(pointer) from None
+    queue = next((step for step in steps if step.has_job), steps[0]).spec.queue
+    _refuse_job_options(request, workflow.name, queue)
+    tags = spec_of(CallbackRequest(name="workflow", tags=request.tags), services.settings).tags
+    timeout_ms = ms(workflow.timeout_seconds or 0)
+    digest = hashlib.blake2b(msgspec.msgpack.encode((steps, timeout_ms)), digest_size=6).digest()
+    version = "" if request.template_version is None else str(request.template_version)
+    scheduled = ScheduledWorkflow(
+        steps, timeout_ms, int.from_bytes(digest), request.template or "", version
+    )
+    return Built(JobSpec(workflow.name, queue, tags=tags), payload, scheduled)
+
+
+async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[StepPlan, ...]:
+    for name in ("key", "traceparent", "logical_time"):
+        if getattr(workflow, name) is not None:
+            raise refuse(f"/{name}", f"all runs would share this `{name}`: leave it out")
+    slices = Slices(services.clock)
+    steps = await slices.run(
+        plans_of(workflow, services.settings, partial(with_defaults, services))
+    )
+    require_supported_features(services, workflow, steps)
+    for step in steps:
+        _check_placeholders(step)
+        await slices.step()
+    queues = {step.spec.queue for step in steps}
+    if len({*map(tenant_of, queues)}) > 1 and any(map(services.data_keys.sealing, queues)):
+        raise refuse(
+            "/steps",
+            "some steps are in the queues of an encrypted tenant, and a schedule's definition is "
+            "encrypted with one key: keep all steps in that tenant's queues",
+        )
+    return steps
+
+
+def _check_placeholders(step: StepPlan) -> None:
+    """Refuses a placeholder that would reach a job, an event or a lock without its value."""
+    for text in (*step.texts, step.items):
+        require_known_placeholders(text, "/steps", f"step {step.id}: ")
+    names = (*step.spec.tags, step.spec.queue, step.wait.event if step.wait else "")
+    if found := PLACEHOLDER.search(msgspec.msgpack.encode((names, step.needs))):
+        raise refuse(
+            "/steps",
+            f"step {step.id}: {found[0].decode()} is only filled in inside payloads and commands, "
+            "not in the names of events, queues, tags, keys or locks",
+        )
+
+
+def require_known_placeholders(payload: bytes, pointer: str, place: str = "") -> None:
+    for found in PLACEHOLDER.finditer(payload):
+        if found[1].decode() not in NAMES:
+            known = ", ".join(map(placeholder, NAMES))
+            detail = f"{place}there is no placeholder {found[0].decode():.80}: use one of {known}"
+            raise refuse(pointer, detail)
+
+
+def _refuse_job_options(request: ScheduleRequest, name: str, queue: str) -> None:
+    if request.name not in (UNSET, name):
+        raise refuse("/name", f"this schedule starts the workflow {name}: leave `name` out")
+    for option in _job_options(request, {**SHOWN_OPTIONS, "queue": shown(queue)}):
+        advice = "set it on the workflow's steps"
+        if option == "total_timeout_seconds":
+            advice = "set `timeout_seconds` in the workflow"
+        raise refuse(
+            f"/{option}", f"this schedule starts a workflow, which has no `{option}`: {advice}"
+        )
+
+
+def _job_options(request: ScheduleRequest, usual: dict[str, Any]) -> Iterator[str]:
+    if request.command is not None:
+        yield "command"
+    if request.payload is not UNSET and bytes(request.payload).strip() != b"null":
+        yield "payload"
+    for name in STEP_OPTIONS:
+        if getattr(request, name) not in (UNSET, None, usual.get(name)):
+            yield name
+
+
+def without_job_options(request: ScheduleRequest) -> ScheduleRequest:
+    """Removes from a stored definition what only describes its workflow, such as the name."""
+    return replace(request, name=UNSET, payload=UNSET, **LEFT_OUT)
+
+
+# -- templates -------------------------------------------------------------------------------------
+
+
+async def _filled_template(services: Services, request: ScheduleRequest) -> Any:
+    assert request.template is not None
+    name, wanted = request.template, request.template_version
+    try:
+        row = find(services, name)
+        version = version_of(row, wanted)
+    except ProblemError as problem:
+        pointer = "/template_version" if problem.pointer else "/template"
+        code = "validation" if problem.code == "unknown_template" else problem.code
+        raise ProblemError(code, f"template {name}: {problem.detail}", pointer=pointer) from None
+    if wanted is None and not row.active:
+        detail = f"template {name} has drafts only: activate one, or give `template_version`"
+        raise refuse("/template", detail)
+    content = template_content.content_in(services, row, version)
+    if (kind := kind_of(content)) != "workflow":
+        raise refuse(
+            "/template",
+            f"{name} is the template of a {kind}, and a schedule can only start a workflow "
+            "template: give the task's `name` and `payload` instead",
+        )
+    values = {each: placeholder(each) for each in NAMES if each in content.parameters}
+    values |= request.parameters or {}
+    try:
+        content = _accepting_placeholders(content, values)
+        return await template_content.off_loop(
+            len(version.content) + len(encode_json(values)), template_content.filled_request,
+            content, values, template_content.tag_of(name, version.number), services.settings,
+        )  # fmt: skip
+    except Unfit as error:
+        detail = f"parameter {error.name:.64} of template {name}@{version.number}: {error}"
+        raise refuse(f"/parameters/{escape(error.name)}", detail) from None
+
+
+def _accepting_placeholders(content: TemplateContent, values: dict[str, Any]) -> TemplateContent:
+    """Validates the values that have placeholders with a sample time, and returns the template
+    with those parameters unchecked. Raises Unfit."""
+    parameters = dict(content.parameters)
+    for name in [each for each in values if each in parameters]:
+        text = encode_json(values[name])
+        if (sample := SAMPLE_TIME.filled(text)) != text:
+            if refusal := parameters[name].refusal(msgspec.json.decode(sample)):
+                raise Unfit(name, f"{refusal}, but a run would get {sample.decode():.80}")
+            parameters[name] = Parameter("any")
+    return replace(content, parameters=parameters)

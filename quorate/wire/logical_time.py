@@ -1,0 +1,116 @@
+"""The logical time of a scheduled run: the occurrence that it is for, and its data interval.
+
+The run's jobs carry it, and pass it on to the jobs that they start. A task reads it from its
+`Context`. Other programs get the same values as environment variables, or in place of placeholders
+such as `{{ quorate.run_date }}` in their payload.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from datetime import UTC, date, datetime, timedelta, timezone
+from functools import lru_cache
+from typing import NamedTuple
+
+from msgspec import Struct
+
+NAMES = ("run_date", "nominal_at", "interval_start", "interval_end", "interval_start_date")
+PLACEHOLDER = re.compile(rb"\{\{ *quorate\.(\w+) *\}\}")
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class DataInterval(NamedTuple):
+    """The period that a run covers: from the previous occurrence of its schedule (inclusive) to its
+    own (exclusive). Both times have the UTC offset that was valid then, so `end - start` is the
+    real duration, such as 23 hours on the day when the clocks go forward."""
+
+    start: datetime
+    end: datetime
+
+
+class LogicalTime(Struct, array_like=True, frozen=True, gc=False):
+    """The occurrence that a job works for. Times are epoch milliseconds. `start_ms` is the previous
+    occurrence, or 0 if the run was queued by a release that did not record it."""
+
+    nominal_ms: int
+    start_ms: int = 0
+    timezone: str = "UTC"
+    schedule_id: str = ""
+
+    @property
+    def nominal_at(self) -> datetime:
+        return local_time(self.nominal_ms, self.timezone)
+
+    @property
+    def run_date(self) -> date:
+        return self.nominal_at.date()
+
+    @property
+    def data_interval(self) -> DataInterval | None:
+        if not self.start_ms:
+            return None
+        return DataInterval(local_time(self.start_ms, self.timezone), self.nominal_at)
+
+    def texts(self) -> dict[str, str]:
+        """Returns the values of `NAMES` in ISO 8601 format."""
+        return {**_texts(self.nominal_ms, self.start_ms, self.timezone)}
+
+    def request(self) -> dict[str, str]:
+        """Returns the field `logical_time` of a request that passes this time on to other work."""
+        texts = self.texts()
+        times = {name: texts[name] for name in ("nominal_at", "interval_start") if name in texts}
+        return times | {"timezone": self.timezone, "schedule_id": self.schedule_id}
+
+    @classmethod
+    def read(cls, fields: Mapping[str, str]) -> LogicalTime:
+        """The inverse of `request`."""
+        nominal_ms, start_ms = (
+            round(datetime.fromisoformat(fields[name]).timestamp() * 1000) if name in fields else 0
+            for name in ("nominal_at", "interval_start")
+        )
+        return cls(nominal_ms, start_ms, fields["timezone"], fields["schedule_id"])
+
+    def environment(self) -> dict[str, str]:
+        """Returns the environment variables for a command or a container."""
+        values = {**self.texts(), "schedule_id": self.schedule_id}
+        return {f"QUORATE_{name.upper()}": value for name, value in values.items()}
+
+    def filled(self, payload: bytes) -> bytes:
+        """Returns a JSON payload with values in place of its placeholders. Two opening braces can
+        only occur inside a JSON string, and no value needs escaping."""
+        if b"{{" not in payload:
+            return payload
+        texts = _texts(self.nominal_ms, self.start_ms, self.timezone)
+        return PLACEHOLDER.sub(
+            lambda found: texts.get(found[1].decode(), "").encode() or found[0], payload
+        )
+
+
+SAMPLE_TIME = LogicalTime(1_893_542_400_000, 1_893_456_000_000)  # for validating placeholders
+
+
+def local_time(instant_ms: int, zone_name: str) -> datetime:
+    """Returns the time with the fixed UTC offset that the zone has at that instant. Python would
+    subtract two times of one `ZoneInfo` by their wall clocks, which is wrong across clock changes.
+    """
+    from .parsing.cron.zones import zone
+
+    offset = timedelta(seconds=zone(zone_name).offset_s(instant_ms // 1000))
+    return (EPOCH + timedelta(milliseconds=instant_ms)).astimezone(timezone(offset))
+
+
+@lru_cache(maxsize=256)
+def _texts(nominal_ms: int, start_ms: int, zone_name: str) -> dict[str, str]:
+    end = local_time(nominal_ms, zone_name)
+    texts = {"run_date": end.date().isoformat(), "nominal_at": end.isoformat()}
+    if start_ms:
+        start = local_time(start_ms, zone_name)
+        texts["interval_start"], texts["interval_end"] = start.isoformat(), end.isoformat()
+        texts["interval_start_date"] = start.date().isoformat()
+    return texts
+
+
+def placeholder(name: str) -> str:
+    """Returns the placeholder for one of `NAMES`."""
+    return f"{{{{ quorate.{name} }}}}"
