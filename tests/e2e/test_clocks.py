@@ -69,8 +69,8 @@ async def test_a_leader_whose_clock_jumps_is_not_followed(
     shift(leader, jump_ms)
     answer = await clock_is(cluster, leader, standing="refused")
     assert abs(answer["off_seconds"] - jump_ms / 1000) < 5
-    assert "refused" in (await cluster.get("/v1/cluster", leader))["warnings"][0]
-    assert "refused" in (await cluster.get("/readyz?verbose", leader))["warnings"][0]
+    assert "is being ignored" in (await cluster.get("/v1/cluster", leader))["warnings"][0]
+    assert "is being ignored" in (await cluster.get("/readyz?verbose", leader))["warnings"][0]
     assert await metric(cluster, leader, "clock_refused") == 1
     assert abs(await metric(cluster, leader, "clock_jump_seconds") - jump_ms / 1000) < 5
 

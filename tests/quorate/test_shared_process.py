@@ -133,7 +133,7 @@ async def test_a_worker_whose_signals_a_task_has_changed_can_be_stopped(
     await fake.dispatch()
     await finished(fake, last)
     process.terminate()
-    assert "leaving" in await ended(process)
+    assert "shutting down" in await ended(process)
     assert process.returncode == 0
 
 
