@@ -117,6 +117,7 @@ class ThreadWait:
         self._is_stopped = False
         self._is_alone = False  # The thread has stopped waiting.
         self.frame: FrameType | None = None  # The top of the thread's stack while it waits.
+        self.handled: BaseException | None = None  # The exception that the thread handles then.
 
     # -- in the thread ---------------------------------------------------------------------------
 
@@ -127,7 +128,7 @@ class ThreadWait:
         from .thread_call import ThreadStopped
 
         try:
-            self.frame = sys._getframe()
+            self.frame, self.handled = sys._getframe(), sys.exception()
             self._loop.call_soon_threadsafe(self._begin, context=copy_context())
             while (order := self._next()) is not None:
                 order()
@@ -139,7 +140,7 @@ class ThreadWait:
                 raise ThreadStopped from None
             raise
         finally:
-            self.frame = None
+            self.frame = self.handled = None
         if self._ended is None:
             raise ThreadStopped
         value, raised = self._ended

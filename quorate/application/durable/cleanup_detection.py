@@ -3,44 +3,64 @@
 Cancelling a job normally ends it at once. Only a function that has clean-up steps needs to go on,
 and to be woken if it has left its worker. So the worker tells the cluster about such a function
 before it starts the first call that the clean-up may have to undo.
+
+Where the source leaves it open, code counts as clean-up. A wrong "yes" costs one replay when the
+job is cancelled, whereas a wrong "no" skips a compensation.
 """
 
 from __future__ import annotations
 
 import ast
+import builtins
 import dis
 import inspect
 import os
 import textwrap
-from collections.abc import Iterable, Iterator
-from functools import lru_cache
+from collections import ChainMap
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from .idle_detection import PACKAGE
+from .idle_detection import LIBRARIES, PACKAGE
 
 CANCELLATIONS = frozenset({"BaseException", "CancelledError", "ThreadStopped"})
-CALLS = frozenset({"run", "call", "sleep", "event", "ask"})
 CONTEXTS = frozenset({"ctx", "context"})
+HARMLESS_METHODS = frozenset({"close", "log", "progress", "append", "set", "cancel"})
 ENTERS = ("__aenter__", "__enter__")
 EXITS = ("__aexit__", "__exit__")
 STDLIB = ("asyncio", "concurrent", "contextlib.py", "runpy.py", "threading.py")
 NOT_USERS = (PACKAGE + os.sep, *(str(Path(ast.__file__).with_name(name)) for name in STDLIB))
+CODES_MAX = 10_000
+UNKNOWN = object()  # The value of an expression that cannot be looked up without running it.
+
+Names = Mapping[str, Any]
+
+
+@dataclass
+class Manager:
+    """One item of a `with` statement. Its exit is inspected when a call is first made inside."""
+
+    lines: range
+    expression: ast.expr
+    has_clean_up: bool | None = None
 
 
 class CleanUp(NamedTuple):
-    """`exists`: the code has clean-up that may make durable calls. `lines`: where, if known."""
+    """What the source of one function shows."""
 
-    exists: bool = False
-    lines: tuple[range, ...] = ()
+    exists: bool = False  # The code has clean-up that may make durable calls.
+    lines: tuple[range, ...] = ()  # where, if known
+    # Handlers of other errors that raise again. They are clean-up only while they run.
+    compensations: tuple[range, ...] = ()
+    managers: tuple[Manager, ...] = ()
 
 
 NONE = CleanUp()
-CODES_MAX = 10_000
-# Code that `on_stack` can skip, by its id, because hashing a code object visits all its constants.
-# The values keep the ids from being reused.
-_irrelevant: dict[int, CodeType] = {}
+# The results of `of_code`, by the id of the code, because hashing a code object visits all its
+# constants. The values keep the ids from being reused.
+_known: dict[int, tuple[CodeType, CleanUp]] = {}
 
 
 def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bool, bool]:
@@ -48,72 +68,185 @@ def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bo
     running that code now."""
     exists = is_running = False
     while frame is not None:
-        if id(frame.f_code) not in _irrelevant:
-            code = frame.f_code
-            found = of_code(code)
-            if found.exists:
-                exists, line = True, frame.f_lineno
-                is_running = is_running or any(line in lines for lines in found.lines)
-            if code.co_name in EXITS:
-                is_running = True
-            elif not found.exists and len(_irrelevant) < CODES_MAX:
-                _irrelevant[id(code)] = code
+        known = _known.get(id(frame.f_code))
+        if known is None or known[1] is not NONE:
+            has, runs = of_frame(frame)
+            exists, is_running = exists or has, is_running or runs
         if frame is last:
             break
         frame = frame.f_back
     return exists, is_running
 
 
-@lru_cache(maxsize=CODES_MAX)
-def of_code(code: CodeType) -> CleanUp:
+def of_frame(frame: FrameType) -> tuple[bool, bool]:
+    """Like `on_stack`, for one frame, which may be suspended."""
+    found, line = of_code(frame.f_code, frame.f_globals), frame.f_lineno
+    if any(line in lines for lines in (*found.lines, *found.compensations)):
+        return True, True
+    if found is not NONE and frame.f_code.co_name in EXITS:
+        return found.exists, True
+    around = (manager for manager in found.managers if line in manager.lines)
+    return found.exists or any(_exit_has_clean_up(manager, frame) for manager in around), False
+
+
+def of_code(code: CodeType, names: Names | None = None) -> CleanUp:
+    """`names` are the globals of the code."""
+    if (known := _known.get(id(code))) is None:
+        if len(_known) >= CODES_MAX:
+            _known.clear()
+        known = _known[id(code)] = code, _inspect(code, names or {})
+    return known[1]
+
+
+def _inspect(code: CodeType, names: Names) -> CleanUp:
     if code.co_filename.startswith(NOT_USERS):
-        return NONE
+        # An exit stack runs the user's callbacks, and a `contextmanager` the user's generator.
+        runs_users_code = code.co_name in EXITS and code.co_filename.endswith("contextlib.py")
+        return CleanUp() if runs_users_code else NONE
     if code.co_name in ENTERS or {"AsyncExitStack", "ExitStack"} & {*code.co_names}:
         return CleanUp(exists=True)
+    nothing = CleanUp() if code.co_name in EXITS else NONE  # Only NONE is skipped on a stack.
     if not code.co_exceptiontable or code.co_name == "<module>":
-        return NONE
+        return nothing
+    if (source := _parse(code)) is None:  # Without the source, every handler may be clean-up.
+        return CleanUp(any(each.opname == "PUSH_EXC_INFO" for each in dis.get_instructions(code)))
+    scope = _scope(code, names)
+    lines, compensations, managers = list[range](), list[range](), list[Manager]()
+    for node in _own_nodes(source):
+        if isinstance(node, ast.With | ast.AsyncWith):
+            managers += (Manager(_lines(node.body), item.context_expr) for item in node.items)
+        elif isinstance(node, ast.Try | ast.TryStar):
+            if _may_call(node.finalbody, code, scope):
+                lines.append(_lines(node.finalbody))
+        elif isinstance(node, ast.ExceptHandler) and _may_call(node.body, code, scope):
+            if _may_catch_cancellation(node.type, scope):
+                lines.append(_lines(node.body))
+            elif isinstance(node.body[-1], ast.Raise):
+                compensations.append(_lines(node.body))
+    if not (lines or compensations or managers):
+        return nothing
+    return CleanUp(bool(lines), tuple(lines), tuple(compensations), tuple(managers))
+
+
+def _parse(code: CodeType) -> ast.stmt | None:
+    """Returns the definition of a function, with the line numbers of its file."""
     try:
         source, first = inspect.getsourcelines(code)
         tree = ast.parse(textwrap.dedent("".join(source)))
-    except (OSError, SyntaxError):  # Without the source, every handler may be clean-up.
-        return CleanUp(any(each.opname == "PUSH_EXC_INFO" for each in dis.get_instructions(code)))
-    is_async = bool(code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR))
-    lines = tuple(
-        range(first + block[0].lineno - 1, first + (block[-1].end_lineno or 0))
-        for block in _blocks(tree.body[0])
-        if _may_call(block, is_async=is_async)
-    )
-    return CleanUp(bool(lines), lines)
+    except (OSError, SyntaxError):
+        return None
+    return ast.increment_lineno(tree, first - 1).body[0]
 
 
-def _blocks(parent: ast.AST) -> Iterator[list[ast.stmt]]:
-    """Yields the blocks of this function that run on a cancellation, without nested functions."""
+def _scope(code: CodeType, names: Names) -> Names:
+    """The names that the code sees. Its variables hide globals, and their values are unknown."""
+    variables = dict.fromkeys((*code.co_varnames, *code.co_cellvars, *code.co_freevars), UNKNOWN)
+    return ChainMap(variables, names, vars(builtins))  # type: ignore[arg-type]
+
+
+def _own_nodes(parent: ast.AST) -> Iterator[ast.AST]:
+    """Yields the nodes of this function, without those of nested functions."""
     for node in ast.iter_child_nodes(parent):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            continue
-        if isinstance(node, ast.Try | ast.TryStar):
-            if node.finalbody:
-                yield node.finalbody
-            for handler in node.handlers:
-                if handler.type is None or not CANCELLATIONS.isdisjoint(_names([handler.type])):
-                    yield handler.body
-        yield from _blocks(node)
+        if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield node
+            yield from _own_nodes(node)
 
 
-def _may_call(block: list[ast.stmt], *, is_async: bool) -> bool:
-    """Whether the block may make a durable call. Async code has to await something. Plain code has
-    to name the call or pass its context on."""
-    nodes = [node for statement in block for node in ast.walk(statement)]
-    if is_async:
-        return any(isinstance(node, ast.Await | ast.AsyncWith | ast.AsyncFor) for node in nodes)
-    calls = [node for node in nodes if isinstance(node, ast.Call)]
-    if any(isinstance(call.func, ast.Attribute) and call.func.attr in CALLS for call in calls):
+def _lines(block: list[ast.stmt]) -> range:
+    return range(block[0].lineno, (block[-1].end_lineno or 0) + 1)
+
+
+def _value(node: ast.expr, scope: Names) -> Any:
+    """Looks up a name such as `a.b.c`, without running any code."""
+    if isinstance(node, ast.Name):
+        return scope.get(node.id, UNKNOWN)
+    if isinstance(node, ast.Attribute) and (owner := _value(node.value, scope)) is not UNKNOWN:
+        found = inspect.getattr_static(owner, node.attr, UNKNOWN)
+        return UNKNOWN if inspect.isdatadescriptor(found) else getattr(found, "__func__", found)
+    return UNKNOWN
+
+
+def _may_catch_cancellation(caught: ast.expr | None, scope: Names) -> bool:
+    if caught is None:
         return True
-    passed = [each for call in calls for each in (*call.args, *(k.value for k in call.keywords))]
+    if isinstance(caught, ast.Tuple):
+        return any(_may_catch_cancellation(each, scope) for each in caught.elts)
+    value = _value(caught, scope)
+    if value is UNKNOWN:  # A class that the function has imported or defined is named like one.
+        name = ast.unparse(caught).rpartition(".")[2]
+        return name in CANCELLATIONS or not name[0].isupper() or name.isupper()
+    kinds = value if isinstance(value, tuple) else (value,)
+    return any(getattr(kind, "__name__", "BaseException") in CANCELLATIONS for kind in kinds)
+
+
+def _may_call(block: list[ast.stmt], code: CodeType, scope: Names) -> bool:
+    """Whether the block may make a durable call. Async code has to await something. Plain code has
+    to call something other than a library."""
+    nodes = [node for statement in block for node in ast.walk(statement)]
+    if code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
+        return any(isinstance(node, ast.Await | ast.AsyncWith | ast.AsyncFor) for node in nodes)
+    for call in (node for node in nodes if isinstance(node, ast.Call)):
+        if _passes_context(call):
+            return True
+        if isinstance(call.func, ast.Attribute) and call.func.attr in HARMLESS_METHODS:
+            continue
+        called = _value(call.func, scope)
+        is_error = isinstance(called, type) and issubclass(called, BaseException)
+        if called is UNKNOWN or not (is_error or _is_of_library(called, scope)):
+            return True
+    return False
+
+
+def _passes_context(call: ast.Call) -> bool:
+    passed: Iterable[ast.expr] = (*call.args, *(each.value for each in call.keywords))
     return any(isinstance(each, ast.Name) and each.id in CONTEXTS for each in passed)
 
 
-def _names(nodes: Iterable[ast.AST]) -> Iterator[str]:
-    for node in (each for top in nodes for each in ast.walk(top)):
-        if isinstance(node, ast.Name | ast.Attribute):
-            yield node.id if isinstance(node, ast.Name) else node.attr
+def _is_of_library(called: Any, scope: Names) -> bool:
+    """Whether a function or class is built in, or belongs to an installed package other than that
+    of the code which uses it."""
+    module = inspect.getmodule(called)
+    if module is None:
+        return inspect.isbuiltin(called) or inspect.ismethoddescriptor(called)
+    if module.__name__.partition(".")[0] == str(scope.get("__name__")).partition(".")[0]:
+        return False
+    file = getattr(module, "__file__", None)
+    return file is None or file.startswith((*LIBRARIES, PACKAGE + os.sep))
+
+
+def _exit_has_clean_up(manager: Manager, frame: FrameType) -> bool:
+    if manager.has_clean_up is None:
+        scope = ChainMap(dict(frame.f_locals), frame.f_globals, vars(builtins))
+        manager.has_clean_up = _inspect_manager(manager.expression, scope)
+    return manager.has_clean_up
+
+
+def _inspect_manager(expression: ast.expr, scope: Names) -> bool:
+    if isinstance(expression, ast.Call):
+        maker, has_context = _value(expression.func, scope), _passes_context(expression)
+    elif (held := _value(expression, scope)) is UNKNOWN:
+        return False
+    elif (generator := inspect.getattr_static(held, "gen", None)) is not None:  # `contextmanager`
+        frame = getattr(generator, "ag_frame", None) or getattr(generator, "gi_frame", None)
+        return frame is not None and of_frame(frame)[0]
+    else:
+        maker, has_context = type(held), False
+    if maker is UNKNOWN:
+        return has_context
+    if _is_of_library(maker, scope) and not has_context:
+        return False
+    if isinstance(maker, type):
+        exits = (getattr(maker, name, None) for name in EXITS)
+        return any(_body_may_call(each) for each in exits if inspect.isfunction(each))
+    function = inspect.unwrap(maker)
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        return of_code(function.__code__, function.__globals__).exists
+    return True  # A factory may return any manager.
+
+
+def _body_may_call(function: Any) -> bool:
+    code = function.__code__
+    if code.co_filename.startswith(NOT_USERS):
+        return False
+    source = _parse(code)
+    return source is None or _may_call([source], code, _scope(code, function.__globals__))

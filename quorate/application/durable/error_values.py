@@ -1,8 +1,8 @@
 """Saves the values in the fields of an exception as JSON, and restores them with their types.
 
 A value that JSON represents exactly is saved as it is. Every other value becomes an object
-`{"$": kind, "v": ...}`. Restoring never imports a module that the saved data names, and classes of
-the user are filled without running their `__init__`.
+`{"$": kind, "v": ...}`. Restoring imports no module that the saved data names, except a database
+driver of a fixed list. Classes of the user are filled without running their `__init__`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
+from importlib import import_module
 from pathlib import Path, PurePath, PurePosixPath
 from types import SimpleNamespace
 from typing import Any
@@ -48,6 +49,12 @@ FROM_TEXT: dict[str, Callable[[str], Any]] = {
     "Path": Path,
     "PurePosixPath": PurePosixPath,
 }
+# The modules of database errors. SQLAlchemy imports a driver only when it connects, which a replay
+# does not do.
+DRIVERS = frozenset({
+    "sqlite3", "psycopg", "psycopg.errors", "psycopg2", "psycopg2.errors", "asyncpg.exceptions",
+    "pymysql.err", "MySQLdb",
+})  # fmt: skip
 COLLECTIONS = {"tuple": tuple, "set": set, "frozenset": frozenset}
 
 
@@ -56,8 +63,11 @@ def place_of(kind: type) -> str:
 
 
 def class_at(place: str) -> type | None:
-    """Returns the class that `place_of` has named, if its module is loaded."""
+    """Returns the class that `place_of` has named, if its module is loaded or is a driver."""
     module, _, name = place.partition(":")
+    if module not in sys.modules and module in DRIVERS:
+        with suppress(ImportError):
+            import_module(module)
     found: Any = sys.modules.get(current_name(module))
     for part in name.split("."):
         found = getattr(found, part, None)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 import sys
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -20,7 +22,7 @@ from msgspec.structs import replace
 
 from ...clients import payloads, secret
 from ...clients.durations import Duration, signed_seconds, to_seconds
-from ...errors import BeginAgain
+from ...errors import BeginAgain, NonRetryable
 from ...wire.durable import CLEAN_UP_NAME, STEPS_MAX, MoveAnswer, StepView
 from ...wire.parsing.payload_flags import given
 from . import asyncio_timeouts as timers
@@ -31,7 +33,15 @@ from . import stream_chunks as sending
 from .asyncio_timeouts import Timer
 from .blocking_calls import STOP_SECONDS, waiting_call
 from .idle_detection import steps_of
-from .recorded_decisions import CUT_OFF, JOB_CANCELLED, TIMED_OUT, TOOK_OVER, Decision
+from .recorded_decisions import (
+    CUT_OFF,
+    ERROR_OUTSIDE_STEPS,
+    JOB_CANCELLED,
+    TIMED_OUT,
+    TOOK_OVER,
+    UNPROMPTED,
+    Decision,
+)
 from .replay_order import TURNS, TURNS_MAX, Recall, turns
 from .step_journal import OLDER_MESSAGE, SLEPT, Past
 from .step_names import Name, StepNameError
@@ -78,9 +88,12 @@ class Function:
         self._past = Past(store)
         self._tasks: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
         self.timers = timers.Timers()
-        self._recall = Recall(self._past.saved, self.timers.resume)
+        self._recall = Recall(self._past.saved, self._past.unprompted, self.timers.resume)
         self._live = Recall({})  # Orders the new results of concurrent calls.
         self._knows_past = False
+        self._began_at = time.monotonic()
+        self._turns_left = 0  # Not 0: the code may still be reacting to its last call or result.
+        self._saving_error: asyncio.Task[None] | None = None  # See `ERROR_OUTSIDE_STEPS`.
         # Results that the store has not acknowledged yet.
         self._saving: dict[bytes, asyncio.Future[None]] = {}
         self._room_asked_at = -math.inf
@@ -212,8 +225,20 @@ class Function:
         call = _Call(self, key, kind, kind != "step")
         self.used.add(key)
         self.calls += 1
+        call.is_unprompted = bool(self._open) and not self._turns_left
         self._open[call] = None
         return call
+
+    def _expect_reaction(self) -> None:
+        """What the code does in the next few turns follows from its last call or result."""
+        if not self._turns_left:
+            asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
+        self._turns_left = TURNS_MAX
+
+    def _count_turn(self) -> None:
+        self._turns_left -= 1
+        if self._turns_left:
+            asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
 
     def _is_straight(self, step: _Call) -> bool:
         """The fast path of a step in straight-line code: the main task makes it, nothing else is
@@ -228,6 +253,7 @@ class Function:
             or task is None
             or len(self._open) > 1
             or past.saved
+            or past.unprompted
             or past.cancellation
             or (past.decisions and past.decisions.get(step.key))
             or self._recall.is_giving
@@ -250,7 +276,7 @@ class Function:
             exists, step.is_clean_up = clean_up.on_stack(sys._getframe(3), last)
             if exists:
                 self._has_clean_up = True
-            if self._has_clean_up and not past.has_clean_up:
+            if step.is_clean_up or (self._has_clean_up and not past.has_clean_up):
                 return False
         step.runner = step.task = task
         return True
@@ -262,8 +288,14 @@ class Function:
         if self._is_refused:
             await self._refuse()
         self._inspect_caller(call)
+        if call.task is not self._watched_main or len(self._open) > 1:
+            self._expect_reaction()
         if not self._knows_past:
             await self.read_past()
+        if self._past.unprompted:
+            is_new = call.key not in self._past.saved and call.key not in self._past.opened
+            if self._recall.began(call.key, is_new=is_new):
+                call.is_unprompted = False  # That is recorded already.
         while decisions := self._past.decisions.get(call.key):
             await self._repeat(call, decisions)
         if call.key in self._lingering:
@@ -348,6 +380,7 @@ class Function:
     async def _go_on(self, call: _Call) -> None:
         """Prepares for new work: finishes the replay, and saves the decisions that have led
         here."""
+        self._note_unprompted(call)
         if self._past.saved or self._recall.is_giving:
             await self._recall.over()
         if len(self._open) > 1:
@@ -363,6 +396,7 @@ class Function:
         if self._has_clean_up and not self._past.has_clean_up:
             self._announcing = self._announcing or self._spawn(self._announce_clean_up())
             await asyncio.wait((self._announcing,))
+        await self._save_outside_error(call)
         if self._undecided or self._deciding is not None:
             await self.save_decisions()
         if self._is_refused and not (self._is_finishing and call.kind == "step"):
@@ -392,6 +426,56 @@ class Function:
         decision = Decision(kind, msgspec.json.decode(call.key), after=self._received)
         self._undecided.append(decision)
         return decision
+
+    @property
+    def _age(self) -> float:
+        return round(time.monotonic() - self._began_at, 3) + SECONDS_MIN
+
+    def _note_unprompted(self, call: _Call) -> None:
+        if call.is_unprompted and self._may_have_raced(call):
+            self._decide(UNPROMPTED, call).seconds = self._age
+
+    def _may_have_raced(self, call: _Call) -> bool:
+        """Whether the code might not have made this call if another open call had ended first.
+        That is unlikely for a background task beside calls that the function is awaiting."""
+        if call.task is None or self._undecided or self._is_finishing:
+            return False
+        if self._timed and any(timer.has_expired() for timer, _ in self._timed.values()):
+            return False  # That timer is recorded.
+        if call not in self._detached:
+            # The main task may have made a call a turn before this task began.
+            return not any(
+                each.runner is self._watched_main for each in self._open if each is not call
+            )
+        return len(self._detached) > 1
+
+    async def _save_outside_error(self, call: _Call) -> None:
+        """Saves the error for which this clean-up call runs, unless a replay raises it again."""
+        context, error, call.handled = self._context, call.handled, None
+        if error is None:
+            return
+        is_cut_off = isinstance(error.__cause__ or error, asyncio.CancelledError)
+        if context.is_cleaning_up or (is_cut_off and not context.is_stopped) or self._is_refused:
+            return
+        if self._past.has_outside_error or self.has_raised(error) or isinstance(error, BeginAgain):
+            return
+        if self._saving_error is None:
+            saved = raised.told(error, ERROR_OUTSIDE_STEPS)
+            said = Said("failed", names.key_of(ERROR_OUTSIDE_STEPS), saved, self.known)
+            self._saving_error = self._spawn(self._say_apart(said))
+            is_final = isinstance(error, (NonRetryable, *context.non_retryable))
+            if not is_final and context.failures < context.max_retries:
+                self._is_new = True
+                context.log(
+                    f"The clean-up step {names.shown(call.key)!r} runs because of a "
+                    f"{type(error).__name__} outside steps. If the job is retried, the retry will "
+                    "skip it and the steps that it has undone. To prevent that, raise "
+                    "NonRetryable, or move the code that failed into a step."
+                )
+        await asyncio.wait((self._saving_error,))
+
+    async def _say_apart(self, said: Said) -> None:
+        await self.say(said, is_result=False)
 
     @property
     def has_unsaved_decisions(self) -> bool:
@@ -429,9 +513,13 @@ class Function:
             # A frame that held itself in a variable would also be left to the garbage collector.
             top = sys._getframe(2) if thread is None else thread.frame
             last = getattr(task.get_coro(), "cr_frame", None)
-            exists, call.is_clean_up = clean_up.on_stack(top, last)
+            exists, is_running = clean_up.on_stack(top, last)
             if exists:
                 self._has_clean_up = True
+            if is_running:
+                call.is_clean_up = True
+                handled = sys.exception() if thread is None else thread.handled
+                call.handled = handled or call.handled
 
     def _inspect_awaiters(self, call: _Call, task: asyncio.Task[Any]) -> None:
         """Finds the timers and the clean-up of the tasks that await the task of this call."""
@@ -443,11 +531,23 @@ class Function:
         awaiters = self._find_timers(call)
         for each in [task, *awaiters] if is_new_task else ():
             timers.watch(each, self._task_awaited, self._wait_timed_out)
-            if each is not task and not self._has_clean_up and not self.store.is_alone:
-                codes = (getattr(step, "cr_code", None) for step in steps_of(each))
-                self._has_clean_up = any(clean_up.of_code(c).exists for c in codes if c)
+        if not self.store.is_alone:
+            for each in awaiters:
+                self._inspect_awaiter(call, each)
         if not awaiters and task is self._context.main_task:
             self._watched_main = task
+
+    def _inspect_awaiter(self, call: _Call, awaiter: asyncio.Task[Any]) -> None:
+        """A call is clean-up if a `finally` block or the like awaits its task, as by `gather`."""
+        for step in steps_of(awaiter):
+            if frame := getattr(step, "cr_frame", None) or getattr(step, "ag_frame", None):
+                exists, is_running = clean_up.of_frame(frame)
+                self._has_clean_up = self._has_clean_up or exists
+                if is_running:
+                    call.is_clean_up = True
+                    # The exception that a suspended coroutine handles is its last referent.
+                    if isinstance(handled := gc.get_referents(step)[-1], BaseException):
+                        call.handled = handled
 
     def _find_timers(self, call: _Call) -> list[asyncio.Task[Any]]:
         """Adds the timers of the tasks that await the task of this call, and returns those tasks.
@@ -537,6 +637,8 @@ class Function:
         if number := call.wait or self._past.opened.pop(key, (0, 0.0))[0]:
             self._linger(key, self._flush(Said("close", key, wait=number)))
         decision = self._decide(CUT_OFF, call)
+        if call.is_unprompted:
+            decision.seconds = self._age
         if call.task is not None:
             loop = asyncio.get_running_loop()
             loop.call_soon(self._note_timer, decision, call, context=Variables())
@@ -551,19 +653,23 @@ class Function:
         outer = [*call.timers, *(timer for timer in found if timer.key not in known)]
         decision.outer_timers = self.timers.claim(outer)
         decision.timers = self.timers.claim(self.timers.of_tasks([call.task]))
+        if decision.timers or decision.outer_timers:
+            decision.seconds = 0.0
 
     async def _repeat(self, call: _Call, recorded: deque[Decision]) -> None:
         """Replays the decisions that an earlier attempt saved for this call. The decisions after a
         cut-off belong to the next call with the same name."""
+        seconds = 0.0
         while recorded and (not call.is_cut_off_again or recorded[0].is_late):
             decision = recorded.popleft()
+            seconds = max(seconds, decision.wait_seconds)
             call.is_cut_off_again = call.is_cut_off_again or decision.kind == CUT_OFF
             # This also happens if an earlier decision has ended the call by then.
             turn = self._ask_turn(call, decision.place)
             turn.add_done_callback(partial(self._carry_out, call, decision), context=Variables())
             self._is_cancel_replayed = self._is_cancel_replayed or decision.kind == JOB_CANCELLED
         if call.is_cut_off_again:
-            await self._await_cut_off(call)
+            await self._await_cut_off(call, seconds)
 
     def _carry_out(self, call: _Call, decision: Decision, _: object) -> None:
         if decision.kind == JOB_CANCELLED:
@@ -583,11 +689,12 @@ class Function:
                 if place < len(found):
                     self.timers.fire(found[place])
 
-    async def _await_cut_off(self, call: _Call) -> None:
+    async def _await_cut_off(self, call: _Call, seconds: float) -> None:
         """Waits for the cancellation that an earlier attempt recorded for this call. Returns if
         nothing is left that could cancel it, as after a deploy that removed a timeout, or after the
-        retry of a concurrent step that had failed."""
-        loop, pause = asyncio.get_running_loop(), STUCK_SECONDS
+        retry of a concurrent step that had failed. A timer that cannot be seen, such as that of
+        `call_later`, gets `seconds` to expire."""
+        loop, pause = asyncio.get_running_loop(), max(STUCK_SECONDS, seconds)
         call.is_idle = True
         while True:
             check: asyncio.Future[None] = loop.create_future()
@@ -1314,6 +1421,8 @@ class _Call(msgspec.Struct, eq=False):
     awaiters: frozenset[asyncio.Task[Any]] = frozenset()  # The tasks that have waited for it.
     timers: tuple[Timer, ...] = ()  # The timers under which they wait.
     is_clean_up: bool = False  # It is made in a `finally` block or the like.
+    handled: BaseException | None = None  # The exception for which that block runs.
+    is_unprompted: bool = False  # It began, or was cancelled, when no result had just arrived.
     is_cut_off_again: bool = False  # Its cancellation is recorded already.
     result: StepView | None = None  # Saved, but not received by the code yet.
     returned: int = 0  # The number of the result that it has returned.
@@ -1341,6 +1450,9 @@ class _Call(msgspec.Struct, eq=False):
             function._detached.pop(self, None)
         if kind is GeneratorExit:
             return
+        if kind is not None or function._open:
+            self.is_unprompted = not function._turns_left
+            function._expect_reaction()
         if self._ended is not None:
             self._ended.set_result(None)
         if self.timers:

@@ -25,7 +25,12 @@ CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
 TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had received.
-KINDS = (CUT_OFF, TIMED_OUT, JOB_CANCELLED, TOOK_OVER)
+# The call began although no result had just arrived, so a timer or I/O of the code has caused it.
+UNPROMPTED = "(began after a timer)"
+KINDS = (CUT_OFF, TIMED_OUT, JOB_CANCELLED, TOOK_OVER, UNPROMPTED)
+# The name of a failed step that stands for an error which no replay would raise again. It is saved
+# before clean-up steps run for that error, so that the cluster refuses a retry that skips them.
+ERROR_OUTSIDE_STEPS = "(error outside steps)"
 
 
 class Decision(msgspec.Struct, omit_defaults=True):
@@ -35,6 +40,9 @@ class Decision(msgspec.Struct, omit_defaults=True):
     the call's task, from the innermost, and `outer_timers` among those of the tasks that await that
     task. `is_late` means that the call had just ended. `source` is the name of the wait whose event
     was taken over. `after` is the number of the last result that the code had received.
+
+    `seconds` is set if a timer that is not recorded may have led to the decision. It is the age of
+    the attempt, so a replay waits at most that long for the same timer.
     """
 
     kind: str
@@ -43,6 +51,7 @@ class Decision(msgspec.Struct, omit_defaults=True):
     outer_timers: list[int] = []
     is_late: bool = False
     source: Any = None
+    seconds: float = 0.0
     after: int = 0
     number: int = 0
 
@@ -51,6 +60,11 @@ class Decision(msgspec.Struct, omit_defaults=True):
         """The position in the replay: after result `after` and the sleeps that ended just after
         it."""
         return self.after + 0.6 + self.number / 1e6
+
+    @property
+    def wait_seconds(self) -> float:
+        """How long a replay waits for the timer. It may have started just before the first call."""
+        return self.seconds * 1.1 + 1.0 if self.seconds else 0.0
 
     def said(self) -> Said:
         parts = self.of if isinstance(self.of, list) else [self.of]

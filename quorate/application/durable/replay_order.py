@@ -3,6 +3,9 @@
 A race therefore has the same winner in every attempt. Before a result is delivered, the code gets a
 few loop iterations (turns) to make every call that had begun before that result. New work starts
 after the replay.
+
+A call that a timer of the code has caused needs more than a few turns, because that timer runs
+again in real time. Later results wait until the code has made that call.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from contextvars import Context
 from heapq import heapify, heappop, heappush
 
 from ...wire.durable import StepView
+from .recorded_decisions import Decision
 
 TURNS = 3  # loop iterations that code needs to act on one result
 TURNS_MAX = 30  # for code that has changed, or does other things first
@@ -22,11 +26,17 @@ TURNS_MAX = 30  # for code that has changed, or does other things first
 
 class Recall:
     """A queue that releases waiting calls in journal order. `saved` holds the records that the code
-    has not asked for yet, by key."""
+    has not asked for yet, and `unprompted` the calls that a timer has to cause, both by key."""
 
     def __init__(
-        self, saved: dict[bytes, StepView], on_idle: Callable[[], None] = lambda: None
+        self,
+        saved: dict[bytes, StepView],
+        unprompted: dict[bytes, Decision] | None = None,
+        on_idle: Callable[[], None] = lambda: None,
     ) -> None:
+        self._unprompted = {} if unprompted is None else unprompted
+        self._awaited: bytes | None = None  # the call in `_unprompted` that holds results back
+        self._changed: asyncio.Future[None] | None = None  # ends one wait for that call
         self._on_idle = on_idle
         self._saved = saved
         self._began: list[tuple[int, bytes]] | None = None  # built on first use
@@ -42,7 +52,20 @@ class Recall:
         self._count += 1
         heappush(self._asked, (place, self._count, future))
         self._go_on()
+        self._wake()
         return future
+
+    def began(self, key: bytes, *, is_new: bool) -> bool:
+        """Notes that the code has made a call, and returns whether results had to wait for it. A
+        call that `is_new` replaces the awaited one, which a deploy may have removed."""
+        if key not in self._unprompted and is_new and self._awaited is not None:
+            key = self._awaited
+        self._wake()
+        return self._unprompted.pop(key, None) is not None
+
+    def _wake(self) -> None:
+        if self._changed is not None and not self._changed.done():
+            self._changed.set_result(None)
 
     @contextmanager
     def keeping(self, place: float) -> Iterator[None]:
@@ -76,6 +99,8 @@ class Recall:
                     if not self._expects(self._asked[0][0]):
                         break
                     await asyncio.sleep(0)
+                if self._unprompted:
+                    await self._await_unprompted()
                 while (first := min(self._kept, default=math.inf)) < self._asked[0][0]:
                     await asyncio.wait((self._kept[first],))
                 future = heappop(self._asked)[2]
@@ -88,6 +113,21 @@ class Recall:
                 self._go_on()
             else:
                 self._on_idle()
+
+    async def _await_unprompted(self) -> None:
+        """Returns when no call that began before the next result is still waiting for its timer."""
+        loop, due = asyncio.get_running_loop(), 0.0
+        while self._unprompted:
+            key = min(self._unprompted, key=lambda each: self._unprompted[each].place)
+            if self._unprompted[key].place > self._asked[0][0]:
+                break
+            if key != self._awaited:
+                self._awaited, due = key, loop.time() + self._unprompted[key].wait_seconds
+            self._changed = loop.create_future()
+            if not (await asyncio.wait((self._changed,), timeout=due - loop.time()))[0]:
+                self._unprompted.pop(key, None)
+            await turns(TURNS)  # The call asks for its own result.
+        self._awaited = None
 
     def _expects(self, place: float) -> bool:
         """Whether the code has yet to make a saved call that began before this position."""

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from ...wire.durable import UNCLAIMED_EVENT, StepView
 from . import step_names as names
-from .recorded_decisions import TOOK_OVER, Decision, decision_of
+from .recorded_decisions import ERROR_OUTSIDE_STEPS, TOOK_OVER, UNPROMPTED, Decision, decision_of
 from .step_names import Name
 from .step_store import Store
 
@@ -34,6 +34,8 @@ class Past:
         self.saved: dict[bytes, StepView] = {}  # records that were not replayed yet
         self.opened: dict[bytes, tuple[int, float]] = {}  # open waits: number and deadline
         self.decisions: dict[bytes, deque[Decision]] = {}  # by call, those not replayed yet
+        self.unprompted: dict[bytes, Decision] = {}  # by call, those not made again yet
+        self.has_outside_error = False  # See `ERROR_OUTSIDE_STEPS`.
         self.unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
         self.inherited = 0  # So many records are events from before `BeginAgain`.
         self.origins: dict[int, int] = {}  # For an event that was taken over: its first number.
@@ -97,6 +99,8 @@ class Past:
     def _keep(self, key: bytes, item: StepView) -> None:
         if item.kind == "clean_up":
             self.has_clean_up = True
+        elif item.name == ERROR_OUTSIDE_STEPS:
+            self.has_outside_error = True
         elif (decision := decision_of(item)) is None:
             if item.kind != "cancellation":
                 self.saved[key] = item
@@ -107,6 +111,8 @@ class Past:
             elif isinstance(item.name, list) and item.name[:1] == [UNCLAIMED_EVENT]:
                 self.unclaimed.append(key)
                 self.inherited += 1
+        elif decision.kind == UNPROMPTED:
+            self.unprompted[self._key_of(decision.of)] = decision
         elif decision.kind != TOOK_OVER:
             self.decisions.setdefault(self._key_of(decision.of), deque()).append(decision)
         elif (event := self.saved.pop(self._key_of(decision.source), None)) is not None:
@@ -173,6 +179,8 @@ class Past:
             self.saved[now] = self.saved.pop(before)
         if before in self.opened and now not in self.opened:
             self.opened[now] = self.opened.pop(before)
+        if before in self.unprompted:
+            self.unprompted[now] = self.unprompted.pop(before)
         if before in self.decisions and now not in self.decisions:
             self.decisions[now] = self.decisions.pop(before)
 

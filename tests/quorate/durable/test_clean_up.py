@@ -12,8 +12,18 @@ import pytest
 
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.schedules.overlap import REPLACED_TEXT
-from quorate import BeginAgain, Client, Context, NonRetryable, Retry, Scheduler, SyncContext, Worker
+from quorate import (
+    BeginAgain,
+    Client,
+    Context,
+    NonRetryable,
+    Retry,
+    Scheduler,
+    SyncContext,
+    Worker,
+)
 from quorate.application.durable import cleanup_detection as clean_up
+from quorate.errors import Conflict
 from quorate.testing import local_node, simulated
 
 CLEAN_UP = ["reserve", "release", "refund"]
@@ -249,10 +259,11 @@ async def test_clean_up_runs_when_the_total_timeout_passes(
         await world.settle("1d")
         view = await job.job()
         assert (view.status, view.total_timeout_seconds) == ("failed", 300)
-        await app.client.jobs.retry(job.id)  # It must not ship what it has refunded.
+        with suppress(Conflict):  # A retry must not ship what the function has refunded.
+            await app.client.jobs.retry(job.id)
         await world.settle("1d")
     assert done == CLEAN_UP
-    assert [(each.status, each.error_type) for each in world.jobs] == [("failed", "deadline")] * 2
+    assert {(each.status, each.error_type) for each in world.jobs} == {("failed", "deadline")}
     assert "clean-up steps of the function have run" in str(world.jobs[0].error_message)
 
 
@@ -374,3 +385,201 @@ def test_only_blocks_that_may_make_calls_count_as_clean_up() -> None:
     exec("def f(ctx):\n try: ctx.a()\n finally: ctx.b()", without_source)
     functions = closes, passes_on, without_source["f"]
     assert [clean_up.of_code(each.__code__).exists for each in functions] == [False, True, True]
+
+
+STOP = (Exception, asyncio.CancelledError)
+
+
+class Lease:
+    """Only its exit makes a call."""
+
+    def __init__(self, release: Any) -> None:
+        self.release = release
+
+    async def __aenter__(self) -> None: ...
+    async def __aexit__(self, *_: object) -> None:
+        await self.release()
+
+    def __enter__(self) -> None: ...
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
+@asynccontextmanager
+async def released(release: Any) -> AsyncIterator[None]:
+    try:
+        yield
+    finally:
+        await release()
+
+
+async def in_class(ctx: Context, release: Any) -> None:
+    async with Lease(release):
+        await ctx.sleep("long", "9d")
+
+
+async def in_variable(ctx: Context, release: Any) -> None:
+    lease = Lease(release)
+    async with lease:
+        await ctx.sleep("long", "9d")
+
+
+async def in_generator(ctx: Context, release: Any) -> None:
+    async with released(release):
+        await asyncio.gather(ctx.sleep("long", "9d"))
+
+
+async def in_named_handler(ctx: Context, release: Any) -> None:
+    try:
+        await ctx.sleep("long", "9d")
+    except STOP:
+        await release()
+        raise
+
+
+def plain_in_class(ctx: SyncContext, release: Any) -> None:
+    with Lease(release):
+        ctx.sleep("long", "9d")
+
+
+def plain_in_list(ctx: SyncContext, release: Any) -> None:
+    undo = [release]
+    try:
+        ctx.sleep("long", "9d")
+    finally:
+        for each in reversed(undo):
+            each()
+
+
+@pytest.mark.parametrize(
+    "body", [in_class, in_variable, in_generator, in_named_handler, plain_in_class, plain_in_list]
+)
+async def test_a_suspended_function_is_resumed_for_clean_up_of_every_form(body: Any) -> None:
+    app, done = Scheduler(), list[str]()
+
+    @app.task()
+    async def booking(ctx: Context) -> None:
+        await body(ctx, lambda: ctx.run("release", done.append, "release"))
+
+    @app.task()
+    def plain(ctx: SyncContext) -> None:
+        body(ctx, lambda: ctx.run("release", done.append, "release"))
+
+    async with simulated(app, nodes=1) as world:
+        job = await (plain if body.__name__.startswith("plain") else booking).submit()
+        await world.run("10m")
+        await job.cancel()
+        await world.settle("1d")
+    assert (done, world.jobs[0].status) == (["release"], "cancelled")
+
+
+async def test_locks_and_timeouts_are_no_clean_up() -> None:
+    app = Scheduler()
+
+    @app.task()
+    async def waits(ctx: Context) -> None:
+        lock = asyncio.Lock()
+        async with lock, asyncio.TaskGroup():
+            with suppress(KeyError), ctx.part("first"):
+                await ctx.run("step", int)
+        await ctx.sleep("long", "9d")
+
+    async with simulated(app, nodes=1) as world:
+        job = await waits.submit()
+        await world.run("10m")
+        assert [step.kind for step in await app.client.jobs.steps(job.id)] == ["step", "sleep"]
+
+
+@pytest.mark.parametrize("how", ["gather", "group", "wait_for", "except"])
+async def test_a_cancellation_lets_running_clean_up_finish(how: str) -> None:
+    app, done = Scheduler(), list[str]()
+
+    async def slowly(name: str) -> None:
+        await asyncio.sleep(100)
+        done.append(name)
+
+    @app.task(timeout="1h")
+    async def booking(ctx: Context) -> None:
+        if how == "except":
+            try:
+                raise NonRetryable("no room")
+            except NonRetryable:
+                await ctx.run("release", slowly, "release")
+                await ctx.run("refund", slowly, "refund")
+                raise
+        await undo(ctx)
+
+    async def undo(ctx: Context) -> None:
+        try:
+            await ctx.run("reserve", int)
+        finally:
+            if how == "gather":
+                await asyncio.gather(ctx.run("release", slowly, "release"))
+            elif how == "group":
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(ctx.run("release", slowly, "release"))
+            else:
+                await asyncio.wait_for(ctx.run("release", slowly, "release"), 999)
+            await asyncio.gather(ctx.run("refund", slowly, "refund"))
+
+    async with simulated(app, nodes=1) as world:
+        job = await booking.submit()
+        await world.run("50s")
+        await job.cancel()
+        await world.settle("1d")
+    assert done == ["release", "refund"]
+
+
+@pytest.mark.parametrize("how", ["raises", "in parallel", "times out", "plain"])
+async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(how: str) -> None:
+    app, done = Scheduler(), list[str]()
+
+    @app.task(timeout="1m", max_retries=0)
+    async def trip(ctx: Context) -> None:
+        await ctx.run("flight", done.append, "flight")
+        try:
+            if "fixed" not in done:
+                await ctx.run("hotel", asyncio.sleep, 100 if how == "times out" else 0)
+                raise KeyError("a bug")
+        except BaseException:
+            cancel = ctx.run("cancel flight", done.append, "cancel flight")
+            await (asyncio.gather(cancel) if how == "in parallel" else cancel)
+            raise
+
+    @app.task(max_retries=0)
+    def plain(ctx: SyncContext) -> None:
+        ctx.run("flight", done.append, "flight")
+        try:
+            if "fixed" not in done:
+                raise KeyError("a bug")
+        except KeyError:
+            ctx.run("cancel flight", done.append, "cancel flight")
+            raise
+
+    async with simulated(app, nodes=1) as world:
+        job = await (plain if how == "plain" else trip).submit()
+        await world.settle("1d")
+        done.append("fixed")
+        with pytest.raises(Conflict, match="--from"):
+            await app.client.jobs.retry(job.id)
+        await app.client.jobs.retry(job.id, from_step="flight")
+        await job.result()
+    assert done == ["flight", "cancel flight", "fixed", "flight"]
+
+
+async def test_an_automatic_retry_after_clean_up_is_explained_in_the_log() -> None:
+    app = Scheduler()
+
+    @app.task(max_retries=1)
+    async def order(ctx: Context) -> None:
+        try:
+            await ctx.run("reserve", int)
+            raise ConnectionError
+        finally:
+            await ctx.run("release", int)
+
+    async with simulated(app, nodes=1) as world:
+        job = await order.submit()
+        await world.run("0.1s")
+        (log,) = await app.client.jobs.logs(job.id)
+    assert "the retry will skip it" in log.text

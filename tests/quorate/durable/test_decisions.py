@@ -387,3 +387,92 @@ async def test_a_plain_function_may_begin_with_renamed() -> None:
 
     async with simulated(app, nodes=1):
         assert await (await order.submit()).result() == 0
+
+
+async def until_flag(work: Awaitable[Any], seconds: float) -> None:
+    """Temporal's `wait_condition`: the timer is not around the call."""
+    flag = asyncio.Event()
+    listener = asyncio.ensure_future(work)
+    listener.add_done_callback(lambda _: flag.set())
+    await asyncio.wait_for(flag.wait(), seconds)
+
+
+async def until_semaphore(work: Awaitable[Any], seconds: float) -> None:
+    semaphore = asyncio.Semaphore(0)
+    listener = asyncio.ensure_future(work)
+    listener.add_done_callback(lambda _: semaphore.release())
+    async with asyncio.timeout(seconds):
+        await semaphore.acquire()
+
+
+async def by_as_completed(work: Awaitable[Any], seconds: float) -> None:
+    for each in asyncio.as_completed([work], timeout=seconds):
+        await each
+
+
+async def by_call_later(work: Awaitable[Any], seconds: float) -> None:
+    task = asyncio.ensure_future(work)
+    asyncio.get_running_loop().call_later(seconds, task.cancel)
+    try:
+        await task
+    except asyncio.CancelledError:
+        raise TimeoutError from None
+
+
+async def by_sleep(work: Awaitable[Any], seconds: float) -> None:
+    task, nap = asyncio.ensure_future(work), asyncio.create_task(asyncio.sleep(seconds))
+    await asyncio.wait([task, nap], return_when=asyncio.FIRST_COMPLETED)
+    nap.cancel()
+    if not task.done():
+        raise TimeoutError
+
+
+@pytest.mark.parametrize("paid_after", ["20s", "50s"])
+@pytest.mark.parametrize(
+    "limit", [until_flag, until_semaphore, by_as_completed, by_call_later, by_sleep]
+)
+async def test_a_timer_that_is_not_around_the_call_decides_the_same_way(
+    limit: Limit, paid_after: str
+) -> None:
+    app, done = Scheduler(), list[str]()
+
+    @app.task(max_retries=9)
+    async def order(ctx: Context) -> None:
+        try:
+            await limit(ctx.event("paid", timeout="1d"), 40)
+            await ctx.run("ship", done.append, "ship")
+        except TimeoutError:
+            await ctx.run("refund", done.append, "refund")
+        await ctx.sleep("rest", "1h")
+
+    async with simulated(app, nodes=1) as world:
+        job = await order.submit(timeout="1d")
+        await world.run(paid_after)
+        await app.client.events.send("paid")
+        await world.run("5s")
+        await redeploy(world)
+        await job.result()
+    assert done == (["ship"] if paid_after == "20s" else ["refund"])
+
+
+async def test_a_replay_goes_on_after_a_deploy_has_removed_such_a_timer() -> None:
+    app, done, has_timer = Scheduler(), list[str](), [True]
+
+    @app.task(max_retries=9)
+    async def order(ctx: Context) -> None:
+        try:
+            await until_flag(ctx.event("paid", timeout="1d"), 600 if has_timer else 1e6)
+        except TimeoutError:
+            await ctx.run("remind", done.append, "remind")
+        await ctx.sleep("rest", "1h")
+        done.append("end")
+
+    async with simulated(app, nodes=1) as world:
+        job = await order.submit(timeout="1d")
+        await world.run("11m")
+        await app.client.events.send("paid")
+        has_timer.clear()
+        await redeploy(world)
+        await world.run("2h")
+        assert await job.status() == "completed"
+    assert done == ["remind", "end"]
