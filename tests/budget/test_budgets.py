@@ -2,6 +2,9 @@
 
 import asyncio
 import gc
+import json
+import os
+import subprocess
 import sys
 import tracemalloc
 from collections.abc import Callable, Iterator
@@ -106,25 +109,34 @@ def counted(work: Callable[[], object]) -> Steps:
     return taken
 
 
+def count_instructions(folder: Path) -> dict[str, tuple[float, object]]:
+    """Returns the instructions of each step, and where most of them are."""
+    runner.SWEEP_SECONDS = job_tasks.SLICE_SECONDS = 3_600  # They look at the clock.
+    found = {}
+    for part in PARTS:
+        (folder / part).mkdir()
+        for _, step in micro_steps((part,), ROUND_JOBS, folder / part):
+            if not step.waits:
+                # The first run also counts what is loaded or computed only once.
+                runs = (counted(step.prepare()) for _ in range(2))
+                taken = min(runs, key=lambda each: each.total)
+                found[f"{part}: {step.name}"] = taken.total / step.count, taken.dearest()
+    return found
+
+
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
-@pytest.mark.parametrize("part", PARTS)
-def test_a_step_takes_no_more_instructions_than_its_budget(
-    part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(runner, "SWEEP_SECONDS", 3_600)  # they look at the clock
-    monkeypatch.setattr(job_tasks, "SLICE_SECONDS", 3_600)
-    measured, where = {}, {}
-    for _, step in micro_steps((part,), ROUND_JOBS, tmp_path):
-        if step.waits:
-            continue
-        # What is loaded or worked out only once would count or not by the order of the tests.
-        taken = min((counted(step.prepare()) for _ in range(2)), key=lambda each: each.total)
-        name = f"{part}: {step.name}"
-        measured[name], where[name] = taken.total / step.count, taken.dearest()
-        print(f'    "{name}": about({measured[name]:.1f}),')
-    budgets = {name: budget for name, budget in STEPS.items() if name.startswith(f"{part}:")}
+def test_a_step_takes_no_more_instructions_than_its_budget(tmp_path: Path) -> None:
+    """It counts in a new process, because the tasks and observers of other tests would count."""
+    root, result = Path(__file__).parents[2], tmp_path / "counts.json"
+    env = {**os.environ, "PYTHONPATH": os.pathsep.join([str(root), *sys.path])}
+    subprocess.run([sys.executable, __file__, result], env=env, check=True, timeout=600)
+    counts = json.loads(result.read_text())
+    measured = {name: count for name, (count, _) in counts.items()}
+    for name, count in measured.items():
+        print(f'    "{name}": about({count:.1f}),')
+    budgets = {name: budget for name, budget in STEPS.items() if name.partition(":")[0] in PARTS}
     grown = overruns(measured, budgets)
-    assert grown == {}, {name: where[name] for name in grown}
+    assert grown == {}, {name: counts[name][1] for name in grown}
     forgotten = {name for name, steps in measured.items() if steps >= 1} - budgets.keys()
     assert forgotten == set(), "a step without a budget"
 
@@ -223,3 +235,7 @@ def test_budgets_are_tight() -> None:
         for name, budget in table.items():
             slack = max(0.25 * budget.measured, 0.5)
             assert budget.limit <= budget.measured + slack, name
+
+
+if __name__ == "__main__":
+    Path(sys.argv[1]).write_text(json.dumps(count_instructions(Path(sys.argv[1]).parent)))
