@@ -12,6 +12,9 @@ A third-party extension is a module that calls `add_command` or `add_task` when 
     extend.add_command("hello", "greet somebody", "acme.commands:add_hello")
     extend.add_task("acme.tasks:ping")
 
+`HELPERS` lists what an extension may import from here to write commands, to observe jobs and to
+mask secrets. Each helper's module is imported on first use.
+
 The extensions that come with Quorate are listed in the tables of this module.
 """
 
@@ -20,9 +23,36 @@ from __future__ import annotations
 import os
 import sys
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-__all__ = ["ExtensionError", "add_command", "add_task"]
+__all__ = [
+    "Commands", "ExtensionError", "Outcome", "UsageError", "Watcher", "add_command", "add_task",
+    "command", "complain", "hide_in", "hide_in_text", "leaf", "masked", "option", "outcome_of",
+    "print_done", "print_json", "print_rows", "seconds", "wants_json", "watch", "with_client",
+]  # fmt: skip
+
+HELPERS = {
+    "quorate.cli.options": "Commands UsageError command leaf option seconds with_client",
+    "quorate.cli.output": "complain print_done print_json print_rows wants_json",
+    "quorate.application.observers": "Outcome Watcher outcome_of watch",
+    "quorate.clients.texts.masking": "masked",
+    "quorate.clients.texts.log_masking": "hide_in hide_in_text",
+}
+
+if TYPE_CHECKING:
+    from .application.observers import Outcome, Watcher, outcome_of, watch
+    from .cli.options import Commands, UsageError, command, leaf, option, seconds, with_client
+    from .cli.output import complain, print_done, print_json, print_rows, wants_json
+    from .clients.texts.log_masking import hide_in, hide_in_text
+    from .clients.texts.masking import masked
+else:
+
+    def __getattr__(name: str) -> Any:
+        for module, names in HELPERS.items():
+            if name in names.split():
+                return load(f"{module}:{name}")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 VARIABLE = "QUORATE_EXTENSIONS"
 

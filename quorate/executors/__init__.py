@@ -19,7 +19,7 @@ from .. import extend
 from ..application.task_kinds import Kind
 from ..application.tasks import Task
 from .async_function import AsyncFunction
-from .base import Executor, JobLimits, Sandbox, Tools
+from .base import Executor, JobLimits, Sandbox, Tools, read_payload
 from .batched import Batched
 from .command import Command
 from .http import Http
@@ -119,4 +119,5 @@ __all__ = [
     "added_tasks",
     "executor_of",
     "executors_for",
+    "read_payload",
 ]

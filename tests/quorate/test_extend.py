@@ -1,5 +1,6 @@
 """Third-party extensions add commands and built-in tasks through `quorate.extend`."""
 
+import asyncio
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,12 +22,23 @@ app = Scheduler()
 async def ping() -> str:
     return "pong"
 
+def add_count(parser):
+    async def count(client):
+        return len(await client.queues.list())
+
+    def run(args):
+        queues = extend.with_client(args, count)
+        extend.print_done(args, f"{queues} queues", {"queues": queues})
+
+    extend.command(parser, run)
+
 def add_hello(parser):
     parser.add_argument("name")
     parser.set_defaults(run=lambda args: print("hello", args.name))
 
 extend.add_command("hello", "greet somebody", "acme_plugin:add_hello")
 extend.add_command("jobs", "must not replace Quorate's own", "acme_plugin:add_hello")
+extend.add_command("count", "count the queues", "acme_plugin:add_count")
 extend.add_task("acme_plugin:ping")
 """
 
@@ -40,6 +52,21 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(extend, "_tasks", [])
     yield
     sys.modules.pop("acme_plugin", None)
+
+
+async def test_a_command_uses_the_global_options_through_the_helpers(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async with local_node() as url:
+        assert await asyncio.to_thread(main, ["count", "--nodes", url, "--json"]) == 0
+    assert capsys.readouterr().out == '{"queues":0}\n'
+
+
+def test_every_helper_is_exported_and_exists() -> None:
+    helpers = {name for names in extend.HELPERS.values() for name in names.split()}
+    assert helpers == {*extend.__all__} - {*vars(extend)}
+    assert all(getattr(extend, name) for name in helpers)
+    assert not hasattr(extend, "print")
 
 
 def test_an_extension_adds_a_command(capsys: pytest.CaptureFixture[str]) -> None:

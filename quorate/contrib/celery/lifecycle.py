@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...application.observers import Outcome as Ended
-from ...application.observers import Watcher, watch
 from ...application.worker_defaults import WorkerFlags
 from ...clients.texts.log_formats import TEXT, JsonLines
+from ...extend import Outcome as Ended
+from ...extend import Watcher, watch
 from . import beat, signals, states
 from . import rate_limits as limits
 from .exceptions import LOST, TIMEOUT, exception_of

@@ -10,9 +10,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
-from ...cli.options import Commands, UsageError, leaf, option, seconds, with_client
-from ...cli.output import print_json, wants_json
 from ...cli.request_commands import Shown, ask, done
+from ...extend import (
+    Commands,
+    UsageError,
+    leaf,
+    option,
+    print_json,
+    seconds,
+    wants_json,
+    with_client,
+)
 
 if TYPE_CHECKING:
     from ...clients.client import Client

@@ -18,8 +18,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from ... import __version__
 from ...application.context import Context
-from ...application.observers import Outcome, Watcher, outcome_of, watch
-from ...clients.texts.log_masking import hide_in_text
+from ...extend import Outcome, Watcher, hide_in_text, outcome_of, watch
 
 if TYPE_CHECKING:
     from ...application.tasks import Task

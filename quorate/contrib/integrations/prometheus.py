@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from prometheus_client import REGISTRY, CollectorRegistry, Counter, Histogram, start_http_server
 from prometheus_client.core import GaugeMetricFamily
 
-from ...application.observers import Outcome, Watcher, watch
+from ...extend import Outcome, Watcher, watch
 
 if TYPE_CHECKING:
     from ...worker import Worker

@@ -17,8 +17,7 @@ from sentry_sdk.utils import event_from_exception
 
 from ...application.attempts import failures
 from ...application.context import Context
-from ...application.observers import Outcome, Watcher, outcome_of, watch
-from ...clients.texts.log_masking import hide_in
+from ...extend import Outcome, Watcher, hide_in, outcome_of, watch
 
 if TYPE_CHECKING:
     from ...application.tasks import Task

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote
 
-from ...cli.options import UsageError, command, option, with_client
+from ...extend import UsageError, command, option, with_client
 from .mcp_tools import ARGUMENTS, INSTRUCTIONS, NOT_OFFERED, TOOLS, Tool
 
 if TYPE_CHECKING:

@@ -7,8 +7,7 @@ import os
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
-from ...cli.options import Commands, UsageError, leaf, option
-from ...cli.output import complain, print_done, print_rows
+from ...extend import Commands, UsageError, complain, leaf, option, print_done, print_rows
 from ...wire.parsing.env_values import bare
 
 if TYPE_CHECKING:

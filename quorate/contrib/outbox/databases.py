@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
 from ...application import django_connections
-from ...clients.texts.masking import masked
 from ...errors import QuorateError
+from ...extend import masked
 from . import connection as limits
 from .database_urls import CONNECT_SECONDS, mysql_options, postgresql_url
 from .table import MYSQL, POSTGRESQL, SQLITE, Dialect

@@ -17,7 +17,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from ...clients.texts.masking import masked
+from ...extend import masked
 from .table import TABLE, OutboxMissing, lacks_table
 
 ROWS_AT_ONCE = 100  # Per statement: old SQLite releases allow only 999 parameters.

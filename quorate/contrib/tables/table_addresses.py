@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from ...clients.texts.masking import masked
 from ...errors import QuorateError
+from ...extend import masked
 from ..outbox.databases import database_at
 from .database_connection import DuckDBStore, PostgreSQLStore, SQLiteStore, Store, quoted_table
 from .errors import LoadRefused

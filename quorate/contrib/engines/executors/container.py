@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from ....application.context import GetContext
-from ....executors.base import Tools, read_payload
+from ....executors import Tools, read_payload
 from ..base import patiently
 from ..containers.engine import ContainerEngine, names_of_all, remove
 from ..containers.spec import ContainerPayload, check_allowed

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from ....application.context import GetContext
-from ....executors.base import Tools, read_payload
+from ....executors import Tools, read_payload
 from ..dask.spec import DaskPayload
 from .delegated import Delegated
 

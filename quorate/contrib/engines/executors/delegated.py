@@ -13,7 +13,7 @@ from typing import Any
 
 from ....application.context import Context
 from ....errors import RetryLater
-from ....executors.base import Executor, Tools
+from ....executors import Executor, Tools
 from ..base import GRACE_SECONDS, Engine, run
 
 

@@ -12,7 +12,7 @@ import msgspec
 from ....application.context import GetContext
 from ....application.tasks import Task
 from ....errors import TaskDefinitionError
-from ....executors.base import Executor, Tools
+from ....executors import Executor, Tools
 from ....executors.process_child import find
 from .delegated import Delegated
 

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from ....application.context import GetContext
-from ....executors.base import Tools, read_payload
+from ....executors import Tools, read_payload
 from ..kubernetes.spec import KubernetesPayload
 from .delegated import Delegated
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from ....application.context import GetContext
-from ....executors.base import Tools, read_payload
+from ....executors import Tools, read_payload
 from ..ray.spec import RayPayload
 from .delegated import Delegated
 

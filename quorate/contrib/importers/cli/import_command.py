@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from ....cli.options import Commands, leaf, option, with_client
 from ....cli.schedules import flags
+from ....extend import Commands, leaf, option, with_client
 
 
 def add(verbs: Commands) -> None:

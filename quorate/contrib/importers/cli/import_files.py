@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from ....cli.options import UsageError
+from ....extend import UsageError
 from ....wire.parsing.cron.zones import zone
 from ....wire.parsing.text_encodings import decode_text
 from ..import_plan import Entry

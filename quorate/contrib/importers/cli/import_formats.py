@@ -13,9 +13,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from ....cli.options import UsageError
-from ....clients.texts.masking import masked
 from ....errors import QuorateError
+from ....extend import UsageError, masked
 from .. import apscheduler, celery_beat, crontab, dkron, kubernetes
 from .. import yaml_documents as documents
 from ..import_plan import Entry

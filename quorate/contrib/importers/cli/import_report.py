@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any
 
-from ....cli.output import print_json, wants_json
+from ....extend import print_json, wants_json
 from ..import_plan import Planned, Refused
 
 if TYPE_CHECKING:

@@ -18,12 +18,11 @@ import msgspec
 from msgspec.structs import replace
 
 from ....application.definition_checks import check_definition
-from ....cli.options import UsageError
-from ....cli.output import complain
 from ....cli.secret_option import with_explicit_references
 from ....clients.connection.url_paths import path_of
 from ....clients.resources.locks import Lock
 from ....errors import NotFound, PayloadInvalid, QuorateError, Unavailable, ValidationError
+from ....extend import UsageError, complain
 from ....wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from ....wire.parsing.schedule_fields import NOTE_CHARACTERS_MAX
 from ....wire.schedules import ScheduleView

@@ -10,9 +10,10 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from .....cli.options import UsageError, common_options, use_key_file
+from .....cli.options import common_options, use_key_file
 from .....cli.processes import worker
 from .....errors import QuorateError
+from .....extend import UsageError
 from ...options import BACKEND_VARIABLE
 from ...reloading import run_reloaded
 
