@@ -62,13 +62,8 @@ Completed = tuple[list[Job], set[int], Runs]  # the rows, if the jobs had any, a
 def create(state: State, like: Job, payloads: list[bytes], effects: Effects) -> list[JobEntry]:
     """Store new jobs that equal `like` except for id and payload, and return their entries. They go
     into blocks of bounded size. A remainder, or jobs with large payloads, become rows."""
-    jobs, kind, lengths, made = (
-        state.tables.jobs,
-        like.kind,
-        [*map(len, payloads)],
-        list[JobEntry](),
-    )
-    shared = like.state, like.created_ms, like.run_at_ms
+    jobs, kind, made = state.tables.jobs, like.kind, list[JobEntry]()
+    shared, lengths = (like.state, like.created_ms, like.run_at_ms), [*map(len, payloads)]
     for start, end in pairwise(blocks.cuts(lengths)):
         ids, piece = range(like.id + start, like.id + end), payloads[start:end]
         if len(ids) >= blocks.BLOCK_JOBS_MIN:
@@ -132,12 +127,8 @@ def rearm(state: State) -> None:
         if extra is not None and extra.deadline_ms:
             extra.deadline_timer = state.timers.add_for_entry(extra.deadline_ms, DEADLINE, block)
         for row in (block.shown or {}).values():
-            row.state, row.run_at_ms, row.created_ms = (
-                block.state,
-                block.run_at_ms,
-                block.created_ms,
-            )
-            row.extra = copy(extra)
+            row.state, row.extra = block.state, copy(extra)
+            row.run_at_ms, row.created_ms = block.run_at_ms, block.created_ms
 
 
 # -- starting --------------------------------------------------------------------------------------
