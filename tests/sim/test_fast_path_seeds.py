@@ -36,7 +36,9 @@ def test_every_fast_path_is_taken_and_none_once_they_are_off(
 
 
 def test_raft_keeps_its_promises_without_its_fast_path() -> None:
-    assert raft.run_seed(2, 4.0, shape=raft.Shape(settings=(("fast_paths", False),))).failures == []
+    report = raft.run_seed(2, 4.0, shape=raft.Shape(members=3, settings=(("fast_paths", False),)))
+    assert report.failures == []
+    assert report.acknowledged
 
 
 def test_a_fast_path_with_another_outcome_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
