@@ -101,6 +101,7 @@ nav:
   - Migrate:
       - move/celery.md
       - move/temporal.md
+      - move/airflow.md
       - move/django.md
       - move/cron.md
       - move/kubernetes.md

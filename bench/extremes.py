@@ -187,6 +187,7 @@ ROWS: Rows = {
         Body("seven years", BACK), Body("seven years, tried", {**BACK, "dry_run": True}),
         Body("10,000 runs", {"from": "2026-01-01T00:00:00Z", "to": "2026-01-01T02:46:00Z"}),
     ),
+    "POST /v1/schedules/{schedule_id}/rerun": _bodies(Body("seven years", BACK)),
     "GET /v1/schedules/{schedule_id}/backfills": PLAIN,
     "DELETE /v1/schedules/{schedule_id}/backfills/{backfill_id}": PLAIN,
     "GET /v1/schedules/{schedule_id}/runs": _gets("limit=500"),

@@ -18,7 +18,8 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing
-from typing import Any, Generic, TypeVar, cast
+from datetime import date, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from .application.context import current
 from .application.tasks import must_be_awaited
@@ -27,11 +28,17 @@ from .clients.job_threads import run_apart
 from .clients.uploads import without_credentials
 from .errors import NonRetryable, QuorateError, RetryLater
 
-__all__ = ["NotReady", "Sensor", "SensorTimeout", "file", "http", "sql"]
+if TYPE_CHECKING:
+    from .application.app import Scheduler
+    from .clients.client import Client
+    from .wire.schedules import RunDate
+
+__all__ = ["NotReady", "Sensor", "SensorTimeout", "file", "http", "schedule_run", "sql"]
 
 T = TypeVar("T")
 
 CHECKPOINT = "quorate.sensor"  # the name under which the start of the wait is saved
+BAD = ("failed", "cancelled")
 REQUEST_SECONDS = 30.0
 NOT_YET = frozenset({404, 408, 425, 429})  # HTTP statuses below 500 that may pass
 
@@ -245,3 +252,68 @@ class _HttpSensor(Sensor[Any]):
 
     def _result(self, found: Any, timeout: float, every: float) -> Any:
         return super()._result(found, timeout, every)[0]
+
+
+def schedule_run(
+    app: Scheduler, schedule_id: str, when: date | None = None, *, fail_fast: bool = False
+) -> Sensor[list[RunDate]]:
+    """Returns a sensor that waits until another schedule's run of the same date has completed. If
+    that schedule has several occurrences on the date, the sensor waits for all of them. Its result
+    is their runs, oldest first.
+
+    Args:
+        app: The application whose client asks the cluster.
+        schedule_id: The id of the other schedule.
+        when: A date in the other schedule's time zone, or the `datetime` of one occurrence. It
+            defaults to the `run_date` of the current job.
+        fail_fast: Fails the job if a run has failed or was cancelled. By default the sensor keeps
+            waiting, because somebody may rerun it.
+    """
+    return _RunSensor(app, schedule_id, when, fail_fast)
+
+
+class _RunSensor(Sensor[list["RunDate"]]):
+    """Asks through the application's async or blocking client, depending on the caller."""
+
+    def __init__(
+        self, app: Scheduler, schedule_id: str, when: date | None, fail_fast: bool
+    ) -> None:
+        when = when or current().run_date
+        if when is None:
+            raise NonRetryable(
+                f"No schedule has started this job, so it has no date for which to wait for "
+                f"{schedule_id}. Pass the date as `when`."
+            )
+        super().__init__(f"the run of {schedule_id} for {when.isoformat()}", self._check_async)
+        self._app, self._id, self._when, self._fail_fast = app, schedule_id, when, fail_fast
+
+    async def _check_async(self) -> list[RunDate]:
+        return await self._runs(self._app.client)
+
+    def _check_sync(self) -> list[RunDate]:
+        client, thread = self._app.sync_parts()
+        return thread.call(self._runs(client))
+
+    async def _runs(self, client: Client) -> list[RunDate]:
+        from .wire.logical_time import local_time
+
+        when, runs, cursor = self._when, list["RunDate"](), None
+        end = when + timedelta(milliseconds=1) if isinstance(when, datetime) else when
+        # The schedule is read first, so that an occurrence is either still to come or listed.
+        schedule = await client.schedules.get(self._id)
+        while True:
+            page = await client.schedules.dates(self._id, when, end, limit=1_000, cursor=cursor)
+            runs += page.items
+            if (cursor := page.next_cursor) is None:
+                break
+        if self._fail_fast and (bad := [run for run in runs if run.status in BAD]):
+            raise NonRetryable(f"Gave up on {self.what}: its status is {bad[0].status}.")
+        if not runs:
+            raise NotReady("it has not started")
+        if unfinished := [run for run in runs if run.status != "completed"]:
+            raise NotReady(f"its status is {unfinished[0].status}")
+        if schedule.next_nominal is not None and not isinstance(when, datetime):
+            next_ms = round(schedule.next_nominal.timestamp() * 1000)
+            if local_time(next_ms, page.timezone).date() == when:
+                raise NotReady("another run is due on that date")
+        return runs[::-1]

@@ -82,6 +82,7 @@ Stream chunks kept for one job | bytes | cluster.actors.workers.stream_chunks.JO
 ## Workflows and events
 Steps of a workflow, including nested workflows | | wire.parsing.limits.STEPS_MAX
 Dependencies between the steps of a workflow | | api.workflows.intake.EDGES_MAX
+Runs in one rerun of a range of dates | | api.workflows.rerun.RUNS_MAX
 Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
 Jobs of one step at a time | | machine.workflows.running.OPEN_MAX
 Result that is passed to a later step | bytes | api.jobs.outputs.PASSED_ON_BYTES_MAX

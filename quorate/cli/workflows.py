@@ -111,7 +111,7 @@ def rerun_report(answer: RerunAnswer) -> Shown:
     """Returns a printer that lists the cleared steps of each workflow."""
     lines = []
     for run in answer.runs:
-        time = "" if run.nominal_at is None else f" ({run.nominal_at.isoformat()})"
+        time = f" ({run.date})" if run.date else ""
         cancels = f" (cancels the running {', '.join(run.cancels)})" if run.cancels else ""
         lines.append(f"workflow {run.workflow_id}{time}: {', '.join(run.steps)}{cancels}")
     lines += [f"Warning: {warning}" for warning in answer.warnings]

@@ -415,7 +415,8 @@ def _cached(request: JobRequest, seconds: float) -> JobRequest:
         with suppress(msgspec.DecodeError, RecursionError):  # The node refuses invalid JSON.
             text = msgspec.json.encode(msgspec.json.decode(text), order="sorted")
         release = (request.requires or {}).get(RELEASE)
-        scope = _encoder.encode((request.queue or "default", float(seconds), release))
+        time = inherited_time() if b"{{" in text else None  # Placeholders stand for it.
+        scope = _encoder.encode((request.queue or "default", float(seconds), release, time))
         request.unique_key = f"cache:{sha256(scope + text).hexdigest()[:32]}"
     request.unique_ttl_seconds, request.on_conflict = seconds, "cache"
     return request

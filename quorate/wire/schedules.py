@@ -29,6 +29,7 @@ from .parsing.schedule_fields import (
     ScheduleFields,
 )
 from .parsing.schedule_fields import Note as NoteText
+from .workflows import RerunRequest
 
 COUNT_DEFAULT, COUNT_MAX = 10, 500
 Count = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
@@ -109,6 +110,17 @@ class BackfillRequest(Request, kw_only=True):
     skip_succeeded: Annotated[
         bool, Meta(description="Leaves out the occurrences whose latest run has completed.")
     ] = False
+
+
+class RerunDatesRequest(RerunRequest, kw_only=True):
+    """Clears steps in the runs of a range. Dates are in the schedule's time zone, and both are
+    included. A timestamp in `to` is excluded."""
+
+    from_: DateOrTime = field(name="from")
+    to: DateOrTime
+    max_parallel: Annotated[
+        int, Meta(ge=1, le=PARALLEL_MAX, description="The most runs that run again at a time.")
+    ] = PARALLEL_DEFAULT
 
 
 # -- definitions ---------------------------------------------------------------------------------

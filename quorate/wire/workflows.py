@@ -353,6 +353,7 @@ class ClearedRun(Answer):
 
     workflow_id: str
     nominal_at: Time | None = None
+    date: str | None = None
     steps: list[str] = []
     cancels: list[str] = []
 

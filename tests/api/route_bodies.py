@@ -30,6 +30,7 @@ BODIES: dict[str, Any] = {
         "from": "2026-01-01T00:00:00Z",
         "to": "2026-01-02T00:00:00Z",
     },
+    "POST /v1/schedules/{schedule_id}/rerun": {"from": "2026-01-01", "to": "2026-01-02"},
     "POST /v1/calendars": {"name": "c", **DAYS},
     "POST /v1/calendars/import": {"name": "c", "country": "DE", "years": [2027]},
     "PUT /v1/calendars/{name}": DAYS,

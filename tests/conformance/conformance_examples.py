@@ -156,6 +156,14 @@ async def old_schedule(caller: Caller) -> Names:
     return {"schedule_id": name}
 
 
+async def triggered_workflow(caller: Caller) -> Names:
+    name = caller.new_name()
+    flow = {"name": "w", "steps": [{"id": "a", "name": name, "queue": caller.queue}]}
+    await caller.must("PUT", f"/v1/schedules/{name}", {"workflow": flow, **FAR})
+    await caller.must("POST", f"/v1/schedules/{name}/trigger", {})
+    return {"schedule_id": name}
+
+
 async def backfill(caller: Caller) -> Names:
     begun = await prepared("POST /v1/schedules/{schedule_id}/backfill", caller)
     return begun.names | {
@@ -322,6 +330,9 @@ EXAMPLES: dict[str, Example] = {
     "POST /v1/schedules": Example(body=JOB | FAR),
     "PUT /v1/schedules/{schedule_id}": Example(body=JOB | FAR, variants=(JOB | FAR | LINKED,)),
     "POST /v1/schedules/{schedule_id}/trigger": Example(body={"overlap": "allow_all"}),
+    "POST /v1/schedules/{schedule_id}/rerun": Example(
+        triggered_workflow, {"from": "2000-01-01", "to": "2200-01-01"}
+    ),
     "POST /v1/schedules/{schedule_id}/backfill": Example(
         old_schedule,
         {"from": "2000-01-01T00:00:00Z", "to": "2025-01-01T00:00:00Z", "per_minute": 1}

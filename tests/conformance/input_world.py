@@ -67,6 +67,8 @@ EXAMPLES: dict[str, list[Any]] = {
     "WindowRequest": [{"from": "08:00", "to": "09:00"}],
     "BlackoutRequest": [{"from": "08:00", "to": "09:00"}],
     "BackfillRequest": [{"from": "2026-01-01T00:00:00Z", "to": "2026-01-02T00:00:00Z"}],
+    "RerunDatesRequest": [{"from": "2000-01-01", "to": "2200-01-01"}],
+    "MarkRequest": [{"step": "a"}],
     "WorkflowRequest": [
         {"name": "w", "steps": [{"id": "a", **TASK}, STEP]},
         {"name": "w", "steps": [STEP], "key": "k", "key_ttl_seconds": 1},

@@ -40,7 +40,7 @@ def workflow(state: State, m: Move) -> c.Command:
         step, ids = "abcdef"[m.c % 6], (pick(known, m.b), pick(known, m.a))
         if m.a % 2:
             return MarkStep(ids[0], step, m.b % 2 == 0, (b"", b"[1,2]")[m.d % 2], "ann")
-        return RerunSteps(ids, (step,)[: m.b % 4], m.d % 2 == 0, m.b % 5 == 0)
+        return RerunSteps(ids, (step,)[: m.b % 4], m.d % 2 == 0, m.b % 5 == 0, m.c % 3)
     if m.a > 9 and m.c % 3 == 0:
         return PauseWorkflow(pick(known, m.b), m.d % 2 == 0)
     if m.a > 9:

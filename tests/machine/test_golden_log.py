@@ -246,7 +246,7 @@ SAMPLES: list[Command] = [
     MakeRoomForEvent("paid", 1),
     RetryWorkflow(1, False),
     PauseWorkflow(5),
-    RerunSteps((1, 5), ("a",), False, True),
+    RerunSteps((1, 5), ("a",), False, True, 2),
     MarkStep(1, "a", False, b"7", "ann"),
     c.SubmitLinked(
         [

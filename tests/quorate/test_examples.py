@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import runpy
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -34,6 +36,22 @@ async def test_an_example_runs(
     told = capsys.readouterr().out
     for text in prints:
         assert text in told
+
+
+async def test_the_daily_pipeline_is_backfilled_and_rerun(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("SALES_FOLDER", str(tmp_path))
+    async with local_node() as url:
+        example = runpy.run_path(str(EXAMPLES / "daily_sales.py"))
+        example["app"].use_nodes(url)
+        await example["main"]()
+    lines = capsys.readouterr().out.splitlines()
+    days = [f"2025-03-0{day + 1}: 1{day}.50 euros" for day in range(3)]
+    assert sorted(lines[:3]) == days
+    assert lines[4:] == [days[0], "2025-03-02: 110.50 euros", days[2]]
+    with closing(sqlite3.connect(tmp_path / "warehouse.db")) as database:
+        assert database.execute("SELECT count(*), sum(cents) FROM sales").fetchone() == (6, 13_350)
 
 
 async def test_an_agent_pays_its_model_once(

@@ -7,6 +7,7 @@ import sqlite3
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing
+from datetime import date
 from pathlib import Path
 from typing import Any
 
@@ -130,3 +131,45 @@ def test_the_timeout_spans_attempts_and_starts_anew_for_a_retried_dead_letter(
                 await app.client.jobs.retry(handle.id)
 
     asyncio.run(live())
+
+
+def test_a_run_waits_for_all_runs_of_another_schedule_on_its_date(app: Scheduler) -> None:
+    ends: list[tuple[str, Any, int]] = []
+
+    @app.cron("0 6,18 * * *")
+    @app.task()
+    async def upstream(ctx: Context) -> None:
+        ends.append(("upstream", ctx.run_date, 1))
+
+    @app.cron("0 2 * * *", id="awaits")
+    @app.task()
+    async def awaits(ctx: Context) -> None:
+        runs = await sensors.schedule_run(app, "upstream").wait(timeout="20h", every="3h")
+        ends.append(("awaits", ctx.run_date, len(runs)))
+
+    async def live() -> None:
+        async with simulated(app, seed=1) as world:
+            await world.run("2d")
+
+    asyncio.run(live())
+    at, (_, day, count) = next((n, end) for n, end in enumerate(ends) if end[0] == "awaits")
+    assert (ends[at - 2 : at], count) == ([("upstream", day, 1)] * 2, 2)
+
+
+def test_a_failed_run_of_the_other_schedule_can_end_the_wait(app: Scheduler) -> None:
+    @app.task(max_retries=0)
+    def upstream() -> None:
+        raise OSError("broken")
+
+    @app.task()
+    def awaits(day: date | None) -> None:
+        sensors.schedule_run(app, "up", day, fail_fast=True).wait_sync(timeout="1h")
+
+    with eager(app):
+        client, thread = app.sync_parts()
+        thread.call(client.schedules.put("up", "upstream", schedule="0 2 * * *", max_retries=0))
+        thread.call(client.schedules.trigger("up"))
+        (run,) = thread.call(client.schedules.dates("up")).items
+        for day, message in ((run.date, "status is failed"), (None, "Pass the date")):
+            with pytest.raises(JobFailed, match=message):
+                awaits.submit_sync(day).result()

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from difflib import get_close_matches
+from typing import Any
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -15,11 +16,15 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.rights import SUBMIT_QUEUE
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.name_validation import refuse
+from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
+from cluster.api.schedules.run_dates import bound_ms, date_of, time_range
+from cluster.api.schedules.storing import find as find_schedule
 from cluster.api.workflows.resource import find_workflow, workflow_answer
 from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import ISOLATION
 from cluster.machine.results import Rejected
+from cluster.machine.views import ScheduleView
 from cluster.machine.workflows import rerunning
 from cluster.machine.workflows.commands import MarkStep, RerunSteps
 from cluster.machine.workflows.compensation import results_tag
@@ -29,10 +34,12 @@ from cluster.machine.workflows.step_readiness import PAYLOAD_BYTES_MAX
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS_MAX, Workflow
 from quorate.wire import workflows as wire
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
+from quorate.wire.schedules import RerunDatesRequest
 
 routes = Routes("workflows")
 
 DAY_MS = 86_400_000
+RUNS_MAX, STEPS_IN_RUNS_MAX = 1_000, 20_000  # One log entry clears them all.
 WARNINGS_MAX = 20
 LISTED_MAX = 10  # step ids or dates in one message
 UNCHANGED = "Nothing was changed."
@@ -43,7 +50,7 @@ UNCHANGED = "Nothing was changed."
     "/v1/workflows/{workflow_id}/rerun",
     "Clear steps and everything downstream, so that they run again",
     need=SUBMIT_QUEUE,
-    once=True,
+    once=lambda body: not body.dry_run,
     problems=("conflict", "feature_level"),
 )
 async def rerun_workflow(call: Call[wire.RerunRequest, Query]) -> wire.RerunAnswer:
@@ -53,6 +60,30 @@ async def rerun_workflow(call: Call[wire.RerunRequest, Query]) -> wire.RerunAnsw
     for number, step_id in enumerate(call.body.steps):
         _require_step(flow, step_id, f"/steps/{number}")
     return await _rerun(call.services, [flow], call.body, [])
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/rerun",
+    "Clear steps and everything downstream in the runs of a range of dates",
+    need=SUBMIT_QUEUE,
+    once=lambda body: not body.dry_run,
+    problems=("conflict", "feature_level"),
+)
+async def rerun_dates(call: Call[RerunDatesRequest, Query]) -> wire.RerunAnswer:
+    """The latest run of each date is cleared: all of these runs, or none. They run again oldest
+    first, and do not count for the schedule's overlap policy."""
+    services, request = call.services, call.body
+    schedule = find_schedule(services, call.path("schedule_id"))
+    require_level(services.raft.feature_level, ISOLATION, "rerunning steps needs")
+    timezone = schedule.plan.timezone
+    bound_ms(timezone, request.from_, "/from")  # Both bounds are required, so "" is refused.
+    bound_ms(timezone, request.to, "/to")
+    from_ms, until_ms = time_range(timezone, request.from_, request.to)
+    flows, warnings = await _runs_in(services, schedule, from_ms, until_ms, request)
+    if request.steps:
+        warnings += await _check_steps(services, flows, request)
+    return await _rerun(services, flows, request, warnings)
 
 
 @routes.add(
@@ -126,11 +157,85 @@ async def _propose(services: Services, command: RerunSteps | MarkStep) -> None:
 # -- reruns --------------------------------------------------------------------------------------
 
 
+async def _runs_in(
+    services: Services,
+    schedule: ScheduleView,
+    from_ms: int,
+    until_ms: int,
+    request: RerunDatesRequest,
+) -> tuple[list[Workflow], list[str]]:
+    """Returns the workflows of a schedule in a range, and warnings about dates that have none."""
+    timezone, now_ms = schedule.plan.timezone, services.clock.now_ms()
+    planned, _ = await services.planner.nominals(
+        schedule.plan, schedule.id, min(from_ms, now_ms), min(until_ms, now_ms), RUNS_MAX
+    )
+    tables, who = services.raft.state.tables, WHO.get()
+    records = [r for r in tables.run_index.between(schedule.id, from_ms, until_ms) if r.is_workflow]
+    if not records and schedule.workflow is None:
+        detail = "This schedule starts jobs, which have no steps. Backfill the dates instead."
+        raise ProblemError("conflict", detail)
+    if not records:
+        raise refuse("/from", "The schedule has no run in this range. Backfill it to start some.")
+    flows = [*filter(None, (tables.workflows.by_id.get(record.run_id) for record in records))]
+    if len(records) > RUNS_MAX or sum(len(flow.steps) for flow in flows) > STEPS_IN_RUNS_MAX:
+        raise refuse(
+            "/to",
+            f"The range has {len(records):,} runs. One rerun can cover {RUNS_MAX:,} runs with "
+            f"{STEPS_IN_RUNS_MAX:,} steps in total. Split the range.",
+        )
+    if who.queues and not all(who.sees(plan.spec.queue) for flow in flows for plan in flow.plans):
+        raise ProblemError("forbidden", "A run has a step in a queue that this key is not for.")
+
+    def dates(times: Iterable[int]) -> str:
+        return _listed([*dict.fromkeys(date_of(each, timezone) for each in times)])
+
+    warnings = []
+    is_wanted = {record.nominal_ms: not request.only_failed or record.state != lifecycle.COMPLETED
+                 for record in records}  # fmt: skip
+    lost = (r.nominal_ms for r in records if r.run_id not in tables.workflows.by_id)
+    if evicted := dates(filter(is_wanted.get, lost)):
+        problem = f"The cluster no longer keeps the runs of {evicted}."
+        warnings.append(_unless_ignored(request, problem, "Backfill these dates instead"))
+    if unknown := dates(each for each in planned if each not in is_wanted):
+        warnings.append(f"No run is on record for {unknown}. Backfill these dates to run them.")
+    return flows, warnings
+
+
+async def _check_steps(
+    services: Services, flows: Sequence[Workflow], request: RerunDatesRequest
+) -> list[str]:
+    """Refuses a step that no run has. Returns a warning if only some runs have all named steps,
+    because the definition has changed."""
+    unseen, lacking, slices = set(request.steps), list[str](), Slices(services.clock)
+    for flow in flows:
+        await slices.step()
+        ids = {plan.id for plan in flow.plans}
+        unseen -= ids
+        if not ids.issuperset(request.steps):
+            lacking.append(_when(flow)[1] or "")
+    for number, step_id in enumerate(request.steps):
+        if flows and step_id in unseen:
+            _require_step(flows[-1], step_id, f"/steps/{number}")
+    if not lacking:
+        return []
+    problem = f"The runs of {_listed([*dict.fromkeys(lacking)])} do not have all of these steps."
+    return [_unless_ignored(request, problem, "Backfill these dates to run the new definition")]
+
+
+def _unless_ignored(request: wire.RerunRequest, problem: str, advice: str) -> str:
+    """Returns the problem as a warning if the request accepts it, and raises it otherwise."""
+    if not request.ignore_missing:
+        raise ProblemError("conflict", f"{problem} {UNCHANGED} {advice}, or set ignore_missing.")
+    return problem
+
+
 async def _rerun(
     services: Services, flows: Sequence[Workflow], request: wire.RerunRequest, warnings: list[str]
 ) -> wire.RerunAnswer:
     """Checks every workflow, and then clears the steps of all of them with one command."""
     command = RerunSteps((), tuple(request.steps), request.downstream, request.only_failed)
+    if isinstance(request, RerunDatesRequest):
+        command = replace(command, max_parallel=request.max_parallel)
     runs, slices = list[wire.ClearedRun](), Slices(services.clock)
     for flow in flows:
         await slices.step()
@@ -144,12 +249,9 @@ async def _rerun(
         warnings += _blocked_steps(flow, set(places))
         ids = [flow.plans[place].id for place in places]
         running = [flow.plans[place].id for place in places if flow.steps[place].state == RUNNING]
-        runs.append(wire.ClearedRun(str(flow.id), None, ids, running))
+        runs.append(wire.ClearedRun(str(flow.id), *_when(flow), ids, running))
         if lost := await _lost_results(services, flow, set(places)):
-            if not request.ignore_missing:
-                advice = "Rerun that step too, or set ignore_missing if the results are not needed."
-                raise ProblemError("conflict", f"{lost} {UNCHANGED} {advice}")
-            warnings.append(lost)
+            warnings.append(_unless_ignored(request, lost, "Rerun that step too"))
     command = replace(command, workflow_ids=tuple(int(run.workflow_id) for run in runs))
     if request.dry_run:
         require_follow_ups(services.raft.state, command)
@@ -158,6 +260,13 @@ async def _rerun(
     if (more := len(warnings) - WARNINGS_MAX) > 0:
         warnings[WARNINGS_MAX:] = [f"{more} more warnings are not shown."]
     return wire.RerunAnswer(request.dry_run, runs, warnings)
+
+
+def _when(flow: Workflow) -> tuple[Any, str | None]:
+    """Returns the nominal time and the date of a scheduled run."""
+    if flow.logical is None:
+        return None, None
+    return time_field(flow.logical.nominal_ms), flow.logical.run_date.isoformat()
 
 
 def _blocked_steps(flow: Workflow, cleared: set[int]) -> Iterator[str]:

@@ -23,8 +23,10 @@ NULL = msgspec.Raw(b"null")
 
 def overlapping_runs(state: State, row: ScheduleRow) -> Collection[int]:
     """Return the active runs that the overlap policy counts. Those are all runs except the runs of
-    backfills with their own limit."""
-    runs = state.tables.runs.get(row.id, ())
+    backfills with their own limit, and finished workflows that were rerun."""
+    runs: Collection[int] = state.tables.runs.get(row.id, ())
+    if runs and (flows := state.tables.workflows.by_id):
+        runs = [each for each in runs if each not in flows or not flows[each].rerun_limit]
     if not runs or row.waiting is None:
         return runs
     apart = [each.active for each in _backfill_runs(row) if each.max_parallel and each.active]

@@ -161,6 +161,7 @@ class RerunSteps(Struct, array_like=True, frozen=True, gc=False, tag=270):
     steps: tuple[str, ...] = ()
     downstream: bool = True
     only_failed: bool = False
+    max_parallel: Count = 0  # limits the finished runs of a schedule that run again at once
 
 
 class MarkStep(Struct, array_like=True, frozen=True, gc=False, tag=271):

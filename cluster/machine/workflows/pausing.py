@@ -9,7 +9,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.results import DONE, Rejected, Result
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import PauseWorkflow
-from cluster.machine.workflows.running import advance, create_items
+from cluster.machine.workflows.running import advance, create_items, leave_queue
 from cluster.machine.workflows.table import RUNNING, Workflow
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
 
@@ -21,6 +21,7 @@ def pause_workflow(state: State, command: PauseWorkflow, effects: Effects) -> St
         return Rejected.UNKNOWN_JOB
     if flow.state != RUNNING or flow.undoes:
         return Rejected.FINISHED
+    leave_queue(state, flow)
     if command.paused:
         flow.paused_ms = flow.paused_ms or max(state.now_ms, 1)
         arm_pause_deadline(state, flow)

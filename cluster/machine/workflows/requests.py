@@ -26,7 +26,14 @@ from cluster.machine.workflows.commands import (
 )
 from cluster.machine.workflows.failure_handling import BAD, has_begun_without, unhandled
 from cluster.machine.workflows.graph import NOBODY
-from cluster.machine.workflows.running import advance, begin_anew, create_items, reopen, start_clock
+from cluster.machine.workflows.running import (
+    advance,
+    begin_anew,
+    create_items,
+    leave_queue,
+    reopen,
+    start_clock,
+)
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.workflow_keys import hold_key, holder
 
@@ -77,6 +84,7 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
     if flow.state != RUNNING or flow.undoes:
         return Rejected.FINISHED
     flow.cancelled, flow.paused_ms = command.reason or "cancelled", 0
+    leave_queue(state, flow)
     for count, job_id in enumerate(list(_jobs(flow)), 1):
         if count % CANCELLED_AT_ONCE == 0:
             yield

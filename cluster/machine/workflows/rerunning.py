@@ -31,8 +31,8 @@ from cluster.machine.workflows.failure_handling import BAD, NOT_NEEDED
 from cluster.machine.workflows.graph import Graph
 from cluster.machine.workflows.map_items import copy_unread_items
 from cluster.machine.workflows.progress import items_output
-from cluster.machine.workflows.running import advance, begin_anew, reopen
-from cluster.machine.workflows.table import RUNNING, WAITING, Step, Workflow
+from cluster.machine.workflows.running import advance, begin_anew, reopen, start_queued_reruns
+from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
 from cluster.machine.workflows.workflow_keys import holder
 
 CANCELLED_AT_ONCE = 500
@@ -156,11 +156,13 @@ def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Steps[Re
     if not _have_room(state, [flow for flow, _ in work]):
         return Rejected.FULL
     for flow, _ in work:  # All reopen first, because a workflow that ends may evict a finished one.
-        flow.cancelled = None
-        reopen(state, flow)
+        _reopen(state, flow, command.max_parallel)
     for flow, places in work:
         yield from _clear(state, flow, places, effects)
+    for flow in [flow for flow, _ in work if not flow.is_queued]:
         yield from advance(state, flow, effects)
+    for schedule_id in dict.fromkeys(flow.schedule_id for flow, _ in work if flow.is_queued):
+        yield from start_queued_reruns(state, schedule_id, effects)
     return DONE
 
 
@@ -179,14 +181,24 @@ def mark_step(state: State, command: MarkStep, effects: Effects) -> Steps[Result
     if not _have_room(state, [flow]):
         return Rejected.FULL
     later = sorted(steps_after_mark(flow, graph, marked))
-    flow.cancelled = None
-    reopen(state, flow)
+    _reopen(state, flow, 0)
     yield from _clear(state, flow, later, effects)
     for place in sorted(marked):
         yield from _stop(state, flow, place, "its step was marked", effects)
         _mark(state, flow, place, command)
     yield from advance(state, flow, effects)
     return DONE
+
+
+def _reopen(state: State, flow: Workflow, max_parallel: int) -> None:
+    """Let a workflow run again. With `max_parallel`, a finished run of a schedule is queued."""
+    was_over, flow.cancelled = flow.state != RUNNING, None
+    reopen(state, flow)
+    if was_over and flow.schedule_id:
+        flow.rerun_limit = max_parallel or WORKFLOWS_MAX
+        if max_parallel:
+            flow.is_queued = flow.unjudged = True
+            flow.paused_ms, flow.deadline_ms = max(state.now_ms, 1), 0
 
 
 def _clear(state: State, flow: Workflow, places: list[int], effects: Effects) -> Steps[None]:

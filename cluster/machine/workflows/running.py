@@ -68,6 +68,38 @@ def advance(
 
     If only one step has changed, pass it as `moved`, so that only its dependents are evaluated.
     """
+    yield from _advance(state, flow, effects, moved)
+    if flow.rerun_limit and flow.state != RUNNING:
+        yield from start_queued_reruns(state, flow.schedule_id, effects)
+
+
+def start_queued_reruns(state: State, schedule_id: str, effects: Effects) -> Steps[None]:
+    """Start the queued reruns of a schedule, earliest date first, as far as their limits allow."""
+    by_id = state.tables.workflows.by_id
+    while True:
+        runs = filter(None, map(by_id.get, state.tables.runs.get(schedule_id, ())))
+        reruns = [flow for flow in runs if flow.rerun_limit]
+        active = sum(not flow.is_queued for flow in reruns)
+        due = [flow for flow in reruns if flow.is_queued and active < flow.rerun_limit]
+        if not due:
+            return
+        flow = min(due, key=lambda each: (each.logical.nominal_ms if each.logical else 0, each.id))
+        flow.paused_ms = 0
+        leave_queue(state, flow)
+        for place, step in enumerate(flow.steps):  # A dead letter may have been retried meanwhile.
+            if step.state == RUNNING and flow.plans[place].is_group:
+                yield from create_items(state, flow, place, effects)
+        yield from _advance(state, flow, effects, None)
+
+
+def leave_queue(state: State, flow: Workflow) -> None:
+    """End a rerun's wait for its turn, if it waits. Its timeout starts now."""
+    if flow.is_queued:
+        flow.is_queued = False
+        start_clock(state, flow)
+
+
+def _advance(state: State, flow: Workflow, effects: Effects, moved: int | None) -> Steps[None]:
     room = GIVEN_BYTES_MAX if state.level >= CORRECTIONS else UNBOUNDED
     graph = state.tables.workflows.graphs[flow.id]
     if moved is None or flow.unjudged or flow.cancelled is not None or state.level < CORRECTIONS:
@@ -218,6 +250,8 @@ def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effec
         else:
             flow.steps[~place].undo = job.state
         _close(state, flow, effects)
+        if flow.rerun_limit and flow.state != RUNNING:
+            yield from start_queued_reruns(state, flow.schedule_id, effects)
         return
     if flow.undoes:
         return  # The job was retried after its workflow was undone.
@@ -329,6 +363,7 @@ def _close(state: State, flow: Workflow, effects: Effects) -> None:
     if after != COMPLETED and _is_undoing(state, flow, effects):
         return
     flow.state, flow.ended_ms, flow.paused_ms = after, max(state.now_ms, 1), 0
+    flow.is_queued = False
     leave_key(state, flow)
     state.tables.workflows.end(flow)
     effects.others_ended.append(flow.id)
@@ -433,6 +468,8 @@ def reopen(state: State, flow: Workflow) -> None:
     """Mark a workflow as running. If it had ended or timed out, its timeout starts again."""
     if flow.state != RUNNING or flow.is_late(state.now_ms):
         start_clock(state, flow)
+    if flow.state != RUNNING:
+        flow.rerun_limit = 0
     state.tables.workflows.reopen(flow)
     flow.state, flow.ended_ms = RUNNING, 0
     if flow.schedule_id:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 WORKFLOWS = "workflows"
 WORKFLOWS_MAX, WORKFLOWS_SHARE = 100_000, 1_000  # running workflows
-KEPT_MAX = 10_000  # finished workflows; the oldest are evicted first
+KEPT_MAX = 10_000  # finished workflows; see `_first_to_forget`
 KEPT_BYTES_MAX = 64 << 20
 
 AWAITED = "w:"  # marks waiting steps among the expiry timer keys
@@ -108,6 +108,10 @@ class Workflow(Struct, array_like=True, gc=False):
     reruns: dict[int, int] = {}
     logical: LogicalTime | None = None  # All of its jobs get this logical time.
     schedule_id: str = ""  # set if the workflow is a run of that schedule
+    # Set for a finished run of a schedule that a rerun or a mark has reopened. It is then outside
+    # the overlap policy, and may start when fewer than this many such runs are active.
+    rerun_limit: int = 0
+    is_queued: bool = False  # Its pause ends when `rerun_limit` allows it.
 
     @property
     def owner(self) -> str:
@@ -146,6 +150,35 @@ def await_key(workflow_id: int, place: int) -> str:
     return f"{workflow_id}/{place}"
 
 
+class _KeptRuns:
+    """The finished workflows of one tenant, grouped by schedule. Workflows without a schedule are
+    the group "". The grouping keeps a nightly run available for reruns on a busy cluster."""
+
+    def __init__(self) -> None:
+        self.ids: dict[str, dict[int, None]] = {}  # in order of their end
+        self.counts, self.sizes = Usage(), Usage()
+
+    def add(self, row: Workflow, size: int) -> None:
+        self.ids.setdefault(row.schedule_id, {})[row.id] = None
+        self.counts.add(row.schedule_id)
+        self.sizes.add(row.schedule_id, size)
+
+    def drop(self, row: Workflow, size: int) -> None:
+        del self.ids[row.schedule_id][row.id]
+        if not self.ids[row.schedule_id]:
+            del self.ids[row.schedule_id]
+        self.counts.add(row.schedule_id, -1)
+        self.sizes.add(row.schedule_id, -size)
+
+    def first_to_forget(self, *, by_count: bool) -> int:
+        """Return the oldest workflow without a schedule if those take more than half of the room,
+        and otherwise the oldest run of the schedule that takes the most."""
+        usage, group = self.counts if by_count else self.sizes, ""
+        if 2 * usage.by_owner.get("", 0) <= usage.total:
+            _, group = max((used, name) for name, used in usage.by_owner.items() if name)
+        return next(iter(self.ids[group]))
+
+
 class WorkflowTable:
     """The table of workflows by id. It also keeps the finished ones in order of their end."""
 
@@ -159,6 +192,7 @@ class WorkflowTable:
         self._over: dict[int, int] = {}  # id -> size
         self._over_of: dict[str, dict[int, None]] = {}  # by owner, in the order of `_over`
         self._over_bytes = Usage()
+        self._kept_runs: dict[str, _KeptRuns] = {}  # by owner
         self.usage = Usage()  # counts running workflows
         self.has_shares = False  # True from level ISOLATION on
         self.half_undone: dict[int, None] = {}  # ids of workflows that ended with a failed undo
@@ -223,6 +257,7 @@ class WorkflowTable:
         size = self._over[row.id] = row.size()
         self._over_of.setdefault(row.owner, {})[row.id] = None
         self._over_bytes.add(row.owner, size)
+        self._kept_runs.setdefault(row.owner, _KeptRuns()).add(row, size)
         self.usage.add(row.owner, -1)
         if any(step.undo == lifecycle.FAILED for step in row.steps):
             self.half_undone[row.id] = None
@@ -232,15 +267,19 @@ class WorkflowTable:
             self.forget(self.by_id[self._first_to_forget(row)])
 
     def _first_to_forget(self, ended: Workflow) -> int:
-        """Return the id of the workflow to evict: the oldest finished one of the tenant that keeps
-        the most, so that a busy tenant cannot displace a quiet one's results. `ended` stays."""
+        """Return the id of the workflow to evict: one of the tenant that keeps the most, so that a
+        busy tenant cannot displace a quiet one's results. `ended` stays."""
         if self.has_shares:
-            if len(self._over) > KEPT_MAX:
+            if by_count := len(self._over) > KEPT_MAX:
                 _, owner = max(zip(map(len, self._over_of.values()), self._over_of, strict=True))
             else:
                 owner = self._over_bytes.largest()
-            if (oldest := next(iter(self._over_of[owner]))) != ended.id:
-                return oldest
+            for oldest in (
+                self._kept_runs[owner].first_to_forget(by_count=by_count),
+                next(iter(self._over_of[owner])),
+            ):
+                if oldest != ended.id:
+                    return oldest
         return next(iter(self._over))
 
     def weigh(self, row: Workflow) -> None:
@@ -248,14 +287,16 @@ class WorkflowTable:
         if row.id in self._over:
             size = row.size()
             self._over_bytes.add(row.owner, size - self._over[row.id])
+            self._kept_runs[row.owner].sizes.add(row.schedule_id, size - self._over[row.id])
             self._over[row.id] = size
 
     def reopen(self, row: Workflow) -> None:
         if row.id in self._over:
+            self._kept_runs[row.owner].drop(row, self._over[row.id])
             self._over_bytes.add(row.owner, -self._over.pop(row.id))
             del self._over_of[row.owner][row.id]
             if not self._over_of[row.owner]:
-                del self._over_of[row.owner]
+                del self._over_of[row.owner], self._kept_runs[row.owner]
             self.usage.add(row.owner)
         self.half_undone.pop(row.id, None)
 
@@ -330,6 +371,7 @@ class WorkflowTable:
                 f"{name}: wrong finished index"
             )
             assert (row.state == RUNNING) == (not row.ended_ms), f"{name}: wrong end time"
+            assert row.paused_ms or not row.is_queued, f"{name}: queued, but not paused"
             running = any(step.state == RUNNING for step in row.steps)
             undoing = any(step.undo == RUNNING for step in row.steps)
             stops = self._stopping.are_of(row.id)
@@ -354,4 +396,6 @@ class WorkflowTable:
                     assert is_awaited, f"{name}: step {place} is running without open jobs"
         assert awaited == self._awaited, "the index of awaited events is wrong"
         assert self._over_bytes.total == sum(self._over.values()), "wrong size of kept workflows"
+        kept = sum(each.sizes.total for each in self._kept_runs.values())
+        assert kept == self._over_bytes.total, "wrong size of kept runs"
         assert self.usage.total == len(self.by_id) - len(self._over), "wrong count of workflows"

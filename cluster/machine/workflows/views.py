@@ -223,6 +223,8 @@ def end_reason(state: State, flow: Workflow) -> str:
     """Return why the workflow was cancelled or has failed, or an empty string."""
     if flow.cancelled is not None:
         return flow.cancelled
+    if flow.is_queued:
+        return "waits for its turn in a rerun of several dates"
     if flow.state == lifecycle.COMPLETED:
         return ""  # Any failures were handled.
     bad = [place for place, step in enumerate(flow.steps) if step.state in BAD]

@@ -1,5 +1,5 @@
-"""`quorate schedules backfill | backfills | stop-backfill | dates`: run past occurrences, and list
-the runs of a schedule by date."""
+"""`quorate schedules backfill | backfills | stop-backfill | rerun | dates`: run past occurrences,
+and list the runs of a schedule by date."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from ...clients.connection.url_paths import path_of
 from ..options import Commands, UsageError, leaf, option, with_client
 from ..output import print_done, print_json, wants_json
 from ..request_commands import Shown, ask, done, rows
+from ..workflows import add_rerun_options, rerun_options, rerun_report
 from . import flags
 
 if TYPE_CHECKING:
@@ -65,6 +66,12 @@ def add(verbs: Commands) -> None:
         action="store_true",
         help="show the progress until all runs have ended; exit with 1 if any did not succeed",
     )
+    rerun = ask(verbs, "rerun", run_rerun, "rerun the workflows of past dates from a step")
+    rerun.add_argument("id")
+    rerun.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST)
+    rerun.add_argument("end", metavar="TO", type=date_or_time, help=LAST)
+    add_rerun_options(rerun)
+    rerun.add_argument("--max-parallel", type=int, help="the maximum number of runs at a time (10)")
     listing = ask(verbs, "backfills", run_backfills, "show the progress of a schedule's backfills")
     listing.add_argument("id")
     stop = ask(verbs, "stop-backfill", run_stop_backfill, "stop starting the runs of a backfill")
@@ -148,6 +155,17 @@ def _print_range(answer: dict[str, Any], args: Namespace) -> None:
         print(occurrence)
     if answer["count"] > SHOWN_MAX:
         print(f"and {answer['count'] - SHOWN_MAX} more")
+
+
+async def run_rerun(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules rerun`."""
+    options = rerun_options(args)
+    if args.max_parallel is not None:
+        options["max_parallel"] = args.max_parallel
+    steps = args.steps or ()
+    return rerun_report(
+        await client.schedules.rerun(args.id, args.start, args.end, *steps, **options)
+    )
 
 
 async def run_backfills(client: Client, args: Namespace) -> Shown:

@@ -15,12 +15,14 @@ import msgspec
 from ...wire.base import Page
 from ...wire.jobs import JobView
 from ...wire.schedules import (
+    PARALLEL_DEFAULT,
     Backfill,
     BackfillOrder,
     BackfillProgress,
     Backfills,
     Forecast,
     PauseRequest,
+    RerunDatesRequest,
     RunDates,
     ScheduleChange,
     ScheduleDiff,
@@ -30,6 +32,7 @@ from ...wire.schedules import (
     ScheduleView,
     Triggered,
 )
+from ...wire.workflows import RerunAnswer
 from ..durations import Duration, to_date_or_time, to_rfc3339
 from ..pagination import items_of
 from ..requests import Priority, option_fields
@@ -236,6 +239,33 @@ class Schedules(Resource[ScheduleView]):
             body["dry_run"] = True
         path = self._at(schedule_id, "backfill")
         return await self._ask(Backfill, "POST", path, body, replayable=dry_run)
+
+    async def rerun(
+        self,
+        schedule_id: str,
+        start: date | str,
+        end: date | str,
+        *steps: str,
+        downstream: bool = True,
+        only_failed: bool = False,
+        ignore_missing: bool = False,
+        dry_run: bool = False,
+        max_parallel: int = PARALLEL_DEFAULT,
+    ) -> RerunAnswer:
+        """Clears steps in the workflows of a range of dates, so that they run again. The range is
+        as for `backfill`, and the other arguments are as for `Workflows.rerun`.
+
+        Args:
+            ignore_missing: Leaves out the runs that are no longer kept or lack the steps, instead
+                of refusing the whole range.
+            max_parallel: The maximum number of runs that run again at a time, oldest first.
+        """
+        body = RerunDatesRequest(
+            [*steps], downstream, only_failed, ignore_missing, dry_run,
+            from_=to_date_or_time(start), to=to_date_or_time(end), max_parallel=max_parallel,
+        )  # fmt: skip
+        path = self._at(schedule_id, "rerun")
+        return await self._ask(RerunAnswer, "POST", path, body, replayable=dry_run)
 
     async def backfills(
         self, schedule_id: str, *, consistency: Consistency | None = None
