@@ -68,7 +68,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "BlackoutRequest": [{"from": "08:00", "to": "09:00"}],
     "BackfillRequest": [{"from": "2026-01-01T00:00:00Z", "to": "2026-01-02T00:00:00Z"}],
     "RerunDatesRequest": [{"from": "2000-01-01", "to": "2200-01-01"}],
-    "MarkRequest": [{"step": "a"}],
+    "MarkRequest": [{"step": "b"}, {"step": "b", "output": 1}],
     "WorkflowRequest": [
         {"name": "w", "steps": [{"id": "a", **TASK}, STEP]},
         {"name": "w", "steps": [STEP], "key": "k", "key_ttl_seconds": 1},
@@ -191,6 +191,7 @@ PATH_PARTS = {
     r"{job_id}$": "<job>",
     r"/state/{name} {name}$": "state",
     r"/poll {worker_id}$": "<worker_with_job>",
+    r"/rerun {schedule_id}$": "<pipeline>",
     r"/retry {workflow_id}$": "<failed_workflow>",
     r"^PUT /v1/tenants/{name}/encryption": "red",
     r"^POST /v1/locks/": "<new>",
@@ -409,6 +410,13 @@ class Things:
     async def schedule(self) -> str:
         await self._node.send(Request("DELETE", "/v1/schedules/it", b"", self._key))
         return await self._put("schedules", {**EVERY, "anchor": "2025-01-01T00:00:00Z"})
+
+    async def pipeline(self) -> str:
+        """A schedule that has started a workflow."""
+        path, flow = "/v1/schedules/pipeline", {"name": "w", "steps": [STEP]}
+        await self._ask("PUT", path, {"workflow": flow, "schedule": "0 3 1 1 *"})
+        await self._ask("POST", f"{path}/trigger", {})
+        return "pipeline"
 
     async def backfill(self) -> str:
         path, body = "/v1/schedules/<schedule>/backfill", EXAMPLES["BackfillRequest"][0]
