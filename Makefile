@@ -9,7 +9,7 @@ STAMP  := $(VENV)/.installed
 # The tests of one subject, in every layer: its folders, and its files in other folders.
 ROOM_TESTS = $(shell find tests -name 'test_*$(ROOM)*.py' -o -path '*/$(ROOM)/*' -name 'test_*.py')
 
-.PHONY: help setup demo up lab check test room nightly sim chaos bench peers docs dist clean
+.PHONY: help setup demo up lab style check test test-in-process test-e2e quick room nightly sim chaos bench peers docs dist clean
 
 help:  ## this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 10
@@ -33,23 +33,40 @@ up: setup  ## three nodes and two workers with a first job; says where to look a
 lab: setup  ## the scheduler lab: a cluster at http://localhost:8000 and two workers (docs/use/http.md); Ctrl-C ends it
 	@$(BIN)/quorate dev --http-base 8000
 
-check: setup  ## ruff, mypy --strict, import-linter and the other rules of tests/test_tidy.py
+style: setup
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
+
+check: style  ## ruff, mypy --strict, import-linter and the other rules of tests/test_tidy.py
 	@$(BIN)/mypy & $(BIN)/python -m pytest -n 0 tests/test_tidy.py; tidy=$$?; wait $$! && exit $$tidy
 
 # The folders of tests lie in memory where there is enough: they wait for the disk a third of their time.
 IN_MEMORY = PYTEST_DEBUG_TEMPROOT=$$($(BIN)/python -c "import shutil; print('/dev/shm' if shutil.disk_usage('/dev/shm').free > 4 << 30 else '')" 2>/dev/null)
 
-# Named, as finding them among all tests would take as long as a tenth of them.
+# The profile "ci" makes Hypothesis try the same examples in every run, without deadlines.
+PYTEST = $(IN_MEMORY) $(BIN)/python -m pytest -n 2 --hypothesis-profile=ci
+
+# These files are named, because collecting all tests to find them would take half a minute.
 WITH_PROCESSES = $(shell grep -rl --include='test_*.py' 'mark\.e2e' tests)
 
-test: check  ## the whole test suite: first what runs in one process, then clusters of real processes
-	@$(IN_MEMORY) $(BIN)/python -m pytest -n 2 -m "not e2e and not nightly" --ignore tests/test_tidy.py
-	@$(IN_MEMORY) $(BIN)/python -m pytest -n 2 -m "e2e and not nightly" $(WITH_PROCESSES)
+# The three parts run side by side, because tests with real processes wait for half of their time.
+test: style  ## make check, and all tests except those of make nightly
+	@echo "Running the checks and the tests. This takes about ten minutes on two cores."
+	@$(MAKE) --no-print-directory --keep-going --jobs=3 $(if $(filter output-sync,$(.FEATURES)),--output-sync) check test-in-process test-e2e
+
+test-in-process: setup
+	@$(PYTEST) -m "not e2e and not nightly" --ignore tests/test_tidy.py
+
+test-e2e: setup
+	@$(PYTEST) -m "e2e and not nightly" $(WITH_PROCESSES)
+
+QUICK = tests/machine tests/actors tests/api tests/consensus tests/history
+
+quick: style  ## ruff, and the tests of the main parts, in under three minutes
+	@$(PYTEST) -m "not e2e and not nightly" $(QUICK)
 
 room: setup  ## the tests of one subject in every layer, in one process each: make room ROOM=queues
-	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(IN_MEMORY) $(BIN)/python -m pytest -n 2 -m "not e2e and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))
+	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(PYTEST) -m "not e2e and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))
 
 nightly: setup  ## what takes too long for every day: longer searches, two releases rolled up and down
 	@$(BIN)/python -m pytest -m nightly

@@ -18,6 +18,8 @@ from quorate.testing import local_node
 schemathesis = pytest.importorskip("schemathesis", reason="pip install --group contract")
 
 from hypothesis import HealthCheck, Phase, given, seed, settings  # noqa: E402
+from hypothesis.internal import constants_ast  # noqa: E402
+from hypothesis.internal.conjecture import providers  # noqa: E402
 
 EXAMPLES = 2  # of each kind for each operation
 LEFT_OUT = {
@@ -39,6 +41,7 @@ BEYOND = re.compile(
 # A template holds what will be a request, with gaps.
 OF_TEMPLATES = re.compile(r"^/(job|workflow|parameters)(/|$)")
 BEYOND_TEXTS = (
+    "a time zone applies only to minimums",
     *("is not an address", "is not a host name", "given twice", "both added and removed"),
     *("printable characters", "nested too", "is not a JWT"),
     *("the URL has the id", "the job has no such key", "steps only"),
@@ -58,7 +61,15 @@ CONFIG = {
 
 
 PLAIN = {"type", "title", "description"}
-WITH_JOBS = ("description", "metadata")  # examined there
+# Schemathesis gives up on a schedule with all its fields. Other routes examine these ones.
+NOT_IN_SCHEDULES = (
+    "description",
+    "metadata",
+    "workflow",
+    "template",
+    "template_version",
+    "parameters",
+)
 
 
 def _is_taken(response: Any) -> bool:
@@ -73,12 +84,22 @@ def _is_taken(response: Any) -> bool:
     return any(map(BEYOND.search, places)) or any(t in problem["detail"] for t in BEYOND_TEXTS)
 
 
+def _without_left_out_fields(alternative: dict[str, Any]) -> dict[str, Any] | None:
+    if any(name in NOT_IN_SCHEDULES for name in alternative.get("required", ())):
+        return None
+    fields = alternative["properties"].items()
+    return alternative | {"properties": {k: v for k, v in fields if k not in NOT_IN_SCHEDULES}}
+
+
 def _operations(url: str) -> Iterator[Any]:
     config = schemathesis.Config.from_dict({**CONFIG, "base-url": url})
     with urlopen(f"{url}/openapi.json") as answer:
         told = json.load(answer)
-    for name in WITH_JOBS:  # one field more, and the tool gives schedules up
-        del told["components"]["schemas"]["ScheduleRequest"]["properties"][name]
+    schedule = told["components"]["schemas"]["ScheduleRequest"]
+    for name in NOT_IN_SCHEDULES:
+        del schedule["properties"][name]
+    for rule in schedule["allOf"]:
+        rule["anyOf"] = [*filter(None, map(_without_left_out_fields, rule["anyOf"]))]
     document = schemathesis.openapi.from_dict(told, config=config)
     for result in document.get_all_operations():
         operation = result.ok()
@@ -119,11 +140,11 @@ def _examine(operation: Any, mode: Any, found: list[str]) -> None:
     examine()
 
 
-def _found(url: str) -> list[str]:
+def _found(url: str, *, also_invalid: bool) -> list[str]:
     found: list[str] = []
     for operation in _operations(url):
         _examine(operation, schemathesis.GenerationMode.POSITIVE, found)
-        if _has_rules(operation):
+        if also_invalid and _has_rules(operation):
             _examine(operation, schemathesis.GenerationMode.NEGATIVE, found)
     return found
 
@@ -134,8 +155,14 @@ async def _nobody(self: Resolver, host: str) -> list[str]:
 
 
 @pytest.mark.timeout(300)
-async def test_the_node_does_what_the_document_says(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("also_invalid", [False, pytest.param(True, marks=pytest.mark.nightly)])
+async def test_the_node_does_what_the_document_says(
+    also_invalid: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Generating invalid requests is slow, and `tests/conformance` sends many in every run."""
+    # Hypothesis mixes in constants from all imported modules, which depend on the earlier tests.
+    monkeypatch.setattr(providers, "_get_local_constants", constants_ast.Constants)
     monkeypatch.setattr(Resolver, "addresses", _nobody)
     async with local_node(encryption_key="ab" * 32) as url:
-        found = await asyncio.to_thread(_found, url)
+        found = await asyncio.to_thread(_found, url, also_invalid=also_invalid)
     assert not found, "\n\n".join(found)

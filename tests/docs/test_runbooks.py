@@ -101,12 +101,13 @@ def test_every_runbook_stands_in_the_table_of_symptoms() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_commands_are_understood(page: Path) -> None:
+    parser = build_parser()
     for line in commands(page.read_text(encoding="utf-8")):
         words = shlex.split(line, comments=True)[1:]
         for end in ("--", "<", ">"):
             words = words[: words.index(end)] if end in words else words
         try:
-            build_parser().parse_args(words)
+            parser.parse_args(words)
         except SystemExit:
             pytest.fail(f"{page.name}: {line}")
 

@@ -22,6 +22,7 @@ def needs_a_compiler() -> None:
         pytest.skip(str(error))
 
 
+@pytest.mark.nightly
 async def test_nothing_that_was_told_is_lost_with_the_power(tmp_path: Path) -> None:
     report = Report(SEED)
     async with recording(tmp_path) as (fork_server, log):

@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 SEED = 1
 
 
+@pytest.mark.nightly
 async def test_restores_to_random_moments_have_what_clients_were_told(tmp_path: Path) -> None:
     verdict = await run(tmp_path, SEED, seconds=1.0, moments=10)
     assert verdict.faults == [], str(verdict)

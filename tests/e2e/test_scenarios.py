@@ -35,6 +35,7 @@ async def test_promises_hold_while_leaders_are_cut_off_and_workers_stall(tmp_pat
     assert any(recurrence.launched for recurrence in history.recurrences.values())
 
 
+@pytest.mark.nightly
 async def test_versions_are_linearizable_while_the_cluster_falls_apart(tmp_path: Path) -> None:
     """With the mutant `old_state` it finds changes that a replaced leader lost."""
     scenario = Scenario(

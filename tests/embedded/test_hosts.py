@@ -71,7 +71,8 @@ class Host:
         return found
 
 
-@pytest.fixture(params=HOSTS)
+# Gunicorn with uvicorn workers combines the two other hosts.
+@pytest.fixture(params=["uvicorn", "django", pytest.param("gunicorn", marks=pytest.mark.nightly)])
 async def host(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Host]:

@@ -26,6 +26,7 @@ from cluster.machine.jobs.storage.blocks import Block, BlockEntry
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter
+from tests import nightly
 
 EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", "150"))
 NEVER = 1 << 40
@@ -113,7 +114,10 @@ def test_a_machine_without_blocks_says_and_shows_the_same(
     assert dump(loaded) == dump(with_blocks)
 
 
-@pytest.mark.parametrize("name", LOGS)
+NEWEST_LOGS_FIRST = sorted(LOGS, key=lambda name: -int(name.removeprefix("level-").lstrip("v")))
+
+
+@pytest.mark.parametrize("name", nightly.first(1, NEWEST_LOGS_FIRST))
 def test_golden_logs_and_snapshots_lead_to_the_same_with_blocks(
     monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:

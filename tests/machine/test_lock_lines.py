@@ -18,6 +18,7 @@ from cluster.machine.locks import SizeLock
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workers.placement import Wants
+from tests import nightly
 
 MARS = KeySet((), Wants(requires=(("zone", "mars"),)))
 ANN = KeySet((JobKey("customer", "ann"),))
@@ -92,7 +93,7 @@ def test_who_needs_two_places_is_not_passed_by_for_ever() -> None:
     assert ready(state)[0] == wide
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", nightly.first(10, range(30)))
 def test_whoever_can_start_starts(seed: int) -> None:
     """Whatever else needs the same locks, and never starts."""
     rng, state = random.Random(seed), with_lock(size=2)

@@ -9,6 +9,7 @@ import pytest
 
 from cluster.machine.base import ordered
 from cluster.machine.base.ordered import Ordered, Search, names_after
+from tests import nightly
 
 
 def run(search: Search[Any], between: Any = lambda: None) -> Any:
@@ -20,7 +21,7 @@ def run(search: Search[Any], between: Any = lambda: None) -> Any:
         between()
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", nightly.first(4, range(20)))
 def test_pages_are_those_of_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """While others change the tables, also between the steps of a search."""
     monkeypatch.setattr(ordered, "PORTION", 5)

@@ -1,0 +1,16 @@
+"""Divides the cases of a parametrized test between `make test` and `make nightly`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+
+def first(count: int, cases: Iterable[Any]) -> list[Any]:
+    """Returns all cases for `parametrize`, with all but the first `count` marked as nightly."""
+    return [
+        case if number < count else pytest.param(case, marks=pytest.mark.nightly)
+        for number, case in enumerate(cases)
+    ]
