@@ -36,7 +36,7 @@ LEFT_OUT = {
 BEYOND = re.compile(
     r"/(schedule|cron_expression|timezone|from|to|at|anchor|run_at|expires_at|start_at|end_at|after"
     r"|rate|burst|probe_seconds|each|calendars|windows|blackouts|country|exchange|subdivision|years|cursor"
-    r"|notify|total_timeout_seconds|max_seconds)(/|$)"
+    r"|minimum|notify|total_timeout_seconds|max_seconds)(/|$)"
 )
 # A template holds what will be a request, with gaps.
 OF_TEMPLATES = re.compile(r"^/(job|workflow|parameters)(/|$)")

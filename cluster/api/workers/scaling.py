@@ -19,7 +19,7 @@ from cluster.insight.scaling.needs import Need
 from cluster.insight.scaling.scaling import Scaling, names_of
 from cluster.machine.workers.pools import PoolKey
 from quorate.wire import scaling as wire
-from quorate.wire.parsing.worker_minimums import parse_minimums
+from quorate.wire.parsing.worker_minimums import Minimums, parse_minimums
 
 NAMED_MAX = 10  # the most pools that an error message lists
 
@@ -88,11 +88,7 @@ async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
     """Jobs that more workers would not help are not counted: those that are paused, limited or
     waiting for other jobs. Jobs that will be due soon are counted, and so are the jobs that
     usually arrive at this time of the day and week."""
-    periods = [] if call.query.minimum is None else [call.query.minimum]
-    try:
-        minimums = parse_minimums(periods, call.query.timezone)
-    except ValueError as error:
-        raise ProblemError("validation", str(error)) from None
+    minimums = _minimums(call.query)
     now = datetime.fromtimestamp(call.services.raft.now_ms / 1000, UTC)
     scaling, target_s = call.services.scaling, call.query.target_seconds or 0
     if call.query.pool is None:
@@ -108,9 +104,20 @@ async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
         counted_in.update(dict.fromkeys(need.pool.key[1] if need.waiting else (), name))
     for name, need in pools.items():
         await slices.step()
-        minimum = minimums.at(now, need.lead_ms / 1000) if periods else 0
+        minimum = minimums.at(now, need.lead_ms / 1000) if minimums.periods else 0
         views.append(view_of(name, need, slots, counted_in, minimum))
     return wire.ScalingAnswer(views)
+
+
+def _minimums(query: ScalingQuery) -> Minimums:
+    """Parses the minimums by time of day. The error points at the parameter that is wrong."""
+    periods, pointer = [] if query.minimum is None else [query.minimum], "/minimum"
+    try:
+        parse_minimums(periods)
+        pointer = "/timezone"
+        return parse_minimums(periods, query.timezone)
+    except ValueError as error:
+        raise ProblemError("validation", str(error), pointer=pointer) from None
 
 
 def view_of(

@@ -98,4 +98,6 @@ async def test_a_minimum_raises_workers_and_slots(api: Api) -> None:
     assert (pool["minimum_workers"], pool["wanted_workers"], pool["wanted_slots"]) == (3, 3, 12)
     assert (await api.get("/v1/scaling"))["items"][0]["wanted_workers"] == 0
     for query in ("minimum=3", "minimum=00:00-24:00=3&timezone=../x", "timezone=UTC"):
-        assert (await api("GET", f"/v1/scaling?{query}")).status == 422
+        refused = await api("GET", f"/v1/scaling?{query}")
+        pointer = "/timezone" if "timezone" in query else "/minimum"
+        assert (refused.status, refused.json["errors"][0]["pointer"]) == (422, pointer)

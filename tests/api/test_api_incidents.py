@@ -1,0 +1,28 @@
+"""Tenants acknowledge their own incidents, and the audit log says who did."""
+
+from __future__ import annotations
+
+from api_fakes import Api
+from tenants_rig import Tenants
+
+from cluster.machine.alerts.table import MoveIncident
+
+
+async def test_only_an_operator_of_the_tenant_acknowledges(api: Api, tenants: Tenants) -> None:
+    await tenants("red", "PUT", "/v1/channels/pager", {"kind": "pagerduty", "secret": "x"})
+    escalation = {"after_seconds": 60, "notify": ["pager"]}
+    alert = {"watch": "slowdown", "limit": 3, "task": "*", "escalation": escalation}
+    assert (await tenants("blue", "PUT", "/v1/alerts/slow", alert)).status == 422
+    assert (await tenants("red", "PUT", "/v1/alerts/slow", alert)).json["escalation"] == escalation
+    await api.node.services.proposer.propose(MoveIncident("red.slow", "red.t", "firing", 0))
+    (incident,) = (await tenants.get("red", "/v1/incidents"))["items"]
+    path = f"/v1/incidents/{incident['id']}/acknowledge"
+    assert (await tenants("blue", "POST", path, {})).status == 404
+    assert (await api("POST", path, {}, **await tenants.key("red", role="viewer"))).status == 403
+    ann = await tenants.key("red", role="operator", name="ann")
+    first = (await api("POST", path, {}, **ann)).json
+    assert first["acknowledged_by"].startswith("ann")
+    assert (await tenants("red", "POST", path, {})).json == first
+    entries = (await tenants.get("red", "/v1/audit"))["items"]
+    (entry,) = (each for each in entries if each["action"] == "acknowledge")
+    assert (entry["target"], entry["after"]["acknowledged"]) == ("alert slow", True)
