@@ -149,6 +149,7 @@ class Effects(Struct, gc=False):
     # Dead letters whose replay was undone, each with the length of `jobs_finished` at that time.
     jobs_dead_again: Sequence[tuple[int, Finished]] = ()
     workers_departed: list[Departure] | None = None  # the details of `workers_left`
+    cells_changed: bool = False  # the directory of cells, or a copy of its keys
 
 
 KINDS = Effects.__struct_fields__

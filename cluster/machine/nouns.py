@@ -17,6 +17,7 @@ MODULES = (
     "limits.breakers",
     "calendars",
     "alerts.channels",
+    "cells",
     "checkins",
     "declarations",
     "durable.noun",

@@ -105,6 +105,7 @@ NOT_FILLED: dict[str, str] = {
     ),
     "callers": OF_JOBS,
     **dict.fromkeys(("access", "calendars", "payload_keys", "sign_ons", "tenants"), OF_ADMINS),
+    **dict.fromkeys(("cell_identity", "cells", "placements"), OF_ADMINS),
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_omissions": "It has no limit of its own: a row belongs to a schedule.",
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",

@@ -27,8 +27,8 @@ from machine_values import (
 )
 from machine_workflow_moves import send_event, workflow
 
+from cluster.machine import cells, levels
 from cluster.machine import commands as c
-from cluster.machine import levels
 from cluster.machine.access import keys as access
 from cluster.machine.access.keys import Key, Role
 from cluster.machine.access.payload_keys import SetPayloadKey
@@ -338,6 +338,23 @@ def _other_access(state: State, m: Move, key_id: str, role: Role) -> c.Command:
             return access.RevokeKey(key_id)
 
 
+def _cells(state: State, m: Move) -> c.Command:
+    name, urls = ("home", "c2", "c3")[m.a % 3], ("http://n",) * (m.c % 4 > 0)
+    cell = cells.Cell(name, m.a % 3, urls, version=m.d)
+    match m.b % 6:
+        case 0 | 1:
+            return cells.PutCell(name, urls, m.d == 0)
+        case 2:
+            return cells.PlaceTenant(("red", "blue")[m.d % 2], name)
+        case 3:
+            return cells.JoinCells(cell, cells.Cell("home", 0, urls), b"nodes")
+        case 4:
+            keys = (Key("k0", bytes(32), ("admin", "viewer")[m.d % 2]),) * (m.c % 2)
+            return cells.CopyDirectory((cell,), (cells.Placement("red", name, m.d),), keys)
+        case _:
+            return cells.ConfirmDirectory()
+
+
 def _limit(state: State, m: Move) -> c.Command:
     kind, names = (("queue", QUEUES), ("task", NAMES), ("key", CUSTOMERS))[m.a % 3]
     rate = (None, NO_RATE, rate_of(1 + m.d, 1_000, 0), rate_of(2, 60_000, m.d))[m.c % 4]
@@ -472,7 +489,7 @@ KINDS: tuple[Maker, ...] = (
     _assign_many, _assign_many, _complete_many, _set_time_back, _set_time_back,
     _control, _access, _submit_linked, _submit_linked, _limit, _change, _signed, _signed,
     workflow, workflow, workflow, send_event, _lock, _lock,
-    _postpone, _save, _alert,
+    _postpone, _save, _alert, _cells,
     _breaker, _outage, _outage, _cost, _checkin, _started, function, function, question,
     mailbox, mailbox,
     calling, calling, template, remake, _expire, undoing, undoing, undoing, _measure,

@@ -15,8 +15,8 @@ import msgspec
 import pytest
 from machine_replicas import book
 
+from cluster.machine import cells, invariants, snapshot
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
 from cluster.machine.access import keys
 from cluster.machine.access.keys import Key
 from cluster.machine.access.payload_keys import SetPayloadKey
@@ -124,6 +124,7 @@ PLAN = Plan(
     (Trigger("0 3 1 * *"),), "Europe/Berlin", "skip", "both", True, ("de",), "next",
     (Window(1, 2, (0, 6)),), "skip", (Span(3, 4),), (Window(5, 6),), 7, 8, 9, "all", 10, 11,
 )  # fmt: skip
+CELL = cells.Cell("c2", 1, ("https://c2:8000",), "home", 3)
 KEY = Key("k1", b"d" * 32, "admin", "ann", ("q",), True, 3, 4, "k0", b"o" * 32, 5, "red")
 MISSED = Missed("too_old", 1, 2, 3)
 SAMPLES: list[Command] = [
@@ -207,6 +208,13 @@ SAMPLES: list[Command] = [
     BindSecret("red.stripe", ("charge",), b"box"),
     SetPayloadKey("red", b"box", False, b"old"),
     DropTenant("red"),
+    cells.PutCell("c2", ("https://c2:8000",), True, "home"),
+    cells.PlaceTenant("red", "c2"),
+    cells.JoinCells(CELL, cells.Cell("home", 0, ("https://home:8000",)), b"nodes"),
+    cells.CopyDirectory(
+        (CELL,), (cells.Placement("red", "c2", 2),), (KEY,), ("k2",), (SignOn("ci", "https://i"),)
+    ),
+    cells.ConfirmDirectory(),
     SetSignOn(
         SignOn("ci", "https://i", "q", "s", "openid", 5, (Grant("sub", "a*", "worker", "red"),))
     ),

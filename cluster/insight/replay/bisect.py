@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine import views
+from cluster.machine.incarnation.numbers import IDS_APART
 from cluster.machine.jobs.creator_tags import split_tags
 from cluster.machine.model import JobSpec
 from cluster.machine.state import State
@@ -51,7 +52,8 @@ class Arrivals:
     def take(self) -> None:
         """Counts the jobs created by the entry that was just applied."""
         first, self._next_id = self._next_id, self._state.next_job_id
-        if first >= self._next_id:
+        # A restore, or joining a group of cells, skips millions of ids without creating jobs.
+        if not 0 < self._next_id - first < IDS_APART:
             return
         minute = self._state.now_ms // MINUTE_MS
         if not self._minutes or self._minutes[-1][0] != minute:

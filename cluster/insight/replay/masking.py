@@ -44,6 +44,9 @@ NAMED = (
 OPEN_IN = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id")} | {
     *((kind, "name") for kind in NAMED),
     *((kind, "reason") for kind in ("Missed", "ScheduleEvent", "PutSchedule", "PutLinkedSchedule")),
+    *((kind, "name") for kind in ("Cell", "Identity", "PutCell")),
+    *((kind, "parent") for kind in ("Cell", "PutCell")),
+    *((kind, "cell") for kind in ("Placement", "PlaceTenant")),
     ("ReplanSchedule", "reason"),
     ("PutOpenSchedule", "reason"),
     ("PutPipelineSchedule", "reason"),
