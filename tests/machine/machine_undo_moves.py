@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 from machine_values import Move, pick
 
 from cluster.machine import commands as c
@@ -29,5 +31,5 @@ def undoing(state: State, m: Move) -> c.Command:
             return c.DeleteSchedule(state.tables.schedules.keys()[m.a % 2 - 1], 0, undo_id)
         case _:
             pages = [*log.pages.get(undo_id, ()), 99]
-            completed = [i for i in range(1, state.next_job_id) if i % 2 and i not in jobs]
-            return Undo(undo_id, pages[m.a % len(pages)], completed[:20])
+            completed = (i for i in range(1, state.next_job_id, 2) if i not in jobs)
+            return Undo(undo_id, pages[m.a % len(pages)], [*islice(completed, 20)])

@@ -21,6 +21,7 @@ from cluster.machine.access.keys import AddKey
 from cluster.machine.access.payload_keys import SetPayloadKey
 from cluster.machine.access.tenants import SetQuotas
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
+from cluster.machine.cells import CopyDirectory
 from cluster.machine.commands import Batch, Unreadable, decode_command
 from cluster.machine.jobs.change_commands import ChangeJob, Remade
 from cluster.machine.jobs.creator_tags import MARK
@@ -95,6 +96,8 @@ class Masks:
                 self.tenants.add(command.key.tenant)
             elif isinstance(command, SetQuotas):
                 self.tenants.add(command.tenant.name)
+            elif isinstance(command, CopyDirectory):
+                self.tenants.update(key.tenant for key in command.keys)
             elif isinstance(command, SetPayloadKey):
                 self.tenants.add(command.tenant)
 
