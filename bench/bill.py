@@ -90,7 +90,7 @@ def sum_up(path: Path) -> None:
     for found in totals.Totals(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
-                booking.book(store.db, *found)
+                booking.write_totals(store.db, *found)
                 if found[1] == chunks // DAYS:
                     past.repeat_day(store.db, first_ms - first_ms % DAY_MS)
                     break

@@ -115,7 +115,7 @@ def sum_up(path: Path) -> None:
     for found in totals.Totals(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
-                booking.book(store.db, *found)
+                booking.write_totals(store.db, *found)
                 if _repeat_day(store.db):
                     break
     db, ids = store.db, store.db.execute("SELECT id FROM chunk ORDER BY id").fetchall()

@@ -22,7 +22,7 @@ from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.dispatch.releases import ReleaseWatch
 from cluster.actors.history.archivist import Archivist
 from cluster.actors.history.fetcher import Fetcher
-from cluster.actors.history.removal_check import Holders
+from cluster.actors.history.removal_check import RemovalCheck
 from cluster.actors.leader_metrics import Leading
 from cluster.actors.maintenance import backup_scheduler_of
 from cluster.actors.maintenance.backup_destination_check import require_places
@@ -67,7 +67,7 @@ from cluster.machine.levels import OWN, Support
 from cluster.policy.timing import RELEASES
 from cluster.preflight import NodeStartError, prepare_folder, require_free, require_store
 from cluster.projections.metrics import Metrics
-from cluster.projections.pause_intervals import Closures
+from cluster.projections.pause_intervals import PauseIntervals
 from cluster.projections.time_series import TimeSeries
 from cluster.raft_state import RaftState
 from cluster.serving import Serving, port_hint
@@ -215,7 +215,7 @@ class Node:
             settings, clock, self.raft, self.proposer, self.registry, self.polls, self.waiters,
             self.live, self.history, self.metrics, self.clocks, Planner(self.raft, clock),
             Submissions(self.proposer, self.immediate), source, self.upgrades, self.vitals,
-            self.fetcher, Holders(self.raft, self.history, self.fetcher), self.corrector,
+            self.fetcher, RemovalCheck(self.raft, self.history, self.fetcher), self.corrector,
             self.ready_queues, self.series, self.closures, backup_scheduler=backup_scheduler,
         )  # fmt: skip
         self.serving = Serving(self.services)
@@ -227,7 +227,7 @@ class Node:
     def _measure(self) -> None:
         self._feed(self.ready_queues)
         self._feed(self.metrics)
-        self.series, self.closures = TimeSeries(self.raft), Closures(self.raft)
+        self.series, self.closures = TimeSeries(self.raft), PauseIntervals(self.raft)
         leading = Leading(
             lambda: self.raft.is_leader, lambda: self.raft.state, self.ready_queues,
             self.clock.now_ms, self.settings.data,

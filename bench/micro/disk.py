@@ -14,7 +14,7 @@ from cluster.consensus.log.recovery import Recovered
 from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.consensus.log.storage import FILES
 from cluster.history.chunks.merging import SPAN_MS_MAX, Merger
-from cluster.history.finished_batch import Ended
+from cluster.history.finished_batch import FinishedBatch
 from cluster.history.store import Store
 from cluster.machine.commands import encode_batch
 
@@ -71,7 +71,7 @@ def _writing(folder: Path, jobs: int, store: Store | None = None) -> Work:
 
     def write() -> None:
         for index, effects in enumerate(completed, 1):
-            ended = Ended.of([(index, effects.jobs_finished)])
+            ended = FinishedBatch.of([(index, effects.jobs_finished)])
             store.write(ended, index, durable=False)
 
     return write

@@ -20,9 +20,9 @@ from chaos.forecast.lab import Lab
 from chaos.forecast.shop import Shop
 from chaos.forecast.studio import Studio
 from cluster.actors.workers import detector
-from cluster.insight.forecast.forecasts import Question, forecast
-from cluster.insight.forecast.simulation_results import Told
-from cluster.insight.forecast.workforce import Wanted
+from cluster.insight.forecast.forecasts import ForecastParameters, forecast
+from cluster.insight.forecast.simulation_results import ForecastResult
+from cluster.insight.forecast.workforce import RequestedSize
 from cluster.machine.jobs import lifecycle
 from quorate.testing.simulation.loop import VirtualLoop, close
 
@@ -35,7 +35,7 @@ SOON_S = 900  # what ends so soon needs no forecast
 Ends = dict[str, float]  # seconds since the beginning
 
 
-def expected(told: Told) -> Ends:
+def expected(told: ForecastResult) -> Ends:
     """What will be over, and when."""
     found = {
         f"queue {each.queue}": each.empty_ms
@@ -85,9 +85,11 @@ async def compare(folder: Path, kind: type[Day], seed: int) -> bool:
     is_right = True
     for place, (hour, workers) in enumerate(day.asked):
         await asyncio.sleep(TODAY_S + hour * HOUR_S - day.loop.time())
-        wanted = (Wanted("", workers),) if workers < there else ()
+        wanted = (RequestedSize("", workers),) if workers < there else ()
         begun_s, raft = time.process_time(), day.node.raft
-        told = forecast(raft.state, day.past(), raft.now_ms, Question(12 * HOUR_S * 1_000, wanted))
+        told = forecast(
+            raft.state, day.past(), raft.now_ms, ForecastParameters(12 * HOUR_S * 1_000, wanted)
+        )
         took_s = time.process_time() - begun_s
         print(f"{hour}:00, {workers} workers, made in {took_s:.2f} s", flush=True)
         for worker in day.workers[workers:]:

@@ -15,11 +15,11 @@ from chaos.sim.node import SimNode
 from chaos.sim.world import World
 from cluster.actors.dispatch.assigned import Assigned
 from cluster.actors.services import AttemptError
-from cluster.history.finished_batch import Ended
-from cluster.history.maintenance import Upkeep
+from cluster.history.finished_batch import FinishedBatch
+from cluster.history.maintenance import Maintenance
 from cluster.history.store import Store
 from cluster.insight.forecast.child_jobs import live_runs
-from cluster.insight.forecast.forecasts import Past, read_past
+from cluster.insight.forecast.forecasts import HistoryInput, read_past
 from cluster.machine.commands import Command, JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.limits.table import SetLimit
@@ -103,7 +103,7 @@ class Day:
         self._finished: list[tuple[int, list[Finished]]] = []
         self._rows = 0
         self._store = Store(folder / "history.sqlite")
-        self._upkeep = Upkeep(folder / "history.sqlite", self._store, 0, self.node.clock)
+        self._upkeep = Maintenance(folder / "history.sqlite", self._store, 0, self.node.clock)
         self.workers: list[Worker] = []
         self.crew: list[Worker] = []  # who come and go
 
@@ -124,12 +124,12 @@ class Day:
                 self._write(index)
 
     def _write(self, index: int) -> None:
-        ended, self._finished, self._rows = Ended.of(self._finished), [], 0
+        ended, self._finished, self._rows = FinishedBatch.of(self._finished), [], 0
         crews = self.node.history.crews
         self._store.write(ended, index, durable=False, complete_to=index, also=(crews.write,))
         crews.written()
 
-    def past(self) -> Past:
+    def past(self) -> HistoryInput:
         """What the history would tell a forecast now."""
         self._write(self.node.raft.applied_index)
         while self._upkeep.step():

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from cluster.history import FinishedJob, PastEvent
 from cluster.history.finished_batch import record_of
-from cluster.history.worker_counts import PastCrews
+from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 
 SYNC_S = 0.3
@@ -21,7 +21,7 @@ class SimHistory:
     def __init__(
         self, loop: asyncio.AbstractEventLoop, durable: dict[int, dict[int, FinishedJob]]
     ) -> None:
-        self.crews = PastCrews()
+        self.crews = WorkerCountHistory()
         self._loop = loop
         self._durable = durable
         self._buffer: list[tuple[int, Sequence[Finished]]] = []

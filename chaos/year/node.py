@@ -14,8 +14,8 @@ from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.history.archivist import Archivist
 from cluster.clock import ManualClock
 from cluster.history import History, PastEvent
-from cluster.history.finished_batch import Ended
-from cluster.history.maintenance import Upkeep
+from cluster.history.finished_batch import FinishedBatch
+from cluster.history.maintenance import Maintenance
 from cluster.history.store import Store
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command, RaiseLevel
@@ -79,7 +79,7 @@ class FastNode:
         self.path = folder / "history.sqlite"
         self.writer = Store(self.path)
         self.reader = Store(self.path, READER_CACHE_BYTES)
-        self.upkeep = Upkeep(self.path, self.writer, retention_ms, clock)
+        self.upkeep = Maintenance(self.path, self.writer, retention_ms, clock)
         self._backup_folder = _Shelf()
         log = _Log()
         _Archivist(cast(RaftState, log), cast(History, cast(Any, self._backup_folder)))
@@ -103,7 +103,7 @@ class FastNode:
     def _write(self) -> None:
         backup_folder = self._backup_folder
         if backup_folder.lots or backup_folder.events:
-            ended = Ended.of(backup_folder.lots)
+            ended = FinishedBatch.of(backup_folder.lots)
             self.writer.write(
                 ended,
                 self._index,

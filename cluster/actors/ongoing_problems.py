@@ -7,26 +7,26 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class _Trouble:
+class _Problem:
     since_ms: int
     why: str
 
 
-class Troubles:
+class OngoingProblems:
     """The ongoing problems, by name. `now_ms` is a monotonic clock. `tell` is called once with each
     new reason."""
 
     def __init__(self, now_ms: Callable[[], int], tell: Callable[[str], None]) -> None:
         self._now_ms = now_ms
         self._tell = tell
-        self._open: dict[str, _Trouble] = {}
+        self._open: dict[str, _Problem] = {}
 
     def met(self, name: str, why: str) -> None:
         """Record that a problem occurred. If its reason has changed, it keeps its start time."""
         before = self._open.get(name)
         if before is None or before.why != why:
             since_ms = self._now_ms() if before is None else before.since_ms
-            self._open[name] = _Trouble(since_ms, why)
+            self._open[name] = _Problem(since_ms, why)
             self._tell(why)
 
     def over(self, name: str) -> None:

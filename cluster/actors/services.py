@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from cluster.actors.dispatch.assigned import Assigned
     from cluster.actors.dispatch.queues.ready import ReadyQueues
     from cluster.actors.history.fetcher import Fetcher
-    from cluster.actors.history.removal_check import Holders
+    from cluster.actors.history.removal_check import RemovalCheck
     from cluster.actors.maintenance.backup_scheduler import BackupScheduler
     from cluster.actors.maintenance.upgrader import Upgrader
     from cluster.actors.payloads.data_keys import DataKeys
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from cluster.clock import Clock
     from cluster.history import History
     from cluster.projections.metrics import Metrics
-    from cluster.projections.pause_intervals import Closures
+    from cluster.projections.pause_intervals import PauseIntervals
     from cluster.projections.time_series import TimeSeries
     from cluster.raft_state import RaftState
     from cluster.settings import Settings
@@ -177,11 +177,11 @@ class Services:
     upgrades: Upgrader
     vitals: Vitals
     fetcher: Fetcher
-    holders: Holders
+    holders: RemovalCheck
     corrector: TimeCorrector
     ready: ReadyQueues
     series: TimeSeries
-    closures: Closures
+    closures: PauseIntervals
     under_way: QuotaReservations = field(default_factory=QuotaReservations)
     backlogs: Backlogs = field(default_factory=Backlogs)
     # Held during a full scan of the state.

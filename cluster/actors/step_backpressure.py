@@ -39,7 +39,7 @@ WAITING_TURN_MS = 5_000  # Replaces TURN_MS for a function with an open wait.
 ADVICE = "Room returns when functions finish or are cancelled, or when dead letters are purged"
 
 
-class Turn(NamedTuple):
+class Permit(NamedTuple):
     """A function's permission to continue: its record count, and when that count last changed."""
 
     records: int
@@ -55,7 +55,7 @@ class StepRoom:
         self._limit_bytes = settings.step_results_max_mb << 20
         self._folder = settings.data
         self._free_bytes, self._free_at_ms = 0, -DISK_CHECK_MS
-        self._turns: dict[str, dict[int, Turn]] = {}  # by tenant and job
+        self._turns: dict[str, dict[int, Permit]] = {}  # by tenant and job
 
     def share(self, size: int, large: int) -> float:
         """Return the fraction of the cluster's limit that `size` bytes of records use, if `large`
@@ -148,13 +148,13 @@ class StepRoom:
             if holder is None:
                 del turns[job_id]
             elif len(holder.records) != turn.records:
-                turns[job_id] = Turn(len(holder.records), state.now_ms)
+                turns[job_id] = Permit(len(holder.records), state.now_ms)
             elif abs(state.now_ms - turn.since_ms) >= (
                 WAITING_TURN_MS if holder.waits else TURN_MS
             ):
                 del turns[job_id]
         if takes_turn and len(turns) < TURNS_MAX:
-            turns.setdefault(row.job_id, Turn(len(row.records), state.now_ms))
+            turns.setdefault(row.job_id, Permit(len(row.records), state.now_ms))
         return row.job_id in turns
 
     def warnings(self) -> list[str]:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.actors.alerts.incident_commands import acknowledgement, ends
 from cluster.actors.alerts.measures import RUN_FAILED
-from cluster.actors.alerts.rules import EACH, SCOPES, WATCHES, Watch, told_scope
+from cluster.actors.alerts.rules import EACH, SCOPES, WATCHES, Watch, describe_scope
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
@@ -107,7 +107,7 @@ def _answer(services: Services, row: Alert, open_incidents: Sequence[Incident]) 
         escalation = EscalationView(found.after_ms / 1000, list(map(shown, found.notify)))
     subject = shown(row.subject) or None
     queue, task, schedule, checkin = (
-        subject if told_scope(row.scope) == each else None for each in SCOPES
+        subject if describe_scope(row.scope) == each else None for each in SCOPES
     )
     return AlertView(
         shown(row.name), row.watch, row.limit, queue, task, schedule,

@@ -19,10 +19,10 @@ from cluster.api.nodes.cluster import ClusterQuery
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Routes
 from cluster.insight.forecast.exclusions import UnknownNameError
-from cluster.insight.forecast.forecasts import ForecastError, Forecasts, Question
-from cluster.insight.forecast.simulation_results import QueueTold, RunTold, Told
+from cluster.insight.forecast.forecasts import ForecastError, ForecastParameters, Forecasts
+from cluster.insight.forecast.simulation_results import ForecastResult, QueueResult, RunResult
 from cluster.insight.forecast.uncertainties import COMING
-from cluster.insight.forecast.workforce import UnknownPoolError, Viewer, Wanted
+from cluster.insight.forecast.workforce import RequestedSize, UnknownPoolError, Viewer
 from cluster.machine.access.tenant_task_names import named
 from quorate.wire import forecast as wire
 from quorate.wire.base import Time
@@ -68,7 +68,7 @@ async def get_forecast(call: Call[None, ForecastQuery]) -> wire.ForecastAnswer:
     return _answer(told, call.query.limit)
 
 
-async def _compute(call: Call[None, ForecastQuery], question: Question) -> Told:
+async def _compute(call: Call[None, ForecastQuery], question: ForecastParameters) -> ForecastResult:
     services = call.services
     if services.vitals.memory.is_warned:
         raise ProblemError("overloaded", services.vitals.memory.sentence(), retry_after_s=RETRY_S)
@@ -94,20 +94,20 @@ async def _compute(call: Call[None, ForecastQuery], question: Question) -> Told:
 # -- the question ----------------------------------------------------------------------------------
 
 
-def _question(query: ForecastQuery) -> Question:
+def _question(query: ForecastQuery) -> ForecastParameters:
     wanted = [_wanted(text) for text in query.pool]
     if query.workers is not None:
-        wanted.append(Wanted("", query.workers))
+        wanted.append(RequestedSize("", query.workers))
     who, without = WHO.get(), frozenset(map(_left_out, query.without))
     viewer = Viewer(who.seen, who.prefix)
-    return Question(round(query.hours * HOUR_MS), tuple(wanted), without, viewer)
+    return ForecastParameters(round(query.hours * HOUR_MS), tuple(wanted), without, viewer)
 
 
-def _wanted(text: str) -> Wanted:
+def _wanted(text: str) -> RequestedSize:
     name, _, count = text.rpartition("=")
     if not (name and count.isascii() and count.isdigit()):
         raise ProblemError("validation", f"a pool is given as gpu=3, not as {text!r}")
-    return Wanted(name, min(int(count[:DIGITS_MAX]), wire.WORKERS_MAX))
+    return RequestedSize(name, min(int(count[:DIGITS_MAX]), wire.WORKERS_MAX))
 
 
 def _left_out(text: str) -> tuple[str, str]:
@@ -126,7 +126,7 @@ def _left_out(text: str) -> tuple[str, str]:
 # -- the answer ------------------------------------------------------------------------------------
 
 
-def _answer(told: Told, limit: int) -> wire.ForecastAnswer:
+def _answer(told: ForecastResult, limit: int) -> wire.ForecastAnswer:
     pools = [wire.ForecastPool(name, *counts) for name, counts in sorted(told.pools.items())]
     return wire.ForecastAnswer(
         time_field(told.at_ms),
@@ -139,7 +139,7 @@ def _answer(told: Told, limit: int) -> wire.ForecastAnswer:
     )
 
 
-def _queue(told: QueueTold) -> wire.QueueForecast:
+def _queue(told: QueueResult) -> wire.QueueForecast:
     """Converts a queue's forecast to its API form. If only future arrivals are unknown, the drain
     time is still shown, with that caveat."""
     unsure, is_known = [*told.unknown], told.unknown in ([], [COMING])
@@ -158,7 +158,7 @@ def _queue(told: QueueTold) -> wire.QueueForecast:
     )  # fmt: skip
 
 
-def _run(told: RunTold) -> wire.RunForecast:
+def _run(told: RunResult) -> wire.RunForecast:
     unsure, is_known = [*told.unknown], not told.unknown
     if told.waits_for:
         unsure.append(told.waits_for)
@@ -177,7 +177,7 @@ def _time(at_ms: float | None) -> Time | None:
     return None if at_ms is None else time_field(round(at_ms))
 
 
-def _assumed(told: Told) -> list[str]:
+def _assumed(told: ForecastResult) -> list[str]:
     found = ["run times, failures and retries stay as they were recently"]
     if told.workers_change:
         found.append("workers come and go as in the last two days")

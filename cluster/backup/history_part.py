@@ -23,7 +23,7 @@ import msgspec
 from cluster.history import History
 from cluster.history import step_journals as functions
 from cluster.history.entry_rows import rows_of_entry
-from cluster.history.finished_batch import Ended, finished_of
+from cluster.history.finished_batch import FinishedBatch, finished_of
 from cluster.history.record import FinishedJob, HistoryError
 from cluster.history.step_journals import StoredSteps
 from cluster.history.store import Store
@@ -225,7 +225,7 @@ class Past:
         self._write(index, lacks)
 
     def _write(self, index: int, lacks: Sequence[Gap] = ()) -> None:
-        ended = Ended.of(self._batches)
+        ended = FinishedBatch.of(self._batches)
         self._store.write(
             ended, index, durable=bool(index), complete_to=index, new_gaps=lacks,
             also=[partial(functions.take, rows=self._steps)],

@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Self
 from cluster.clock import Clock, SystemClock
 from cluster.history import totals
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.finished_batch import Ended, record_of, size_bytes
-from cluster.history.maintenance import Upkeep
+from cluster.history.finished_batch import FinishedBatch, record_of, size_bytes
+from cluster.history.maintenance import Maintenance
 from cluster.history.readers import Readers
 from cluster.history.record import FinishedJob, HistoryError, PastEvent, Query
 from cluster.history.schedule_runs import index_of
@@ -36,7 +36,7 @@ from cluster.history.store import Store
 from cluster.history.transfer.exchange import Exchange
 from cluster.history.transfer.gaps import Gap, total_entries
 from cluster.history.transfer.missing import MissingHistory
-from cluster.history.worker_counts import PastCrews
+from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.jobs.notes import Search
@@ -78,16 +78,16 @@ class History:
         self.exchange = Exchange(path, self._writer_store, self._missing, self._notify_gap)
         self._readers = Readers(path, self.exchange.mended)
         self.search = self._readers.search  # runs other modules' queries in the search thread
-        self.functions, self.crews = StepJournalHistory(self._readers), PastCrews()
+        self.functions, self.crews = StepJournalHistory(self._readers), WorkerCountHistory()
         self.ids = PastIds(self._readers)
-        self._upkeep = Upkeep(path, self._writer_store, retention_ms, clock)
+        self._upkeep = Maintenance(path, self._writer_store, retention_ms, clock)
         self.hurry = self._upkeep.hurry
         self.exchange.readers = (*self._readers.stores, self._upkeep.reader)
         self._index_missing: int | None = None  # first log index whose rows were dropped
         self._deleted: dict[str, tuple[int, int]] = {}  # by tenant: the index and time of `hide`
         self._changed = threading.Condition()  # guards the attributes below
-        self._buffer = Buffer()
-        self._writing = Buffer()
+        self._buffer = WriteBuffer()
+        self._writing = WriteBuffer()
         self._events: list[PastEvent] = []  # buffered schedule events
         self._events_writing: list[PastEvent] = []
         self._waiters: list[_Waiter] = []
@@ -405,7 +405,7 @@ class History:
                 closing = self._closing
                 replaying, self._replaying = self._replaying, False
                 waiters, self._waiters = waiters + self._waiters, []
-                self._writing, self._buffer = self._buffer, Buffer()
+                self._writing, self._buffer = self._buffer, WriteBuffer()
                 self._events_writing, self._events = self._events, []
                 lacks = self._missing
                 lacks.writing, lacks.unwritten = lacks.unwritten, []
@@ -447,7 +447,7 @@ class History:
     def _write(self, index_last: int, complete_to: int, replaying: bool, *, durable: bool) -> None:
         events, lacks = self._events_writing, self._missing
         if self._writing.rows or events or lacks.writing or durable:
-            ended = Ended.of(self._writing.lots)
+            ended = FinishedBatch.of(self._writing.lots)
             if replaying:
                 ended = self._writer_store.without_known(ended)
             self._writer_store.write(
@@ -458,7 +458,7 @@ class History:
             self.crews.written()
             self._counts["rows_written"] += sum(map(len, ended.in_turn()))
             self._index_written = max(self._index_written, index_last)
-            self._writing, self._events_writing, lacks.writing = Buffer(), [], []
+            self._writing, self._events_writing, lacks.writing = WriteBuffer(), [], []
         if self._failing:
             self._failing = False
             self._failing_bytes = 0
@@ -480,7 +480,7 @@ class History:
             self._events = self._events_writing + self._events
             lacks = self._missing
             lacks.unwritten, lacks.writing = lacks.pending(), []
-            self._writing, self._events_writing = Buffer(), []
+            self._writing, self._events_writing = WriteBuffer(), []
 
 
 def _latest(row: FinishedJob | None, other: FinishedJob) -> FinishedJob:
@@ -530,7 +530,7 @@ def _known(store: Store, job_ids: Sequence[int]) -> set[int]:
     return found
 
 
-class Buffer:
+class WriteBuffer:
     """The write buffer: finished jobs that are not in the file yet, as one list per log entry.
 
     Adding a list takes constant time, because the index by job id is built lazily on lookup. One
@@ -547,9 +547,9 @@ class Buffer:
         self.lots.append((index, finished))
         self.rows += len(finished)
 
-    def then(self, later: Buffer) -> Buffer:
+    def then(self, later: WriteBuffer) -> WriteBuffer:
         """Returns a new buffer with this buffer's rows followed by those of `later`."""
-        return Buffer(self.lots + later.lots)
+        return WriteBuffer(self.lots + later.lots)
 
     def find(self, job_id: int) -> FinishedJob | None:
         found = self._all().get(job_id)

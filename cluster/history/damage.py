@@ -47,7 +47,7 @@ def _take_out(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
     )  # fmt: skip
 
 
-class Unrepaired:
+class DamageLog:
     """Logs damage that cannot be repaired, without repeating the same message."""
 
     def __init__(self) -> None:

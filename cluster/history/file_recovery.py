@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cluster.history.record import HistoryDamagedError, HistoryError
 from cluster.history.schema import check, set_aside, transaction
-from cluster.history.store import Standing, Store
+from cluster.history.store import Store, WriteProgress
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import Gap
 
@@ -35,7 +35,7 @@ def is_broken(error: HistoryError) -> bool:
 
 def renew(
     path: Path, readers: Sequence[Store], writer: Store, known_to: Callable[[], int], now_ms: int
-) -> Standing:
+) -> WriteProgress:
     """Reopens all connections on a readable file and returns that file's progress. `known_to`
     returns the last log entry whose rows may have been written. Raises HistoryError."""
     stores = (*readers, writer)  # lock order: readers before the writer

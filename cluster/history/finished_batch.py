@@ -36,11 +36,11 @@ _specs = msgspec.msgpack.Decoder(JobSpec)
 _needs = msgspec.msgpack.Decoder(Needs)
 
 
-class Ended:
+class FinishedBatch:
     """A batch of finished jobs, sorted by id, with only the latest outcome of each job. `before`
     holds earlier outcomes of revived jobs, which lookups never return but totals count."""
 
-    before: Ended | None = None
+    before: FinishedBatch | None = None
 
     def __init__(self, finished: list[Finished], indexes: list[int]) -> None:
         self.finished = finished
@@ -50,10 +50,10 @@ class Ended:
         self.extras = [job.extra for job in self.jobs]
 
     @classmethod
-    def of(cls, lots: Collection[tuple[int, Sequence[Finished]]]) -> Ended:
+    def of(cls, lots: Collection[tuple[int, Sequence[Finished]]]) -> FinishedBatch:
         """Builds a batch from pairs of a log index and the jobs that the entry finished."""
         if (parts := _parts_of(lots)) is not None:
-            return EndedInParts(parts)
+            return PartitionedBatch(parts)
         finished: list[Finished] = []
         indexes: list[int] = []
         for index, entry_jobs in lots:
@@ -61,7 +61,7 @@ class Ended:
             indexes += [index] * len(entry_jobs)
         return cls(finished, indexes)._in_order()
 
-    def _in_order(self) -> Ended:
+    def _in_order(self) -> FinishedBatch:
         ids = self.ids
         if ids and ids == [*range(ids[0], ids[0] + len(ids))]:  # the common case
             return self
@@ -71,7 +71,7 @@ class Ended:
             return self.only(sorted(range(len(ids)), key=ids.__getitem__))
         return self
 
-    def in_turn(self) -> Iterator[Ended]:
+    def in_turn(self) -> Iterator[FinishedBatch]:
         """Yields the batches of earlier outcomes, then this batch."""
         if self.before is not None:
             yield from self.before.in_turn()
@@ -84,13 +84,13 @@ class Ended:
         """Returns the log index at which each job finished."""
         return self._indexes
 
-    def only(self, positions: Sequence[int]) -> Ended:
-        return Ended(
+    def only(self, positions: Sequence[int]) -> FinishedBatch:
+        return FinishedBatch(
             [self.finished[position] for position in positions],
             [self._indexes[position] for position in positions],
         )
 
-    def _deduplicated(self) -> Ended:
+    def _deduplicated(self) -> FinishedBatch:
         latest: dict[int, int] = {}
         for position, job_id in enumerate(self.ids):
             other = latest.get(job_id)
@@ -142,7 +142,7 @@ class Ended:
         return values
 
 
-class Part(msgspec.Struct, gc=False):
+class BatchPart(msgspec.Struct, gc=False):
     """Jobs that one log entry finished, in ascending id order. They are in `rows`, or in `together`
     if they finished as a slice without individual rows."""
 
@@ -151,12 +151,12 @@ class Part(msgspec.Struct, gc=False):
     rows: Sequence[Finished]
     together: EndedRun | None
 
-    def between(self, start: int, stop: int) -> Part:
+    def between(self, start: int, stop: int) -> BatchPart:
         ids, rows, together = self.ids[start:stop], self.rows[start:stop], self.together
         if together is not None:
             outputs, needs = together.outputs[start:stop], together.needs[start:stop]
             together = replace(together, ids=ids, outputs=outputs, needs=needs)
-        return Part(self.index, ids, rows, together)
+        return BatchPart(self.index, ids, rows, together)
 
     def some(self) -> tuple[Sequence[Finished], list[int]]:
         """Returns representative rows and the number of jobs that each stands for. Those jobs
@@ -182,11 +182,11 @@ class Part(msgspec.Struct, gc=False):
         return self.together.needs or [None] * len(self.ids)
 
 
-class EndedInParts(Ended):
+class PartitionedBatch(FinishedBatch):
     """A batch in which jobs finished as slices without rows. It builds whole columns from a few
     representative rows."""
 
-    def __init__(self, parts: list[Part]) -> None:
+    def __init__(self, parts: list[BatchPart]) -> None:
         self._parts = parts
         first, last = parts[0].ids[0], parts[-1].ids[-1]
         self.ids = range(first, last + 1)
@@ -196,12 +196,12 @@ class EndedInParts(Ended):
     def indexes(self) -> list[int]:
         return [*chain.from_iterable(repeat(part.index, len(part.ids)) for part in self._parts)]
 
-    def only(self, positions: Sequence[int]) -> Ended:
+    def only(self, positions: Sequence[int]) -> FinishedBatch:
         parts = [part.together.each() if part.together else part.rows for part in self._parts]
-        return Ended([*chain.from_iterable(parts)], self.indexes()).only(positions)
+        return FinishedBatch([*chain.from_iterable(parts)], self.indexes()).only(positions)
 
     def runs(self) -> list[tuple[int, str, int, int]]:
-        return Ended([each for part in self._parts for each in part.rows], []).runs()
+        return FinishedBatch([each for part in self._parts for each in part.rows], []).runs()
 
     def values(self, start: int, stop: int) -> Values:
         parts = [*self._between(start, stop)]
@@ -213,7 +213,7 @@ class EndedInParts(Ended):
             some += rows
             times += each_times
             indexes += [part.index] * len(rows)
-        values = Ended(some, indexes).values(0, len(some))
+        values = FinishedBatch(some, indexes).values(0, len(some))
         if have_rows:
             return values
         for name, column in values.items():
@@ -227,7 +227,7 @@ class EndedInParts(Ended):
             values["needs"] = [needs_bytes(each) for part in parts for each in part.needs()]
         return values | {"job_id": self.ids[start:stop]}
 
-    def _between(self, start: int, stop: int) -> Iterator[Part]:
+    def _between(self, start: int, stop: int) -> Iterator[BatchPart]:
         for part in self._parts:
             count = len(part.ids)
             if start < count and stop > 0:
@@ -236,7 +236,7 @@ class EndedInParts(Ended):
             start, stop = start - count, stop - count
 
 
-def _parts_of(lots: Collection[tuple[int, Sequence[Finished]]]) -> list[Part] | None:
+def _parts_of(lots: Collection[tuple[int, Sequence[Finished]]]) -> list[BatchPart] | None:
     """Splits the jobs into parts in id order. Returns None if every job has a row, or if the ids
     are out of order or interleaved."""
     if not any(isinstance(entry_jobs, Lot) and entry_jobs.unmade for _, entry_jobs in lots):
@@ -254,16 +254,16 @@ def _parts_of(lots: Collection[tuple[int, Sequence[Finished]]]) -> list[Part] | 
     return parts
 
 
-def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[Part]:
+def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[BatchPart]:
     for rows, together in (
         entry_jobs.pieces() if isinstance(entry_jobs, Lot) else [(entry_jobs, None)]
     ):
         if isinstance(together, EndedRun):
-            yield Part(index, together.ids, (), together)
+            yield BatchPart(index, together.ids, (), together)
         elif rows:
             if rows[0].job.id > rows[-1].job.id:  # a purge lists the newest job first
                 rows = sorted(rows, key=lambda each: each.job.id)  # noqa: PLW2901
-            yield Part(index, [each.job.id for each in rows], rows, None)
+            yield BatchPart(index, [each.job.id for each in rows], rows, None)
 
 
 def record_of(finished: Finished, index: int) -> FinishedJob:

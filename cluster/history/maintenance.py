@@ -20,7 +20,7 @@ from cluster.history.record import HistoryError
 from cluster.history.schema import failure
 from cluster.history.step_journals import KEPT_MS
 from cluster.history.store import Store
-from cluster.history.tenant_erasure import Eraser
+from cluster.history.tenant_erasure import TenantEraser
 
 IDLE_SECONDS = 20.0  # between checks for work
 PRUNE_MS = 60_000  # between checks for expired jobs
@@ -35,7 +35,7 @@ SPANS_KEPT = 32  # a merged chunk spans at most 1/32 of the retention period
 log = logging.getLogger("quorate.history")
 
 
-class Upkeep:
+class Maintenance:
     """The maintenance thread. `step` does one unit of work; `start` repeats it until `close`."""
 
     def __init__(self, path: Path, writer: Store, retention_ms: int, clock: Clock) -> None:
@@ -45,7 +45,7 @@ class Upkeep:
         self._retention_ms = retention_ms
         self._clock = clock
         span_ms = min(SPAN_MS_MAX, retention_ms // SPANS_KEPT or SPAN_MS_MAX)
-        self.eraser = Eraser(self.reader, writer)
+        self.eraser = TenantEraser(self.reader, writer)
         self._merger = Merger(self.reader, writer, span_ms)
         self._merging: Iterator[None] | None = None
         self._closing = threading.Event()

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 
 import msgspec
 
-from cluster.history.chunks.weighted_rows import Summed
+from cluster.history.chunks.weighted_rows import WeightedRows
 
 FAILED = ("failed", "timeout")  # outcomes that count towards a job's failures
 DUE_STEP_MS = 600_000
 DUE_STEPS_MAX = 300  # the newest: two days
 
 
-class Tries(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class RetryTotals(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Retry totals for `jobs` retried jobs. `attempts` counts their attempts before the last one,
     and `busy_ms` is the run time of those. `pauses_ms` adds up each job's last backoff."""
 
@@ -24,12 +24,12 @@ class Tries(msgspec.Struct, array_like=True, frozen=True, gc=False):
     busy_ms: int = 0
     pauses_ms: int = 0
 
-    def __add__(self, other: Tries) -> Tries:
+    def __add__(self, other: RetryTotals) -> RetryTotals:
         mine, theirs = map(msgspec.structs.astuple, (self, other))
-        return Tries(*(one + another for one, another in zip(mine, theirs, strict=True)))
+        return RetryTotals(*(one + another for one, another in zip(mine, theirs, strict=True)))
 
 
-def tries_of(rows: Summed, positions: Sequence[int]) -> Tries | None:
+def tries_of(rows: WeightedRows, positions: Sequence[int]) -> RetryTotals | None:
     """Returns the retry totals of these rows, or None if none was retried. Skips attempts from
     before a job was revived, which were counted with its earlier outcome."""
     attempts, last, due_ms = map(rows.column, ("attempts", "attempt", "run_at_ms"))
@@ -47,11 +47,11 @@ def tries_of(rows: Summed, positions: Sequence[int]) -> Tries | None:
             jobs, tries = jobs + times, tries + times * len(before)
             busy_ms += times * sum(max(ended - started, 0) for started, ended in before)
             pauses_ms += times * max(due_ms[each] - before[-1][1], 0)
-    found = Tries(jobs, tries, busy_ms, pauses_ms)
-    return None if found == Tries() else found
+    found = RetryTotals(jobs, tries, busy_ms, pauses_ms)
+    return None if found == RetryTotals() else found
 
 
-def _came_back_ms(rows: Summed, positions: Sequence[int]) -> dict[int, int]:
+def _came_back_ms(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
     """Returns the previous finish time of each revived job, by position. Reviving resets
     `failures`, so such a job has more failed attempts than failures, as does a restarted
     function."""
@@ -69,7 +69,7 @@ def _came_back_ms(rows: Summed, positions: Sequence[int]) -> dict[int, int]:
     return {each: found.get((ids[each], indexes[each]), -1) for each in some}
 
 
-def first_due(rows: Summed, positions: Sequence[int]) -> dict[int, int]:
+def first_due(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
     """Counts these jobs by the DUE_STEP_MS bucket in which they first became due."""
     due_ms, times = rows.column("run_at_ms"), [rows.times[each] for each in positions]
     if rows.has("attempts"):  # a retry overwrites the due time, so use the creation time

@@ -37,8 +37,8 @@ from cluster.history.chunks import postings, signatures
 from cluster.history.chunks.cache import ChunkCache
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import BAND_BITS, OTHER_STATUS_BIT, STATUS_BITS, Inserts
-from cluster.history.chunks.recent_chunks import FreshChunks
-from cluster.history.finished_batch import Ended
+from cluster.history.chunks.recent_chunks import RecentChunks
+from cluster.history.finished_batch import FinishedBatch
 from cluster.history.record import FinishedJob, HistoryDamagedError, HistoryError, PastEvent, Query
 from cluster.history.schema import check, connect, failure, set_aside, transaction
 from cluster.history.transfer import gaps
@@ -56,7 +56,7 @@ SIGNED = "chunk LEFT JOIN signature ON signature.id = chunk.id"
 log = logging.getLogger("quorate.history")
 
 
-class Standing(NamedTuple):
+class WriteProgress(NamedTuple):
     """The file's progress. `index_last` is the highest log index written. All jobs finished up to
     entry `complete_to` are present, except for `gaps`. Jobs that finished before `pruned_ms` may
     have been deleted."""
@@ -86,7 +86,7 @@ class Store:
         self._db = connect(path)
         self.lock = threading.RLock()
         self._chunks = ChunkCache(cache_bytes)
-        self.fresh = FreshChunks()
+        self.fresh = RecentChunks()
 
     @classmethod
     def repaired(cls, path: Path, now_ms: int) -> Self:
@@ -130,17 +130,17 @@ class Store:
         """The highest Raft index whose rows are in the file."""
         return self.standing().index_last
 
-    def standing(self) -> Standing:
+    def standing(self) -> WriteProgress:
         sql = "SELECT index_last, complete_to, pruned_ms FROM progress"
         try:
             index_last, complete_to, pruned_ms = self._read(sql)[0]
-            return Standing(index_last, complete_to, pruned_ms, gaps.read(self._db))
+            return WriteProgress(index_last, complete_to, pruned_ms, gaps.read(self._db))
         except sqlite3.Error as error:
             raise failure(self._path, "read", error) from error
 
     def write(
         self,
-        ended: Ended,
+        ended: FinishedBatch,
         index_last: int,
         *,
         durable: bool,
@@ -170,7 +170,7 @@ class Store:
         except sqlite3.Error as error:
             raise failure(self._path, "written", error) from error
 
-    def without_known(self, ended: Ended) -> Ended:
+    def without_known(self, ended: FinishedBatch) -> FinishedBatch:
         """Returns the batch without jobs that the file already holds at the same or a later
         index."""
         fresh: list[int] = []

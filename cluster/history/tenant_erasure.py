@@ -23,7 +23,7 @@ from cluster.history.store import Store
 SEARCHED_CHUNKS = 1_024  # chunks whose labels are checked in one step
 
 
-class Eraser:
+class TenantEraser:
     """Erases tenants incrementally. It holds no lock between steps, so the file may change."""
 
     def __init__(self, reader: Store, writer: Store) -> None:

@@ -22,9 +22,9 @@ import msgspec
 from cluster.history.chunks import signatures
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.chunks.weighted_rows import SAID, Ends, Summed
+from cluster.history.chunks.weighted_rows import SAID, Ends, WeightedRows
 from cluster.history.record import HistoryDamagedError
-from cluster.history.retry_totals import Tries, first_due, tries_of
+from cluster.history.retry_totals import RetryTotals, first_due, tries_of
 from cluster.machine.workers.prices import PAID_MAX, Spent
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
@@ -73,7 +73,7 @@ class Total(msgspec.Struct, array_like=True, gc=False):
     spent: Spent | None = None
     cpu_us: int = 0
     memory_bytes: int = 0  # the most of any attempt
-    tries: Tries | None = None  # None if no job was retried
+    tries: RetryTotals | None = None  # None if no job was retried
     # jobs by the 10-minute bucket in which they first became due; hourly task totals only
     due: dict[int, int] | None = None
 
@@ -148,7 +148,7 @@ def step_of(duration_ms: int) -> int:
     return round(math.log2(duration_ms + 1) * STEPS)
 
 
-def count(rows: Summed, sums: Sums) -> None:
+def count(rows: WeightedRows, sums: Sums) -> None:
     """Adds the rows to `sums`, grouped by hour, queue, task and status, and also by tag."""
     ended_ms = rows.column("finished_ms")
     if not ended_ms:
@@ -196,7 +196,7 @@ def _add(sums: Sums, hour: int, key: Key, total: Total) -> None:
     sums[place].add(total)
 
 
-def _total(rows: Summed, ended_ms: Sequence[int], positions: Sequence[int]) -> Total:
+def _total(rows: WeightedRows, ended_ms: Sequence[int], positions: Sequence[int]) -> Total:
     started_ms, due_ms, times = rows.column("started_ms"), rows.column("run_at_ms"), rows.times
     if len(positions) < len(ended_ms) or not min(started_ms):
         ran = [each for each in positions if started_ms[each]]
@@ -223,7 +223,7 @@ def _total(rows: Summed, ended_ms: Sequence[int], positions: Sequence[int]) -> T
     return total
 
 
-def _spent(rows: Summed, positions: Sequence[int]) -> tuple[int, Spent | None]:
+def _spent(rows: WeightedRows, positions: Sequence[int]) -> tuple[int, Spent | None]:
     """Returns how many of these jobs have a price, and their total cost."""
     paid = rows.column("paid")
     those = [each for each in positions if paid[each] >= 0]
@@ -274,7 +274,7 @@ class Totals:
                             for signature in (signature_of(rows),)
                             if signature
                         )
-            count(Summed(read, self._earlier_ends), sums)
+            count(WeightedRows(read, self._earlier_ends), sums)
             last, count_of = found[-1][0], count_of + len(found)
             if count_of < BOOKED_CHUNKS:
                 yield None
@@ -368,7 +368,7 @@ def none_to(db: sqlite3.Connection, queue: str, name: str) -> int:
     return int(counted_to)
 
 
-class Stored(NamedTuple):
+class EncodedTotals(NamedTuple):
     """All totals of one time bucket, still encoded."""
 
     start_ms: int
@@ -385,7 +385,7 @@ class Stored(NamedTuple):
 
 def stored(
     db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str, before_ms: int = 1 << 62
-) -> list[Stored]:
+) -> list[EncodedTotals]:
     """Returns the buckets that overlap the time from `since_ms` to `before_ms`. The query returns
     one row per bucket, because sqlite3 releases the GIL for each row and is slow to regain it."""
     steps = db.execute(
@@ -394,7 +394,7 @@ def stored(
         " WHERE span_ms = ? AND start_ms > ? AND start_ms < ? AND kind = ? GROUP BY start_ms",
         (span_ms, since_ms - span_ms, before_ms, kind),
     )
-    return [Stored(*step) for step in steps]
+    return [EncodedTotals(*step) for step in steps]
 
 
 def read(db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str) -> dict[Key, Total]:
@@ -403,7 +403,7 @@ def read(db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str) -> dict
 
 
 def summed(parts: Iterable[tuple[tuple[str, str, str], Total]], kind: str) -> dict[Key, Total]:
-    """Adds up the output of `Stored.sums` by key."""
+    """Adds up the output of `EncodedTotals.sums` by key."""
     sums: dict[tuple[str, str, str], list[int]] = {}
     spent: dict[tuple[str, str, str], list[int]] = {}
     for (queue, name, status), each in parts:

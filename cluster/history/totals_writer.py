@@ -31,7 +31,9 @@ _decode = msgspec.msgpack.Decoder(Total).decode
 _decode_keys = msgspec.json.Decoder(list[tuple[str, str, str, str, int]]).decode
 
 
-def book(db: sqlite3.Connection, counted_to: int, last_id: int, sums: Sums, signed: Signed) -> None:
+def write_totals(
+    db: sqlite3.Connection, counted_to: int, last_id: int, sums: Sums, signed: Signed
+) -> None:
     """Stores the sums and signatures of the chunks after `counted_to` up to `last_id`, in the open
     transaction. Does nothing if the progress marker has moved."""
     changed = db.execute(

@@ -32,7 +32,7 @@ Queues = tuple[str, ...]
 _decode = msgspec.json.Decoder(Queues).decode
 
 
-class Count(NamedTuple):
+class WorkerCount(NamedTuple):
     """The number of workers that served `queues` from `at_ms` on. Empty `queues` means that the
     cluster had no workers."""
 
@@ -41,13 +41,13 @@ class Count(NamedTuple):
     workers: int
 
 
-class PastCrews:
+class WorkerCountHistory:
     """Buffers worker counts for the history writer. The event loop calls `add`; the writer thread
     calls `write` and `written`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()  # guards the attributes below
-        self._waiting: list[Count] = []
+        self._waiting: list[WorkerCount] = []
         self._writing = 0
 
     def add(self, at_ms: int, workers: Mapping[Queues, int]) -> None:
@@ -55,7 +55,7 @@ class PastCrews:
         largest = sorted(workers.items(), key=lambda crew: -crew[1])[:CREWS_MAX]
         with self._lock:
             if len(self._waiting) < WAITING_MAX:
-                self._waiting += [Count(at_ms, *crew) for crew in largest or [((), 0)]]
+                self._waiting += [WorkerCount(at_ms, *crew) for crew in largest or [((), 0)]]
 
     def write(self, db: sqlite3.Connection) -> None:
         """Writes the buffered counts in the open transaction."""
@@ -84,14 +84,14 @@ class PastCrews:
         self._writing = 0
 
 
-def read(db: sqlite3.Connection) -> list[Count]:
+def read(db: sqlite3.Connection) -> list[WorkerCount]:
     """Returns all counts, oldest first. Fetches them as one row to avoid GIL contention."""
     (found,) = db.execute(
         "SELECT json_group_array(json_array(at_ms, queues, workers)) FROM"
         " (SELECT * FROM past_crew ORDER BY at_ms)"
     ).fetchone()
     return [
-        Count(at_ms, _decode(queues), workers)
+        WorkerCount(at_ms, _decode(queues), workers)
         for at_ms, queues, workers in msgspec.json.decode(found, type=list[tuple[int, str, int]])
     ]
 

@@ -221,7 +221,7 @@ def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
         if at > first and (at - first) % TOLD_AT_ONCE == 0:
             yield
         try:
-            yield from watchers.tell(state, ended[at], effects)
+            yield from watchers.notify_watchers(state, ended[at], effects)
         except MemoryError:
             raise
         except Exception as bug:
@@ -231,7 +231,7 @@ def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
             _settle(state, effects)
 
 
-def _tell_stopped(state: State, effects: Effects) -> Steps[None]:
+def _notify_stopped(state: State, effects: Effects) -> Steps[None]:
     """Start the work that waited for the attempts of cancelled jobs to stop."""
     rows, state.attempts_stopped = state.attempts_stopped, []
     ended_before = len(effects.jobs_finished)
@@ -239,7 +239,7 @@ def _tell_stopped(state: State, effects: Effects) -> Steps[None]:
         yield
         state.tables.undo_log.write_for_stopped(row.letter.job.id)
         try:
-            yield from stopped.tell(state, row, effects)
+            yield from stopped.start_waiting_work(state, row, effects)
         except MemoryError:
             raise
         except Exception as bug:
@@ -252,7 +252,7 @@ def _tell_stopped(state: State, effects: Effects) -> Steps[None]:
 
 def _arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -> Steps[None]:
     if state.attempts_stopped:
-        yield from _tell_stopped(state, effects)
+        yield from _notify_stopped(state, effects)
     try:
         yield from turn_taking.arrange(state, effects, ended_from, ready_from)
     except MemoryError:

@@ -167,7 +167,7 @@ def delete_checkin(state: State, command: DeleteCheckin, effects: Effects) -> Re
 
 
 @reduces(HearCheckin)
-def hear_checkin(state: State, command: HearCheckin, effects: Effects) -> Result:
+def record_checkin(state: State, command: HearCheckin, effects: Effects) -> Result:
     now_ms = max(state.now_ms, 1)  # 0 means "never"
     row = checkins(state).find(command.name)
     if row is None:

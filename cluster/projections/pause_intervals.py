@@ -17,7 +17,7 @@ from cluster.machine.state import State
 CLOSURES_MAX = 1_000  # the newest intervals are kept
 
 
-class Closure(NamedTuple):
+class PauseInterval(NamedTuple):
     """An interval in which `subject` was paused or its circuit breaker was open. No job started in
     it, except for a breaker's probe."""
 
@@ -36,11 +36,11 @@ class Replica(Protocol):
     def on_restored(self, listener: Callable[[State], None]) -> None: ...
 
 
-class Closures:
+class PauseIntervals:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._active: dict[Subject, tuple[int, str]] = {}
-        self._ended: deque[Closure] = deque(maxlen=CLOSURES_MAX)
+        self._ended: deque[PauseInterval] = deque(maxlen=CLOSURES_MAX)
         replica.on_effects(self._on_effects, "controls_changed", "limits_changed", "places_freed")
         replica.on_restored(self._load)
 
@@ -74,11 +74,13 @@ class Closures:
         if since_ms:
             self._active[subject] = since_ms, note
         elif (before := self._active.pop(subject, None)) is not None:
-            self._ended.append(Closure(subject, before[0], self._replica.state.now_ms, before[1]))
+            self._ended.append(
+                PauseInterval(subject, before[0], self._replica.state.now_ms, before[1])
+            )
 
     def between(
         self, subjects: Collection[Subject], from_ms: int, until_ms: int
-    ) -> Iterator[Closure]:
+    ) -> Iterator[PauseInterval]:
         """Yields the intervals of these subjects that ended in the given period, latest first."""
         for closure in reversed(self._ended):
             if from_ms < closure.until_ms <= until_ms and closure.subject in subjects:

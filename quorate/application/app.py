@@ -36,7 +36,7 @@ from ..wire.schedules import ScheduleView
 from . import declaration_sync as declared
 from .callables import as_function
 from .computed_keys import is_computed
-from .declared_rules import Reaction, ReactionOptions, begun_by
+from .declared_rules import DeclaredRule, ReactionOptions, begun_by
 from .definition_checks import (
     check_function,
     check_payload,
@@ -101,7 +101,7 @@ class Scheduler:
         self.client = self._new_client()
         self.tasks: dict[str, Task[Any]] = {}
         self.schedules: list[ScheduleSpec] = []
-        self.reactions: list[Reaction] = []
+        self.reactions: list[DeclaredRule] = []
         self.templates: dict[str, DeclaredTemplate] = {}
         self.hooks = Hooks()
         # Queues that its workers serve in addition to the queues of its tasks.
@@ -357,7 +357,7 @@ class Scheduler:
                 raise TaskDefinitionError(
                     f"two event rules have the id {name!r}; give one of them another id="
                 )
-            self.reactions.append(Reaction(name, event, task, options))
+            self.reactions.append(DeclaredRule(name, event, task, options))
             return given
 
         return declare

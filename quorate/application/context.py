@@ -20,15 +20,15 @@ from .attempts.job_log import LOG_BYTES_MAX, BoundedLog, JobLogger
 from .durable.calls import Calls
 
 if TYPE_CHECKING:
-    from ..clients.child_jobs import Offspring
+    from ..clients.child_jobs import ChildJobs
     from ..errors import RetryLater
     from ..wire.logical_time import DataInterval, LogicalTime
     from .attempts.checkpoints import Step, WorkDone
     from .durable.blocking_calls import Threads
     from .durable.function_attempt import Function
     from .durable.step_store import Store
-    from .durable.stream_chunks import Sending
-    from .durable.unawaited_calls import Unawaited
+    from .durable.stream_chunks import ChunkBuffer
+    from .durable.unawaited_calls import UnawaitedCalls
 
 __all__ = [
     "LOG_BYTES_MAX",
@@ -159,10 +159,10 @@ class Context(Calls):
         self._function: Function | None = None
         self._store: Store | None = None
         self.threads: Threads | None = None  # threads that wait for durable calls
-        self.unawaited: Unawaited | None = None  # calls that may lack an `await`
+        self.unawaited: UnawaitedCalls | None = None  # calls that may lack an `await`
         self.in_process: InProcess | None = None  # The steps of a function in a pool process.
         self._waiters: list[asyncio.Future[None]] | None = None
-        self.offspring: dict[Any, Offspring] = {}  # child jobs, by how they are cancelled
+        self.offspring: dict[Any, ChildJobs] = {}  # child jobs, by how they are cancelled
         self._log: BoundedLog | None = None
         self._logger: JobLogger | None = None
         self.told_progress: tuple[float | None, str | None] | None = None  # the latest
@@ -451,7 +451,7 @@ class Context(Calls):
         return DONE if send is None else send(self, step, text)
 
     @property
-    def sending(self) -> Sending | None:
+    def sending(self) -> ChunkBuffer | None:
         """The buffer of this attempt's stream chunks, or None if it has sent none."""
         find = getattr(self._port, "sending_of", None)
         return None if find is None else find(self)

@@ -39,7 +39,7 @@ class ReactionOptions(TypedDict, total=False):
     delay_max: Duration
 
 
-class Reaction(msgspec.Struct, frozen=True):
+class DeclaredRule(msgspec.Struct, frozen=True):
     """A declared event rule. The request is built when a worker starts, because follow-up tasks may
     be defined later."""
 

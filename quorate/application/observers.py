@@ -100,7 +100,7 @@ def _failure(context: Context, *, is_final: bool) -> Outcome:
     return "failed" if is_final or context.failures >= context.max_retries else "retried"
 
 
-def tell_failed(
+def notify_failed(
     context: Context, error_type: str, message: str, error: BaseException | None, *, is_final: bool
 ) -> None:
     """Reports a failure to the watchers, unless they saw the function raise it."""
@@ -113,7 +113,7 @@ def tell_failed(
             watcher.failed(context, error_type, message, outcome)
 
 
-def tell_ended(name: str, queue: str, seconds: float, outcome: Outcome) -> None:
+def notify_ended(name: str, queue: str, seconds: float, outcome: Outcome) -> None:
     """Reports the end of an attempt to the watchers."""
     for watcher in WATCHERS:
         with harmless():

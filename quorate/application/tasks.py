@@ -21,7 +21,13 @@ from msgspec import UNSET
 from ..clients import payloads
 from ..clients.handle import Handle, reading_by
 from ..clients.large_outputs import MARK as OUTPUT_MARK
-from ..clients.requests import Alike, JobRequest, SubmitOptions, cache_seconds, job_request
+from ..clients.requests import (
+    HomogeneousBatch,
+    JobRequest,
+    SubmitOptions,
+    cache_seconds,
+    job_request,
+)
 from ..clients.sync import SyncHandle
 from ..errors import PayloadInvalid, QuorateError
 from ..wire.parsing.marker_search import any_has
@@ -344,7 +350,7 @@ class Task(Undoable, Generic[R]):
             return ()
         if any_has(texts, b"{"):
             texts = [signature.marked(text) for text in texts]
-        return Alike(job_request(self.name, UNSET, self.options), texts)
+        return HomogeneousBatch(job_request(self.name, UNSET, self.options), texts)
 
     async def _submitted_many(
         self, client: Client, requests: Sequence[JobRequest]

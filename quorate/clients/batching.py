@@ -28,7 +28,7 @@ from ..errors import (
 from ..wire.bulk_operations import TAKES_ALIKE, TAKES_HEADER, BatchAnswer
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from ..wire.parsing.surrogates import HALF_CHARACTER, find_half
-from .requests import AlikeTexts, JobRequest, size_of, texts_of
+from .requests import HomogeneousTexts, JobRequest, size_of, texts_of
 from .transport import ATTEMPT_TIMEOUT_SECONDS, Transport
 
 COALESCE_JOBS_MAX = 1_000
@@ -41,7 +41,7 @@ logger = logging.getLogger("quorate.submissions")
 _told: set[str] = set()  # Reasons why no worker can take a job. Each is logged once per process.
 
 
-class Existing(str):
+class ExistingJobId(str):
     """A job id that refers to an existing job with the same unique key. A plain `str` id refers to
     a job that the submission created."""
 
@@ -50,7 +50,7 @@ class Existing(str):
 
 def is_new(job_id: str) -> bool:
     """Returns whether the submission that returned this id created the job."""
-    return not isinstance(job_id, Existing)
+    return not isinstance(job_id, ExistingJobId)
 
 
 _TRACE = re.compile(rb',"traceparent":"[0-9a-f-]*"}\Z')  # the last field of a request
@@ -86,7 +86,9 @@ def is_about_trace(error: QuorateError) -> bool:
 
 
 async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: float) -> Posted:
-    together = jobs.together() if isinstance(jobs, AlikeTexts) and transport.takes_alike else None
+    together = (
+        jobs.together() if isinstance(jobs, HomogeneousTexts) and transport.takes_alike else None
+    )
     body = together or b"[" + b",".join(jobs) + b"]"
     try:
         response = await transport.request(
@@ -116,7 +118,7 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
     ids = answer.ids
     for place in answer.existing:
         if 0 <= place < len(ids) and (job_id := ids[place]) is not None:
-            ids[place] = Existing(job_id)
+            ids[place] = ExistingJobId(job_id)
     errors = {}
     for item in answer.errors:
         # The caller sees only its own job.
@@ -255,7 +257,7 @@ def _chunk_end(encoded: Sequence[bytes], start: int, jobs_max: int, bytes_max: i
     return min(len(encoded), start + jobs_max)
 
 
-class _Waiting(NamedTuple):
+class _PendingSubmission(NamedTuple):
     job: bytes
     accepted: asyncio.Future[str]
     since: float
@@ -270,7 +272,7 @@ class Submitter:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._waiting: list[_Waiting] = []
+        self._waiting: list[_PendingSubmission] = []
         self._sender: asyncio.Task[None] | None = None
         self._outage_since = math.inf  # Start of the current outage; infinite if there is none.
 
@@ -279,7 +281,7 @@ class Submitter:
         self._transport.session()  # raises ClientClosed
         loop = asyncio.get_running_loop()
         future: asyncio.Future[str] = loop.create_future()
-        self._waiting.append(_Waiting(texts_of((request,))[0], future, loop.time()))
+        self._waiting.append(_PendingSubmission(texts_of((request,))[0], future, loop.time()))
         if self._sender is None:
             self._sender = loop.create_task(self._send())
         return await future
@@ -321,7 +323,7 @@ class Submitter:
             if not item.accepted.done():
                 item.accepted.set_exception(Unavailable(trouble))
 
-    async def _send_batch(self, batch: Sequence[_Waiting]) -> None:
+    async def _send_batch(self, batch: Sequence[_PendingSubmission]) -> None:
         outcome: list[Any]
         began_at = asyncio.get_running_loop().time()
         waited_seconds = max(0.0, began_at - max(batch[0].since, self._outage_since))

@@ -31,7 +31,7 @@ EndAll = Callable[[list[str]], Awaitable[Any]]
 _ending: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
 
 
-class Offspring:
+class ChildJobs:
     """The ids of the children that one attempt has submitted through one client."""
 
     def __init__(self, end: EndAll) -> None:
@@ -77,7 +77,7 @@ def claim(end: EndAll, started: Iterable[tuple[str, str | None]]) -> None:
         return
     found = job.offspring.get(end)
     if found is None:
-        found = job.offspring[end] = Offspring(end)
+        found = job.offspring[end] = ChildJobs(end)
     for each, key in started:
         if key is None:
             if len(found.keyless) < KEYLESS_MAX:

@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from ..errors import BatchRefused
 from ..wire.cluster import TransferRequest, UpgradeRequest
-from .batching import Existing, Submitter, is_new, submit_all, submit_one
+from .batching import ExistingJobId, Submitter, is_new, submit_all, submit_one
 from .child_jobs import submitted
 from .connection.blocking import is_blocking
 from .connection.credentials import Credentials
@@ -218,7 +218,7 @@ class Client:
                 raise
         await self._large_payloads.mark_used(requests, sent, ids)
         ids = await submitted(self.jobs, self.transport, sent, ids)
-        return [Handle(self, job_id, None, type(job_id) is not Existing) for job_id in ids]
+        return [Handle(self, job_id, None, type(job_id) is not ExistingJobId) for job_id in ids]
 
     def handle(self, job_id: str) -> Handle[Any]:
         """Returns a handle for an existing job, without contacting the cluster."""

@@ -39,7 +39,7 @@ _REFERENCE = re.compile(rb'"\$(stored|output|outcome|item)"')
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
-class _Known(NamedTuple):
+class _CachedStoreInfo(NamedTuple):
     """A cached response of `GET /v1/store`, with the monotonic time of its arrival."""
 
     view: StoreView
@@ -57,7 +57,7 @@ class LargePayloads:
     def __init__(self, transport: Transport, outputs: LargeOutputs) -> None:
         self._transport = transport
         self._outputs = outputs
-        self._known: _Known | None = None
+        self._known: _CachedStoreInfo | None = None
 
     async def stored(self, requests: Sequence[JobRequest]) -> Sequence[JobRequest]:
         """Returns the requests with oversized payloads replaced by references. Raises Unavailable
@@ -105,18 +105,18 @@ class LargePayloads:
             await on_loop()
             await asyncio.gather(*map(call_blocking, marks[start : start + AT_ONCE]))
 
-    async def _ask(self) -> _Known | None:
+    async def _ask(self) -> _CachedStoreInfo | None:
         """Returns the cluster's store settings, or None if the nodes are too old to have any."""
         if self._known is None or time.monotonic() - self._known.at > KNOWN_SECONDS:
             try:
                 answer = await self._transport.request("GET", "/v1/store")
             except NotFound:
                 return None
-            self._known = _Known(read(answer.body, StoreView), time.monotonic())
+            self._known = _CachedStoreInfo(read(answer.body, StoreView), time.monotonic())
         return self._known
 
     async def _smaller(
-        self, request: JobRequest, known: _Known, *, is_later: bool = False
+        self, request: JobRequest, known: _CachedStoreInfo, *, is_later: bool = False
     ) -> JobRequest:
         """Shrinks the payloads of a request and its follow-up jobs. `is_later` marks a follow-up
         job, whose payload must stay an object because the cluster adds a field to it."""
@@ -130,7 +130,9 @@ class LargePayloads:
                 changes[name] = await self._smaller(after, known, is_later=True)
         return replace(request, **changes) if changes else request
 
-    async def _smaller_step(self, step: Mapping[str, Any], known: _Known) -> Mapping[str, Any]:
+    async def _smaller_step(
+        self, step: Mapping[str, Any], known: _CachedStoreInfo
+    ) -> Mapping[str, Any]:
         if "workflow" in step:
             inner = [await self._smaller_step(each, known) for each in step["workflow"]]
             return {**step, "workflow": inner}
@@ -141,7 +143,7 @@ class LargePayloads:
             return step
         return {**step, "payload": Raw(await self._cut(text, known, may_go=True))}
 
-    async def _cut(self, text: bytes, known: _Known, *, may_go: bool) -> bytes:
+    async def _cut(self, text: bytes, known: _CachedStoreInfo, *, may_go: bool) -> bytes:
         """Replaces fields with references, largest first, until the payload fits. If that fails and
         `may_go` is set, stores the whole payload. Values that contain references stay inline,
         because references inside stored files are not resolved."""
@@ -160,7 +162,7 @@ class LargePayloads:
                 return marked(msgspec.json.encode(fields), mark_of(text))
         return await self._put(text, known) if may_go and _is_storable(text) else text
 
-    async def _put(self, value: bytes, known: _Known) -> bytes:
+    async def _put(self, value: bytes, known: _CachedStoreInfo) -> bytes:
         if len(value) > STORED_BYTES_MAX:
             told = (
                 f"the payload has {len(value)} bytes, but the store takes at most "

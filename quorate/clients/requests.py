@@ -154,7 +154,7 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return fields
 
 
-class Alike(Sequence[JobRequest]):
+class HomogeneousBatch(Sequence[JobRequest]):
     """A batch of job requests that differ only in their payloads. The individual requests are
     created lazily, because sending the batch rarely needs them."""
 
@@ -169,19 +169,19 @@ class Alike(Sequence[JobRequest]):
     @overload
     def __getitem__(self, place: int) -> JobRequest: ...
     @overload
-    def __getitem__(self, place: slice) -> Alike: ...
-    def __getitem__(self, place: int | slice) -> JobRequest | Alike:
+    def __getitem__(self, place: slice) -> HomogeneousBatch: ...
+    def __getitem__(self, place: int | slice) -> JobRequest | HomogeneousBatch:
         if isinstance(place, slice):
-            return Alike(self._common, self._payload_texts[place])
+            return HomogeneousBatch(self._common, self._payload_texts[place])
         return replace(self._common, payload=msgspec.Raw(self._payload_texts[place]))
 
-    def texts(self) -> AlikeTexts:
+    def texts(self) -> HomogeneousTexts:
         """Returns the batch in encoded form, ready to send."""
         (common,) = _as_sent((self._common,))
-        return AlikeTexts(common, self._payload_texts)
+        return HomogeneousTexts(common, self._payload_texts)
 
 
-class AlikeTexts(Sequence[bytes]):
+class HomogeneousTexts(Sequence[bytes]):
     """An encoded batch of jobs that differ only in their payloads. It provides the JSON of each
     job, or one compact body for nodes that support it."""
 
@@ -197,10 +197,10 @@ class AlikeTexts(Sequence[bytes]):
     @overload
     def __getitem__(self, place: int) -> bytes: ...
     @overload
-    def __getitem__(self, place: slice) -> AlikeTexts: ...
-    def __getitem__(self, place: int | slice) -> bytes | AlikeTexts:
+    def __getitem__(self, place: slice) -> HomogeneousTexts: ...
+    def __getitem__(self, place: int | slice) -> bytes | HomogeneousTexts:
         if isinstance(place, slice):
-            return AlikeTexts(self._common, self._payload_texts[place])
+            return HomogeneousTexts(self._common, self._payload_texts[place])
         return self._before + self._payload_texts[place] + self._after
 
     def __iter__(self) -> Iterator[bytes]:
@@ -223,12 +223,12 @@ class AlikeTexts(Sequence[bytes]):
 
 def size_of(texts: Sequence[bytes]) -> int:
     """Returns the total size of the encoded jobs in bytes."""
-    return texts.size if isinstance(texts, AlikeTexts) else sum(map(len, texts))
+    return texts.size if isinstance(texts, HomogeneousTexts) else sum(map(len, texts))
 
 
 def texts_of(requests: Iterable[JobRequest]) -> Sequence[bytes]:
     """Encodes job requests for sending, with the caller's trace context and priority."""
-    if isinstance(requests, Alike):
+    if isinstance(requests, HomogeneousBatch):
         return requests.texts()
     requests = [*requests]
     _refuse_more_than_payloads(requests)

@@ -40,11 +40,11 @@ from ..wire.parsing.retry_after import retry_after_seconds
 from . import payloads, secret
 from .connection import blocking
 from .connection.addresses import Addresses, is_url
-from .connection.blocking_sockets import Sockets
+from .connection.blocking_sockets import SocketPool
 from .connection.credentials import Credentials
 from .connection.http1 import NOT_SENT, Timeout, target_of
-from .connection.loop_connections import Line, once
-from .connection.member_discovery import LEADER_HEADER, Following, FollowingThread
+from .connection.loop_connections import LoopConnections, once
+from .connection.member_discovery import LEADER_HEADER, DiscoveryTask, DiscoveryThread
 from .connection.per_loop_storage import PerLoop
 from .connection.retry_time import default_seconds
 from .connection.tls_probe import speaks_tls
@@ -156,9 +156,9 @@ class Transport:
         self._follow_members = follow_members
         self._on_trouble = on_trouble
         self._node = self.nodes[0]
-        self._lines = PerLoop(self._connect, Line.hang_up)
-        self._sockets = Sockets(self.credentials)
-        self._following: FollowingThread | None = None
+        self._lines = PerLoop(self._connect, LoopConnections.hang_up)
+        self._sockets = SocketPool(self.credentials)
+        self._following: DiscoveryThread | None = None
         self._first_call = threading.Lock()  # The first blocking call takes it for good.
         self._is_closed = False
         self._was_answered = False  # Once a node has responded, the TLS probe is skipped.
@@ -173,27 +173,27 @@ class Transport:
         because a new session would leak."""
         return self._line().session
 
-    def _line(self) -> Line:
+    def _line(self) -> LoopConnections:
         if self._is_closed:
             raise ClientClosed
         return self._lines.get()
 
-    def _open_sockets(self) -> Sockets:
+    def _open_sockets(self) -> SocketPool:
         if self._is_closed:
             raise ClientClosed
         if self._following is None and self._follow_members and self._first_call.acquire(False):
-            self._following = FollowingThread(self, self.credentials, self._addresses)
+            self._following = DiscoveryThread(self, self.credentials, self._addresses)
         return self._sockets
 
-    def _connect(self) -> Line:
+    def _connect(self) -> LoopConnections:
         # No connection limit: a caller that waits for many results holds many connections,
         # and must not starve its own submissions.
         session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0), middlewares=(self.credentials.show, once)
         )
         follows = self._follow_members and self._following is None
-        following = Following(self, session, self._addresses) if follows else None
-        return Line(session, self.credentials, following)
+        following = DiscoveryTask(self, session, self._addresses) if follows else None
+        return LoopConnections(session, self.credentials, following)
 
     def close_sockets(self) -> None:
         """Permanently closes a transport that only blocking calls have used. This is idempotent."""

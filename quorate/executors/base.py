@@ -20,7 +20,7 @@ from ..application.tasks import INTERRUPTIONS
 from ..clients.job_threads import JobThreads
 from ..errors import PayloadInvalid
 from .engine_settings import ContainerRules, Engines, reached
-from .process_pool import ProcessPool, Recycling
+from .process_pool import ProcessPool, RecycleLimits
 
 if TYPE_CHECKING:
     from ..wire.outgoing import AddressRules, Outgoing
@@ -100,7 +100,7 @@ class Tools:
         self.nodes: list[str] = []  # the nodes to which jobs in pool processes submit
         self.limits = JobLimits()
         self.sandbox: SandboxSetup | None = None
-        self.recycling = Recycling()  # when pool processes are replaced
+        self.recycling = RecycleLimits()  # when pool processes are replaced
         self.fork_server: ForkServer | None = None  # without it, each process is a new interpreter
         self.lend: Callable[[int], None] = lambda count: None  # frees or reclaims slots
         # Receives an attempt's key, its seconds without a slot, and its total seconds.

@@ -31,7 +31,7 @@ REPORT = struct.Struct("!ii")  # a process id and 0, or 0 and an exit code
 IGNORED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
-class Forked:
+class ForkedProcess:
     """A process that the server has forked, as the worker sees it."""
 
     def __init__(self, reports: socket.socket) -> None:
@@ -74,14 +74,14 @@ class ForkServer:
         theirs.close()
         self._requests.setblocking(False)
 
-    async def fork(self, link: socket.socket) -> Forked | None:
+    async def fork(self, link: socket.socket) -> ForkedProcess | None:
         """Forks a process that serves `link` and leads its own session. Returns None if the server
         cannot; the caller then starts a new interpreter."""
         if self._is_lost:
             return None
         own, theirs = socket.socketpair()
         own.setblocking(False)
-        process = Forked(own)
+        process = ForkedProcess(own)
         try:
             with theirs:
                 socket.send_fds(self._requests, [b"f"], [link.fileno(), theirs.fileno()])

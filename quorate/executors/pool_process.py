@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 
 from ..clients.texts.log_formats import is_json
 from . import process_messages as wire
-from .fork_server import Forked
+from .fork_server import ForkedProcess
 
 if TYPE_CHECKING:
     from .base import Tools
-    from .sandbox_setup import Enclosure
+    from .sandbox_setup import SandboxResources
 
 START_SECONDS = 60.0
 KILL_HINTS = {
@@ -41,9 +41,9 @@ class PoolProcess:
         self.jobs = 0
         self.is_ready = False  # it has imported the tasks
         self._tools = tools
-        self._process: subprocess.Popen[bytes] | Forked | None = None
+        self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
         self._exit: asyncio.Task[object] | None = None  # waits for the end of the process
-        self._enclosure: Enclosure | None = None  # its part of the sandbox
+        self._enclosure: SandboxResources | None = None  # its part of the sandbox
         self._reader: asyncio.StreamReader | None = None
         self._writer: asyncio.StreamWriter | None = None
 
@@ -147,7 +147,9 @@ class PoolProcess:
             self._writer.close()
         if self._exit is None:
             ended = (
-                process.wait() if isinstance(process, Forked) else asyncio.to_thread(process.wait)
+                process.wait()
+                if isinstance(process, ForkedProcess)
+                else asyncio.to_thread(process.wait)
             )
             self._exit = asyncio.create_task(ended)
         waiting = self._exit

@@ -38,7 +38,7 @@ from ..application.durable.step_store import Store
 from ..application.durable.stream_chunks import DONE
 from ..application.durable.sync_context import SyncContext
 from ..application.durable.thread_call import ThreadStopped
-from ..application.observers import tell_failed
+from ..application.observers import notify_failed
 from ..application.scheduler_lookup import scheduler_of
 from ..application.tasks import Task
 from ..application.workflow_functions import Step
@@ -50,7 +50,7 @@ from ..clients.texts.masking import Mask
 from ..errors import BeginAgain, NonRetryable
 from . import process_messages as wire
 from .cpu_time import ProcessMeter
-from .process_steps import PipeSending, PipeStore
+from .process_steps import PipeChunkBuffer, PipeStore
 from .sandbox import confine, isolate, limit_cpu
 
 SANDBOXED = " (in the sandbox, which has no network and restricts files: see --sandbox-read)"
@@ -79,7 +79,7 @@ class Port:
         self.send(wire.ProgressReport(fraction, None if message is None else safe(message)))
 
     def report_log(self, context: Context, text: str) -> None:
-        self.send(wire.Line(safe(text)))
+        self.send(wire.LogLine(safe(text)))
 
     def save_checkpoint(self, context: Context, state: bytes) -> None:
         self.send(wire.Checkpoint(state))
@@ -87,7 +87,7 @@ class Port:
     def send_piece(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Sends a stream chunk. This blocks when the worker stops reading because its buffer is
         full."""
-        self.send(wire.Piece(text, step))
+        self.send(wire.StreamChunk(text, step))
         return DONE
 
     def non_retryable_of(self, context: Context) -> tuple[type[BaseException], ...]:
@@ -96,28 +96,28 @@ class Port:
     def repeats_of(self, context: Context) -> Collection[str]:
         return self.repeats
 
-    def sending_of(self, context: Context) -> PipeSending:
-        return PipeSending(self.send)
+    def sending_of(self, context: Context) -> PipeChunkBuffer:
+        return PipeChunkBuffer(self.send)
 
     def report_used(self, context: Context, name: str, amount: int) -> None:
-        self.send(wire.Used(safe(name), amount))
+        self.send(wire.CostReport(safe(name), amount))
 
     def report_measured(self, context: Context, cpu_us: int, memory_bytes: int) -> None:
-        self.send(wire.Measured(cpu_us, memory_bytes))
+        self.send(wire.UsageReport(cpu_us, memory_bytes))
 
     def store_of(self, context: Context) -> Store:
         self.store = PipeStore(context, self.send)
         return self.store
 
-    def hear(self, message: wire.Told | wire.Look | wire.Leaving) -> None:
-        if isinstance(message, wire.Leaving):
+    def hear(self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested) -> None:
+        if isinstance(message, wire.ShutdownRequested):
             self.shutdown_requested = True
         if (store := self.store) is not None:
             store.hear(message)
 
     def leave(self, context: Context, tasks: list[asyncio.Task[Any]]) -> None:
         """Tells the worker that the function is suspended, and cancels its tasks."""
-        self.send(wire.Left())
+        self.send(wire.Suspended())
         for task in tasks:
             task.cancel()
 
@@ -206,9 +206,9 @@ class Process:
                 self._jobs.put(message)
             elif isinstance(message, wire.Stop) and self._context is not None:
                 if message.reason == "timeout":  # Capture the stack before the function reacts.
-                    self._port.send(wire.Where(safe(stack_of(threading.main_thread()))))
+                    self._port.send(wire.TimeoutStack(safe(stack_of(threading.main_thread()))))
                 self._context.request_stop(message.reason)
-            elif isinstance(message, wire.Told | wire.Look | wire.Leaving):
+            elif isinstance(message, wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested):
                 self._port.hear(message)
         self._jobs.put(None)
 
@@ -255,7 +255,9 @@ class Process:
             except BeginAgain as again:
                 finish_from_thread(context, again)
                 return (
-                    wire.Halted() if context.is_cleaning_up else wire.Again(encode(again.payload))
+                    wire.Halted()
+                    if context.is_cleaning_up
+                    else wire.Restarted(encode(again.payload))
                 )
             finally:
                 end_child(sys.exception())
@@ -292,7 +294,7 @@ def _failed(error: BaseException, task: Task[Any], context: Context, mask: Mask)
     is_final = isinstance(error, (NonRetryable, *task.non_retryable)) or (
         context.has_steps and context.function().has_raised(error)
     )
-    tell_failed(context, error_type, mask(message), error, is_final=is_final)
+    notify_failed(context, error_type, mask(message), error, is_final=is_final)
     return wire.Failed(
         error_type,
         message,

@@ -101,7 +101,7 @@ class ProcessFunction(Executor):
             if not context.cancelled:  # Only the function knew that its job is cancelled.
                 context.begin_clean_up()
             raise asyncio.CancelledError from (Stopped(where[0]) if where else None)
-        if isinstance(ended, wire.Again):
+        if isinstance(ended, wire.Restarted):
             raise BeginAgain(msgspec.Raw(ended.payload))
         if isinstance(ended, wire.Failed):
             raise (RemoteError if ended.retryable else FinalRemoteError)(ended)
@@ -138,11 +138,11 @@ class ProcessFunction(Executor):
                 message = await process.read()
                 if isinstance(message, wire.Ended):
                     return message
-                if isinstance(message, wire.Where):
+                if isinstance(message, wire.TimeoutStack):
                     where += [message.text] if message.text else []
-                elif isinstance(message, wire.Ask):
+                elif isinstance(message, wire.StoreRequest):
                     steps.ask(message)
-                elif isinstance(message, wire.Left):
+                elif isinstance(message, wire.Suspended):
                     context.leave([])
                 else:
                     await _report(message, context)
@@ -159,16 +159,16 @@ async def _report(message: wire.ToWorker, context: Context) -> None:
     """Passes a report from the process on to the job's context."""
     if isinstance(message, wire.ProgressReport):
         context.progress(message.fraction, message.message)
-    elif isinstance(message, wire.Line):
+    elif isinstance(message, wire.LogLine):
         context.log(message.text)
-    elif isinstance(message, wire.Piece):
+    elif isinstance(message, wire.StreamChunk):
         if message.text is None:
             void(context, message.step)
         else:
             await context.pass_piece(message.step, message.text)
     elif isinstance(message, wire.Checkpoint):
         context.keep_work(message.state)
-    elif isinstance(message, wire.Used):
+    elif isinstance(message, wire.CostReport):
         context.used(message.key, message.amount)
-    elif isinstance(message, wire.Measured):
+    elif isinstance(message, wire.UsageReport):
         context.has_used(message.cpu_us, message.memory_bytes)

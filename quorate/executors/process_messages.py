@@ -61,13 +61,13 @@ class Stop(msgspec.Struct, array_like=True, tag="stop"):
     reason: StopReason = "cancelled"
 
 
-class Leaving(msgspec.Struct, array_like=True, tag="leaving"):
+class ShutdownRequested(msgspec.Struct, array_like=True, tag="leaving"):
     """The worker is shutting down: `ctx.shutdown_requested` becomes true."""
 
 
-class Told(msgspec.Struct, array_like=True, tag="told"):
-    """The cluster's JSON response to the `Ask` with this number. With `later_ms`, the error is a
-    RetryLater with that delay."""
+class StoreResponse(msgspec.Struct, array_like=True, tag="told"):
+    """The cluster's JSON response to the `StoreRequest` with this number. With `later_ms`, the
+    error is a RetryLater with that delay."""
 
     number: int
     answer: bytes
@@ -75,7 +75,7 @@ class Told(msgspec.Struct, array_like=True, tag="told"):
     later_ms: int | None = None
 
 
-class Look(msgspec.Struct, array_like=True, tag="look"):
+class CheckWaits(msgspec.Struct, array_like=True, tag="look"):
     """Tells the process that one of its durable waits may have ended."""
 
 
@@ -90,19 +90,19 @@ class ProgressReport(msgspec.Struct, array_like=True, tag="progress"):
     message: str | None
 
 
-class Line(msgspec.Struct, array_like=True, tag="line"):
+class LogLine(msgspec.Struct, array_like=True, tag="line"):
     """A line for the job's log."""
 
     text: str
 
 
-class Where(msgspec.Struct, array_like=True, tag="where"):
+class TimeoutStack(msgspec.Struct, array_like=True, tag="where"):
     """The function's stack at the time of its timeout."""
 
     text: str
 
 
-class Piece(msgspec.Struct, array_like=True, tag="piece"):
+class StreamChunk(msgspec.Struct, array_like=True, tag="piece"):
     """A stream chunk as JSON text. None means that the step restarts, so its chunks are invalid."""
 
     text: bytes | None
@@ -115,22 +115,23 @@ class Checkpoint(msgspec.Struct, array_like=True, tag="checkpoint"):
     state: bytes
 
 
-class Used(msgspec.Struct, array_like=True, tag="used"):
+class CostReport(msgspec.Struct, array_like=True, tag="used"):
     """The job's actual cost for the rate limit of a key."""
 
     key: str
     amount: int
 
 
-class Measured(msgspec.Struct, array_like=True, tag="measured"):
+class UsageReport(msgspec.Struct, array_like=True, tag="measured"):
     """The job's resource usage, which is sent just before its end."""
 
     cpu_us: int
     memory_bytes: int
 
 
-class Ask(msgspec.Struct, array_like=True, tag="ask"):
-    """A request to the step store: a move (`said`, a `Said` as JSON), or else a journal read."""
+class StoreRequest(msgspec.Struct, array_like=True, tag="ask"):
+    """A request to the step store: a move (`said`, a `StepMove` as JSON), or else a journal
+    read."""
 
     job_number: int
     attempt: int
@@ -140,7 +141,7 @@ class Ask(msgspec.Struct, array_like=True, tag="ask"):
     news: bool = False
 
 
-class Left(msgspec.Struct, array_like=True, tag="left"):
+class Suspended(msgspec.Struct, array_like=True, tag="left"):
     """The durable function is suspended, and the cluster has recorded that."""
 
 
@@ -163,25 +164,25 @@ class Halted(msgspec.Struct, array_like=True, tag="halted"):
     """The job was stopped during a durable call, or has finished its clean-up."""
 
 
-class Again(msgspec.Struct, array_like=True, tag="again"):
+class Restarted(msgspec.Struct, array_like=True, tag="again"):
     """The function has raised `BeginAgain` with this payload."""
 
     payload: bytes
 
 
-Ended = Done | Failed | Halted | Again
-ToProcess = Begin | Run | Stop | Leaving | Told | Look
+Ended = Done | Failed | Halted | Restarted
+ToProcess = Begin | Run | Stop | ShutdownRequested | StoreResponse | CheckWaits
 ToWorker = (
     Ready
     | ProgressReport
-    | Line
-    | Where
-    | Piece
+    | LogLine
+    | TimeoutStack
+    | StreamChunk
     | Checkpoint
-    | Used
-    | Measured
-    | Ask
-    | Left
+    | CostReport
+    | UsageReport
+    | StoreRequest
+    | Suspended
     | Ended
 )
 

@@ -26,7 +26,7 @@ RETIRE_SECONDS = 10.0  # for the `process_stop` hooks
 LEAVE_SECONDS = 1.5  # for those hooks during a shutdown
 
 
-class Recycling(msgspec.Struct, frozen=True):
+class RecycleLimits(msgspec.Struct, frozen=True):
     """The limits at which a healthy pool process is replaced, to bound leaks. 0 means never."""
 
     jobs_max: int = 1000
@@ -96,7 +96,7 @@ class ProcessPool:
             raise
         self.is_broken = False
         if self._is_leaving:
-            process.send(wire.Leaving())
+            process.send(wire.ShutdownRequested())
         return process
 
     async def warm(self, count: int) -> None:
@@ -170,7 +170,7 @@ class ProcessPool:
         """Tells all processes that the worker is shutting down."""
         self._is_leaving = True
         for process in self._all:
-            process.send(wire.Leaving())
+            process.send(wire.ShutdownRequested())
 
     async def close(self) -> None:
         """Ends all processes. Idle ones get time to exit by themselves."""

@@ -15,7 +15,7 @@ import msgspec
 
 from ..application.attempts.failures import is_postponed, retry_after_ms
 from ..application.context import Context
-from ..application.durable.step_store import ASKS, IN_THREAD, Said, Store, held
+from ..application.durable.step_store import ASKS, IN_THREAD, StepMove, Store, held
 from ..application.durable.stream_chunks import settled
 from ..errors import QuorateError, RetryLater
 from ..wire.durable import MoveAnswer, StepsAnswer
@@ -32,11 +32,11 @@ class PipeStore(Store):
 
     patience = IN_THREAD
 
-    def __init__(self, context: Context, send: Callable[[wire.Ask], None]) -> None:
+    def __init__(self, context: Context, send: Callable[[wire.StoreRequest], None]) -> None:
         self._context = context
         self._send = send
         self._numbers = count(1)
-        self._asked: dict[int, asyncio.Future[wire.Told]] = {}
+        self._asked: dict[int, asyncio.Future[wire.StoreResponse]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._held_at = 0.0
 
@@ -48,13 +48,13 @@ class PipeStore(Store):
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         return await self._answer(StepsAnswer, self._ask(after=after, news=news))
 
-    def say(self, said: Said) -> Awaitable[MoveAnswer]:
+    def say(self, said: StepMove) -> Awaitable[MoveAnswer]:
         return self._answer(MoveAnswer, self._ask(said=msgspec.json.encode(said)))
 
     def _ask(self, **asked: Any) -> int:
         self._loop, number = asyncio.get_running_loop(), next(self._numbers)
         self._asked[number] = self._loop.create_future()
-        self._send(wire.Ask(*self._context.key, number, **asked))
+        self._send(wire.StoreRequest(*self._context.key, number, **asked))
         return number
 
     async def _answer(self, kind: type[T], number: int) -> T:
@@ -72,28 +72,28 @@ class PipeStore(Store):
 
     # -- from the thread that listens ------------------------------------------------------------
 
-    def hear(self, message: wire.Told | wire.Look | wire.Leaving) -> None:
+    def hear(self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested) -> None:
         if self._loop is not None:
             with suppress(RuntimeError):  # The loop has ended.
                 self._loop.call_soon_threadsafe(self._hear, message)
 
-    def _hear(self, message: wire.Told | wire.Look | wire.Leaving) -> None:
-        if isinstance(message, wire.Look):
+    def _hear(self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested) -> None:
+        if isinstance(message, wire.CheckWaits):
             self._polling = asyncio.ensure_future(self._context.function().look())
-        elif isinstance(message, wire.Leaving):
+        elif isinstance(message, wire.ShutdownRequested):
             self._context.function().waits.consider()
         elif (future := self._asked.get(message.number)) is not None and not future.done():
             future.set_result(message)
 
 
-class PipeSending:
-    """Stands in for `Sending` in a pool process."""
+class PipeChunkBuffer:
+    """Stands in for `ChunkBuffer` in a pool process."""
 
-    def __init__(self, send: Callable[[wire.Piece], None]) -> None:
+    def __init__(self, send: Callable[[wire.StreamChunk], None]) -> None:
         self._send = send
 
     def put(self, step: bytes, text: None) -> None:
-        self._send(wire.Piece(text, step))
+        self._send(wire.StreamChunk(text, step))
 
     async def taken(self) -> None:
         """Returns at once. The worker itself waits for the chunks before it saves the step."""
@@ -111,9 +111,9 @@ class ProcessSteps:
     def look(self) -> None:
         """Tells the process that one of its waits may have ended."""
         if self._store is not None:
-            self._process.send(wire.Look())
+            self._process.send(wire.CheckWaits())
 
-    def ask(self, message: wire.Ask) -> None:
+    def ask(self, message: wire.StoreRequest) -> None:
         """Handles a request, in order. Requests from leftover threads of earlier jobs are
         ignored."""
         if (
@@ -124,12 +124,12 @@ class ProcessSteps:
             self._answering.add(task)
             task.add_done_callback(self._answering.discard)
 
-    async def _answer(self, message: wire.Ask) -> None:
+    async def _answer(self, message: wire.StoreRequest) -> None:
         answer: MoveAnswer | StepsAnswer
         store = self._store = self._store or self._context.step_store()
         try:
             if message.said:
-                said = msgspec.json.decode(message.said, type=Said)
+                said = msgspec.json.decode(message.said, type=StepMove)
                 await settled(self._context)
                 answer = await (held(store, store.say) if said == ASKS else store.say(said))
             else:
@@ -137,9 +137,9 @@ class ProcessSteps:
         except QuorateError as error:
             later_ms = retry_after_ms(error) if is_postponed(error) else None
             response = str(error) or error.code
-            self._process.send(wire.Told(message.number, b"", response, later_ms))
+            self._process.send(wire.StoreResponse(message.number, b"", response, later_ms))
             return
-        self._process.send(wire.Told(message.number, msgspec.json.encode(answer)))
+        self._process.send(wire.StoreResponse(message.number, msgspec.json.encode(answer)))
 
     def close(self) -> None:
         """Stops waiting for responses. Moves that were sent still reach the cluster."""

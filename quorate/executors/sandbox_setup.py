@@ -1,7 +1,7 @@
 """The worker's side of the sandbox: what jobs may access, and each job's folder and cgroup.
 
-`SandboxSetup` checks once what this system can enforce. It then opens an `Enclosure` for each
-command and each pool process, whose policy `sandbox.py` applies in that process.
+`SandboxSetup` checks once what this system can enforce. It then opens an `SandboxResources` for
+each command and each pool process, whose policy `sandbox.py` applies in that process.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ PROCESSES_MAX = 1_024  # per job, including threads
 EMPTY_SECONDS, EMPTY_POLL_SECONDS = 1.0, 0.01  # for the killed processes of a cgroup to exit
 
 
-class Enclosure:
+class SandboxResources:
     """The temporary folder and the cgroup of one command or pool process. Raises OSError."""
 
     def __init__(self, shared: Policy, cgroup_limits: dict[str, int]) -> None:
@@ -126,9 +126,9 @@ class SandboxSetup:
     def has_cgroup(self) -> bool:
         return bool(self._policy["cgroup"])
 
-    def open(self) -> Enclosure:
+    def open(self) -> SandboxResources:
         """Creates the folder and cgroup for a new process. Raises OSError."""
-        return Enclosure(self._policy, self._cgroup_limits)
+        return SandboxResources(self._policy, self._cgroup_limits)
 
     def probe(self, trial: Callable[[Policy], str]) -> str:
         """Finds out whether namespaces work, and falls back to seccomp if they do not. `trial` runs

@@ -28,8 +28,8 @@ from .memory_store import MemoryStore
 from .stub_context import ContextStub, HasLeft
 
 if TYPE_CHECKING:
-    from ..application.durable.child_calls import Called
-    from ..application.durable.step_store import Said
+    from ..application.durable.child_calls import PreparedCall
+    from ..application.durable.step_store import StepMove
     from ..application.tasks import Task
     from ..clients.requests import JobRequest
     from ..wire.durable import MoveAnswer
@@ -108,7 +108,7 @@ class Run:
         task: Task[Any],
         assignment: Assignment,
         events: Iterable[tuple[str, Any]],
-        run_call: Callable[[Run, Called], Awaitable[Any]],
+        run_call: Callable[[Run, PreparedCall], Awaitable[Any]],
         mailbox: NodeMailbox,
     ) -> None:
         self.assignment = assignment  # The assignment of the latest attempt.
@@ -335,7 +335,7 @@ class EagerStore(MemoryStore):
         super().listen(listener)
         self._loop = asyncio.get_running_loop()
 
-    async def say(self, said: Said) -> MoveAnswer:
+    async def say(self, said: StepMove) -> MoveAnswer:
         if said.kind == "leave":
             ends = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
             is_for_event = ends <= self.time() + said.seconds + CLOCK_SECONDS

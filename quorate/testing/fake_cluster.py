@@ -46,7 +46,7 @@ from .source_locations import note_submission
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
-    from ..application.durable.child_calls import Called
+    from ..application.durable.child_calls import PreparedCall
     from ..clients.handle import Handle
     from ..clients.requests import JobRequest
     from ..wire.frames.from_node import Assignment
@@ -709,7 +709,7 @@ class FakeCluster:
             logger.warning(TEXT_REFERENCE, job.job_id, job.name, error)
             return payload
 
-    async def _call(self, caller: Run, asked: Called) -> Any:
+    async def _call(self, caller: Run, asked: PreparedCall) -> Any:
         """Runs the job of a `ctx.call` to its end, inside a step of the caller."""
         request, submitted = self._inheriting(caller, asked.request), list["Handle[Any]"]()
         if asked.task is not None and asked.task.kind == "async":

@@ -17,7 +17,7 @@ from ..application.durable import step_names as names
 from ..application.durable.recorded_decisions import decision_of
 from ..application.durable.step_names import StepNameError
 from ..application.durable.step_results import StepRefused
-from ..application.durable.step_store import Said
+from ..application.durable.step_store import StepMove
 from ..application.durable.unawaited_calls import NeverAwaited
 from ..clients import payloads
 from ..wire.durable import MoveAnswer, StepView
@@ -72,7 +72,7 @@ class SavedStore(MemoryStore):
         made._listeners, made.snapshots, made.is_whole = [], [], False
         return made
 
-    async def say(self, said: Said) -> MoveAnswer:
+    async def say(self, said: StepMove) -> MoveAnswer:
         answer = await super().say(said)
         if self.is_whole and said.kind not in ("leave", "close"):
             self.snapshots.append(Snapshot(said.name, self.copy()))

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 from msgspec import Raw
 
-from ..application.durable.step_store import Said
+from ..application.durable.step_store import StepMove
 from ..clients import payloads
 from ..wire.durable import MoveAnswer
 from ..wire.mailboxes import DEFAULT_TOPIC
@@ -31,7 +31,7 @@ class Mailbox(Protocol):
     def take(self, topics: Collection[str]) -> Taken | None:
         """Marks the oldest unread message of these topics as received."""
 
-    def apply(self, said: Said) -> MoveAnswer:
+    def apply(self, said: StepMove) -> MoveAnswer:
         """Applies an operation whose kind is one of `MOVES`."""
 
 
@@ -72,7 +72,7 @@ class MemoryMailbox:
                 return message
         return None
 
-    def apply(self, said: Said) -> MoveAnswer:
+    def apply(self, said: StepMove) -> MoveAnswer:
         value = msgspec.json.decode(said.value) if isinstance(said.value, Raw) else None
         if said.kind == "publish":
             self.state[said.events[0]] = value

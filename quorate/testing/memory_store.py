@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from ..application.durable import step_names as names
 from ..application.durable.step_names import Name
-from ..application.durable.step_store import Patience, Said, Store
+from ..application.durable.step_store import StepMove, Store, SuspendTimeouts
 from ..clients import payloads
 from ..wire.durable import UNCLAIMED_EVENT, MoveAnswer, StepsAnswer, StepView, size_fault
 from ..wire.questions import Asked
 from .memory_mailbox import MOVES, Mailbox, MemoryMailbox
 
-IDLE = Patience(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=0.0)
+IDLE = SuspendTimeouts(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=0.0)
 NULL = Raw(b"null")
 WAITS = ("event", "message")
 ENDS = {"completed": "completed", "failed": "failed", "tried": "retrying"}
@@ -51,7 +51,7 @@ class MemoryStore(Store):
     ) -> None:
         self.idle = idle
         self.retry_seconds = retry_seconds  # The delay between two tries of a step.
-        self.patience = IDLE if idle != "stay" else Patience()
+        self.patience = IDLE if idle != "stay" else SuspendTimeouts()
         self.ended: list[StepView] = []
         self.waiting: list[StepView] = []
         self.sent: list[Sent] = []
@@ -60,7 +60,7 @@ class MemoryStore(Store):
         self.holds = False  # Whether the job holds resources that other jobs may need.
         self.logged: list[int] = []  # The attempts whose log is kept.
         self.renewed_with: Raw | UnsetType = UNSET  # The payload of the latest BeginAgain.
-        self.said: list[Said] = []  # Every operation, for tests to inspect.
+        self.said: list[StepMove] = []  # Every operation, for tests to inspect.
         self.on_stay: Callable[[Collection[asyncio.Task[Any]], float], None] = lambda *_: None
         self.questions: dict[int, Asked] = {}  # Open questions, by wait number.
         self.answers: dict[bytes, Raw] = {}  # Prepared answers, by question name.
@@ -166,7 +166,7 @@ class MemoryStore(Store):
         status = "waiting" if item.kind == "sleep" else item.status
         return replace(item, status=status, ended_at=None, due_seconds=left)
 
-    async def say(self, said: Said) -> MoveAnswer:
+    async def say(self, said: StepMove) -> MoveAnswer:
         self.said.append(said)
         if said.value is not UNSET and (fault := size_fault(len(bytes(said.value)))):
             return MoveAnswer("payload_too_large", fault)
@@ -202,7 +202,7 @@ class MemoryStore(Store):
             return MoveAnswer(number=number)
         return MoveAnswer()
 
-    def _give_back(self, said: Said) -> MoveAnswer:
+    def _give_back(self, said: StepMove) -> MoveAnswer:
         self._unclaimed.add(said.known)
         return MoveAnswer()
 
@@ -214,7 +214,7 @@ class MemoryStore(Store):
             for new, old in enumerate(numbers, 1)
         ]
 
-    def _leave(self, said: Said) -> MoveAnswer:
+    def _leave(self, said: StepMove) -> MoveAnswer:
         if said.known != sum(item.kind in WAITS and not _is_missed(item) for item in self.ended):
             return MoveAnswer("news")
         if self.idle == "leave":
@@ -224,7 +224,7 @@ class MemoryStore(Store):
             self.jump(said.seconds)
         return MoveAnswer("news")
 
-    def _open(self, said: Said) -> None:
+    def _open(self, said: StepMove) -> None:
         kind = "message" if said.kind == "receive" else "event"
         wait = StepView(
             msgspec.json.decode(said.name), kind, "waiting", said.wait, said.began,

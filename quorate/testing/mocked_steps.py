@@ -12,7 +12,7 @@ from msgspec import Raw
 from ..application.durable import step_names as names
 from ..application.durable.function_attempt import Function
 from ..application.durable.recorded_decisions import decision_of
-from ..application.durable.replay_order import Recall
+from ..application.durable.replay_order import ReplayQueue
 from ..application.durable.step_names import Name
 from ..application.durable.step_retries import NO_OPTIONS, Options
 from ..application.durable.step_threads import STEP
@@ -24,7 +24,7 @@ from .source_locations import calling_place
 
 if TYPE_CHECKING:
     from ..application.context import Context
-    from ..application.durable.step_store import Said
+    from ..application.durable.step_store import StepMove
     from ..wire.questions import Asked as Question
     from .memory_store import MemoryStore
 
@@ -136,7 +136,7 @@ class Replay(Script):
             if item.kind == "step" and item.status != "retrying" and item.number > saved
             if decision_of(item) is None
         }
-        self._recall = Recall(self._ended)
+        self._recall = ReplayQueue(self._ended)
 
     def _place(self, key: bytes) -> str:
         before = self._whole.asked.get(key)
@@ -186,7 +186,7 @@ class ScriptedFunction(Function):
         await super().sleep(name, duration)
 
     async def wait(
-        self, name: Name, wanted: Said, value: Callable[[], Awaitable[Raw]] | None = None
+        self, name: Name, wanted: StepMove, value: Callable[[], Awaitable[Raw]] | None = None
     ) -> StepView | None:
         key = names.key_of(name)
         self._script.note(key, wanted.events)

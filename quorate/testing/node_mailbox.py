@@ -18,7 +18,7 @@ from cluster.machine.durable.step_journal import MailboxMove
 from cluster.machine.effects import new_effects
 from cluster.machine.mailboxes import delivery
 
-from ..application.durable.step_store import Said
+from ..application.durable.step_store import StepMove
 from ..wire.durable import Move, MoveAnswer
 from .memory_mailbox import Taken
 
@@ -44,7 +44,7 @@ class NodeMailbox:
             return None
         return Taken(str(message.id), message.topic, Raw(message.payload))
 
-    def apply(self, said: Said) -> MoveAnswer:
+    def apply(self, said: StepMove) -> MoveAnswer:
         asked = Move(
             str(self._job_id), 1, 1, said.kind, value=said.value, events=[*said.events],
             wait=said.wait,

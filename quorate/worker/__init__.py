@@ -38,19 +38,19 @@ from ..executors import BUILT_IN, JobLimits, Sandbox, Tools, executors_for
 from ..executors.command import kill_groups, require_limits
 from ..executors.cpu_time import UsageMeter
 from ..executors.engine_settings import ContainerRules, Engines
-from ..executors.process_pool import Recycling
+from ..executors.process_pool import RecycleLimits
 from ..wire.outgoing.address_rules import AddressRules
 from ..wire.parsing.prices import PRICE
 from ..wire.parsing.releases import RELEASE
 from .built_in_tasks import (
     application_of,
-    beside,
     end_leftovers,
     left_out,
+    log_tasks,
     queues_of,
     require_engines,
     require_valid_built_in_queues,
-    tell_tasks,
+    run_companions,
 )
 from .cost_reports import CostReporter
 from .descriptor_leaks import Descriptors
@@ -60,7 +60,7 @@ from .output_store import OutputStore, require_store
 from .report_queue import ReportQueue
 from .resource_labels import price_labels, release_labels, resource_labels
 from .runner import Runner
-from .running_attempt import Running
+from .running_attempt import RunningAttempt
 from .secrets import SecretReader
 from .shutdown_errors import ResultsUndelivered, WorkerAborted
 from .shutdown_timeouts import within
@@ -144,7 +144,7 @@ class Worker:
         nodes: str | Sequence[str] | None = None,
         slots: int | None = None,
         processes: int | None = None,
-        process_jobs_max: int = Recycling().jobs_max,
+        process_jobs_max: int = RecycleLimits().jobs_max,
         process_memory_max: int = 0,
         log_prints: bool = False,
         limits: JobLimits | None = None,
@@ -206,7 +206,7 @@ class Worker:
         self.slots = slots
         self.processes = processes
         self.log_prints = log_prints
-        self.recycling = Recycling(process_jobs_max, process_memory_max)
+        self.recycling = RecycleLimits(process_jobs_max, process_memory_max)
         self.queues = list(queues) if queues else queues_of(app)
         self.name = name or f"{socket.gethostname()}-{os.getpid()}"
         priced = price_labels(price, regular_price, preemptible, off_peak, 1 + len(bound), protocol)
@@ -295,7 +295,7 @@ class Worker:
             WorkerAborted: `abort` was called.
             ResultsUndelivered: No node acknowledged the last results.
         """
-        async with beside(self, self.beside):
+        async with run_companions(self, self.beside):
             await self._serve(handle_signals)
 
     async def _serve(self, handle_signals: bool) -> None:
@@ -384,7 +384,7 @@ class Worker:
         the store for large outputs or an engine cannot be used."""
         await require_store(self._large_outputs)
         await require_engines(self.containers, self.engines)
-        tell_tasks(self)
+        log_tasks(self)
         if self._sandbox is not None:
             self._sandbox.log()
         keep_records()
@@ -466,7 +466,7 @@ class Worker:
             watchdog.last_stop_at = runner.last_stop_at
             runner.works_until = watchdog.works_until
 
-    def _on_hung(self, run: Running) -> None:
+    def _on_hung(self, run: RunningAttempt) -> None:
         """Handles a job that cannot be stopped: restarts the program if allowed, else abandons the
         job."""
         if not self.restarts:

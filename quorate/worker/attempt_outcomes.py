@@ -21,29 +21,31 @@ from ..application.attempts.failures import (
     type_name,
 )
 from ..application.durable.unawaited_calls import cause_of
-from ..application.observers import WATCHERS, Outcome, tell_ended, tell_failed
+from ..application.observers import WATCHERS, Outcome, notify_ended, notify_failed
 from ..errors import BeginAgain, NonRetryable
 from ..executors.base import NeverBegun, ProcessCrashed
 from .frames import Key
 from .report_queue import ReportQueue
-from .running_attempt import CANCELLED, LEFT, RELEASED, STALE, STOPPED, TIMEOUT, Running
+from .running_attempt import CANCELLED, LEFT, RELEASED, STALE, STOPPED, TIMEOUT, RunningAttempt
 
 logger = logging.getLogger("quorate.worker")
 
 
-def _has_cleaned_up(run: Running, error: BaseException | None) -> bool:
+def _has_cleaned_up(run: RunningAttempt, error: BaseException | None) -> bool:
     """Whether the function of a cancelled job has reached the end of its clean-up."""
     is_cleaning_up = run.made is not None and run.made.is_cleaning_up
     return is_cleaning_up and isinstance(error, asyncio.CancelledError)
 
 
-class Endings:
+class OutcomeReporter:
     """Reports the outcomes of attempts to the report queue, the log and the watchers."""
 
     def __init__(self, outbox: ReportQueue) -> None:
         self._outbox = outbox
 
-    def settle(self, run: Running, output: bytes | None, error: BaseException | None) -> None:
+    def settle(
+        self, run: RunningAttempt, output: bytes | None, error: BaseException | None
+    ) -> None:
         """Reports the attempt's result, which depends on its stop reason and its error."""
         run.settled = True
         reason = run.stop_reason
@@ -65,7 +67,7 @@ class Endings:
         else:
             self._fail(run, error)
 
-    def hand_back(self, run: Running, error: BaseException | None = None) -> None:
+    def hand_back(self, run: RunningAttempt, error: BaseException | None = None) -> None:
         """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
         is_begun = run.started and not isinstance(error, NeverBegun)
         if not is_begun or "shutdown" in run.kind.executor.repeats:
@@ -78,7 +80,7 @@ class Endings:
         self._log(run, "worker_stopped", message, None, is_final=True)
         self._outbox.failed(run.key, "worker_stopped", message, False, run.log_text())
 
-    def _fail(self, run: Running, error: BaseException) -> None:
+    def _fail(self, run: RunningAttempt, error: BaseException) -> None:
         error = cause_of(run.made, error)
         if is_postponed(error):
             self._postpone(run, error)
@@ -101,7 +103,7 @@ class Endings:
             run.key, error_type, message, retryable, run.log_text(), retry_after_ms(error)
         )
 
-    def _postpone(self, run: Running, error: BaseException) -> None:
+    def _postpone(self, run: RunningAttempt, error: BaseException) -> None:
         message, after_ms = text_of(error), retry_after_ms(error)
         shown = self._outbox.mask(message)
         logger.info("job %d (%s) is postponed: %s", run.key[0], run.kind.name, shown)
@@ -109,7 +111,7 @@ class Endings:
             run.key, "retry_later", message, True, run.log_text(), after_ms, postpones=True
         )
 
-    def _fail_timeout(self, run: Running, error: BaseException | None) -> None:
+    def _fail_timeout(self, run: RunningAttempt, error: BaseException | None) -> None:
         message = f"ran longer than its timeout of {run.kind.timeout_ms / 1000:g} s"
         if isinstance(error, asyncio.CancelledError) and (detail := text_of(error)):
             message = f"{message}: {detail}"[:MESSAGE_CHARS_MAX]
@@ -122,7 +124,7 @@ class Endings:
 
     def _log(
         self,
-        run: Running,
+        run: RunningAttempt,
         error_type: str,
         text: str,
         error: BaseException | None,
@@ -133,9 +135,9 @@ class Endings:
         # A pool process notifies its own watchers.
         if WATCHERS and not isinstance(error, ReportedRemoteError):
             masked_text = self._outbox.mask(text)
-            tell_failed(run.context(), error_type, masked_text, error, is_final=is_final)
+            notify_failed(run.context(), error_type, masked_text, error, is_final=is_final)
 
-    def tell(self, run: Running, error: BaseException | None, seconds: float) -> None:
+    def tell(self, run: RunningAttempt, error: BaseException | None, seconds: float) -> None:
         """Reports the attempt's outcome and duration to the watchers."""
         outcome: Outcome = "completed"
         if run.stop_reason not in (None, TIMEOUT) or _has_cleaned_up(run, error):
@@ -151,7 +153,7 @@ class Endings:
                 outcome = "postponed"
             elif isinstance(error, BeginAgain):
                 outcome = "completed"
-        tell_ended(run.kind.name, run.kind.queue, seconds, outcome)
+        notify_ended(run.kind.name, run.kind.queue, seconds, outcome)
 
     def refuse_unknown(self, key: Key, name: str, known: Iterable[str]) -> None:
         """Fails a job whose task this worker does not have."""

@@ -91,7 +91,7 @@ def queues_of(app: Scheduler | None) -> list[str]:
 
 
 @asynccontextmanager
-async def beside(worker: Worker, others: Sequence[Worker]) -> AsyncIterator[None]:
+async def run_companions(worker: Worker, others: Sequence[Worker]) -> AsyncIterator[None]:
     """Runs the companion workers during the block. If one fails, `worker` is stopped and the
     exception is raised."""
     failures: list[Exception] = []
@@ -136,7 +136,7 @@ def built_in_task_warnings(workers: Iterable[Worker]) -> list[str]:
     return warnings
 
 
-def tell_tasks(worker: Worker) -> None:
+def log_tasks(worker: Worker) -> None:
     """Logs the tasks of the worker, or warns if the application has none."""
     if worker.app is None:
         return

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from msgspec import UNSET, Raw
 
-from ..application.durable.stream_chunks import ITEM_BYTES, Sending
+from ..application.durable.stream_chunks import ITEM_BYTES, ChunkBuffer
 from ..errors import QuorateError, Unavailable
 from ..wire.frames import encode
 from ..wire.workers import PiecesAnswer, PiecesRequest
@@ -25,7 +25,7 @@ KEPT_SECONDS = 60.0
 KEPT_BYTES_MAX = 64 << 20  # of jobs that have ended
 
 
-class PieceOutbox:
+class ChunkOutbox:
     """The outgoing chunks. Only `of` is thread-safe. It sets `wake` when chunks are due."""
 
     def __init__(self, wake: asyncio.Event) -> None:
@@ -33,9 +33,9 @@ class PieceOutbox:
         # whether an attempt may still send
         self.is_running: Callable[[Key], bool] = lambda key: False
         self._wake = wake
-        self._by_key: dict[Key, Sending] = {}
+        self._by_key: dict[Key, ChunkBuffer] = {}
         self._due: dict[Key, None] = {}
-        self._unacked: dict[int, list[tuple[Sending, int]]] = {}
+        self._unacked: dict[int, list[tuple[ChunkBuffer, int]]] = {}
         self._open: dict[Key, None] = {}  # attempts that are not known to have ended
         self._ended: dict[Key, int] = {}  # ended attempts, with their kept bytes
         self._next_at = 0.0
@@ -49,14 +49,14 @@ class PieceOutbox:
         """Whether any frame is unacknowledged."""
         return bool(self._unacked)
 
-    def find(self, key: Key) -> Sending | None:
+    def find(self, key: Key) -> ChunkBuffer | None:
         return self._by_key.get(key)
 
-    def of(self, key: Key, on_loop: Callable[[Callable[[], None]], None]) -> Sending:
+    def of(self, key: Key, on_loop: Callable[[Callable[[], None]], None]) -> ChunkBuffer:
         """Returns the attempt's chunk buffer, creating it if needed. It is thread-safe."""
         found = self._by_key.get(key)
         if found is None:
-            made = Sending(key[1], lambda _: on_loop(lambda: self._is_due(key)))
+            made = ChunkBuffer(key[1], lambda _: on_loop(lambda: self._is_due(key)))
             found = self._by_key.setdefault(key, made)
         return found
 
@@ -104,7 +104,7 @@ class PieceOutbox:
         """Yields the unsent chunks as frames. `next_number` supplies the numbers that `ack`
         receives."""
         items: list[tuple[object, ...]] = []
-        said: list[tuple[Sending, int]] = []
+        said: list[tuple[ChunkBuffer, int]] = []
         size = 0
         for key in self._take_due():
             sending = self._by_key.get(key)
@@ -127,7 +127,7 @@ class PieceOutbox:
             yield self._frame(next_number(), items, said)
 
     def _frame(
-        self, number: int, items: list[tuple[object, ...]], said: list[tuple[Sending, int]]
+        self, number: int, items: list[tuple[object, ...]], said: list[tuple[ChunkBuffer, int]]
     ) -> bytes:
         self._unacked[number] = said
         return encode(("pieces", number, items))
@@ -137,7 +137,7 @@ class PieceOutbox:
         for sending, last in self._unacked.pop(number, ()):
             sending.took(last)
 
-    def take(self) -> list[tuple[Key, Sending]]:
+    def take(self) -> list[tuple[Key, ChunkBuffer]]:
         """Takes the attempts that have new chunks or have just ended, with their buffers."""
         return [(key, self._by_key[key]) for key in self._take_due() if key in self._by_key]
 
@@ -151,12 +151,12 @@ class PieceOutbox:
             self._is_due(key)
 
 
-class PiecePoster:
+class ChunkPoster:
     """Sends chunks by HTTP requests, for the polling link. Each job has one request at a time."""
 
     def __init__(
         self,
-        outbox: PieceOutbox,
+        outbox: ChunkOutbox,
         mask: Callable[[bytes], bytes],
         put: Callable[[int, PiecesRequest], Awaitable[PiecesAnswer]],
     ) -> None:
@@ -177,7 +177,7 @@ class PiecePoster:
         if (posting := self._under_way.get(key)) is not None:
             await posting
 
-    async def _post(self, key: Key, sending: Sending) -> None:
+    async def _post(self, key: Key, sending: ChunkBuffer) -> None:
         try:
             is_over = False
             while not is_over:

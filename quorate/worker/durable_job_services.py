@@ -16,7 +16,7 @@ from ..errors import BeginAgain, QuorateError
 from ..executors import Executor
 from .frames import Key
 from .job_reporting import JobPort
-from .running_attempt import LEFT, Running
+from .running_attempt import LEFT, RunningAttempt
 from .step_store import StepLink
 
 
@@ -49,7 +49,9 @@ class FunctionPort(JobPort):
         run = self.running.get(context.key)
         return None if run is None or isinstance(context, SyncContext) else run.task
 
-    async def finish(self, run: Running, error: BaseException | None) -> BaseException | None:
+    async def finish(
+        self, run: RunningAttempt, error: BaseException | None
+    ) -> BaseException | None:
         """Waits for the steps that the function has left running. Returns the attempt's error."""
         context = run.context()
         error = context.refusal or error
@@ -105,8 +107,8 @@ class FunctionPort(JobPort):
 
     @property
     @abstractmethod
-    def running(self) -> dict[Key, Running]:
+    def running(self) -> dict[Key, RunningAttempt]:
         """The running attempts, by key. Use it only on the event loop's thread."""
 
     @abstractmethod
-    def _stop(self, run: Running, reason: str) -> None: ...
+    def _stop(self, run: RunningAttempt, reason: str) -> None: ...

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping
 from contextvars import Context as Variables
 
 from .frames import Key
-from .running_attempt import Running
+from .running_attempt import RunningAttempt
 
 _polling: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
 
 
-def wake(running: Mapping[Key, Running], keys: Iterable[Key]) -> None:
+def wake(running: Mapping[Key, RunningAttempt], keys: Iterable[Key]) -> None:
     """Makes each of these attempts that has steps poll its journal."""
     for key in [*keys]:
         run = running.get(key)

@@ -10,7 +10,7 @@ import math
 from asyncio import get_running_loop
 
 
-class Hold:
+class JobLease:
     """The worker's view of its lease. All times are on the event loop's clock."""
 
     def __init__(self) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from ..application.context import CROWD, WAITING_MAX, Context
-from ..application.durable.stream_chunks import DONE, Sending
+from ..application.durable.stream_chunks import DONE, ChunkBuffer
 from .cost_reports import CostReporter
 from .report_queue import ReportQueue
 
@@ -75,7 +75,7 @@ class JobPort:
         sending.wait_room(context)
         return DONE
 
-    def sending_of(self, context: Context) -> Sending | None:
+    def sending_of(self, context: Context) -> ChunkBuffer | None:
         return self._outbox.pieces.find(context.key)
 
     def report_waiting(self, context: Context, more: int) -> None:

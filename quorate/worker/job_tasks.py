@@ -23,12 +23,12 @@ from ..application.observers import WATCHERS
 from ..clients import payloads
 from ..executors.async_function import AsyncFunction
 from ..wire.parsing.payload_trace import split_origin
-from .attempt_outcomes import Endings
+from .attempt_outcomes import OutcomeReporter
 from .durable_job_services import FunctionPort
 from .frames import Key
 from .output_store import ASKED_BYTES_MIN, bounded
 from .report_queue import ReportQueue
-from .running_attempt import Running
+from .running_attempt import RunningAttempt
 
 SLICE_SECONDS = 0.005  # After so long, a shared task yields to results and heartbeats.
 
@@ -40,11 +40,13 @@ class JobTasks(FunctionPort):
         super().__init__(outbox, lend)
         self.accepting = True
         self.finished_count = 0
-        self._running: dict[Key, Running] = {}
-        self._stopping: dict[Key, Running] = {}  # attempts that were told to stop and still run
-        self._endings = Endings(outbox)
+        self._running: dict[Key, RunningAttempt] = {}
+        self._stopping: dict[
+            Key, RunningAttempt
+        ] = {}  # attempts that were told to stop and still run
+        self._endings = OutcomeReporter(outbox)
         self._variables = copy_context()  # Every job starts with these context variables.
-        self._queue: deque[Running] = deque()
+        self._queue: deque[RunningAttempt] = deque()
         # the next shared task, which is already scheduled
         self._spare: asyncio.Task[None] | None = None
         self._changed: asyncio.Event | None = None
@@ -54,7 +56,7 @@ class JobTasks(FunctionPort):
         self.keep: Callable[[Key, bytes], Awaitable[bytes]] | None = None
 
     @property
-    def running(self) -> dict[Key, Running]:
+    def running(self) -> dict[Key, RunningAttempt]:
         """The running attempts, by key. Use it only on the event loop's thread."""
         return self._running
 
@@ -67,7 +69,7 @@ class JobTasks(FunctionPort):
         """Returns the latest deadline of the running attempts, or 0 if there are none."""
         return max([run.stop_at or math.inf for run in [*self._running.values()]], default=0.0)
 
-    def _run_alone(self, run: Running) -> None:
+    def _run_alone(self, run: RunningAttempt) -> None:
         work = self._run(run)
         if self._loop.get_task_factory() is not None:
             work = _in_turn(work)
@@ -119,7 +121,7 @@ class JobTasks(FunctionPort):
         ended."""
         return isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not task
 
-    async def _run(self, run: Running, get_context: GetContext | None = None) -> None:
+    async def _run(self, run: RunningAttempt, get_context: GetContext | None = None) -> None:
         """Runs one attempt and reports its end. A shared task has already set `get_context`."""
         if get_context is None:
             CURRENT.set(get_context := run.context)
@@ -161,7 +163,9 @@ class JobTasks(FunctionPort):
         if self._changed is not None:
             self._changed.set()
 
-    def _end_badly(self, run: Running, output: bytes | None, error: BaseException | None) -> None:
+    def _end_badly(
+        self, run: RunningAttempt, output: bytes | None, error: BaseException | None
+    ) -> None:
         """Reports an attempt that has failed or was stopped, and frees its slot."""
         if not run.settled:
             self._endings.settle(run, output, error)
@@ -171,7 +175,7 @@ class JobTasks(FunctionPort):
         if self.accepting:
             self._outbox.credit(1)
 
-    async def _prepared(self, run: Running) -> bytes:
+    async def _prepared(self, run: RunningAttempt) -> bytes:
         """Fetches what the job needs before it starts, and returns its payload."""
         if run.has_steps and isinstance(run.kind.executor, AsyncFunction):
             # Otherwise the function's own timers would run while its steps are fetched.

@@ -50,11 +50,11 @@ from ..wire.workers import (
     ReleaseRequest,
     WorkerRequest,
 )
-from .chunk_outbox import PiecePoster
+from .chunk_outbox import ChunkPoster
 from .frames import Key
 from .function_wakeups import wake
 from .link import LinkParts
-from .outage_log import Trouble
+from .outage_log import OutageLog
 from .report_queue import Result
 
 logger = logging.getLogger("quorate.worker")
@@ -102,14 +102,14 @@ class PollLink:
 
     def __init__(self, parts: LinkParts) -> None:
         self._parts = parts
-        self._trouble = Trouble()
+        self._trouble = OutageLog()
         self._transport = Transport(
             parts.nodes,
             retry_seconds=30.0,
             on_trouble=self._trouble.met,
             credentials=parts.credentials,
         )
-        self._pieces = PiecePoster(parts.outbox.pieces, parts.outbox.mask.json, self._put_pieces)
+        self._pieces = ChunkPoster(parts.outbox.pieces, parts.outbox.mask.json, self._put_pieces)
         self._ttl_seconds = 10.0
         self._draining = asyncio.Event()
         self._reports = asyncio.Semaphore(REPORTS_AT_ONCE)

@@ -17,7 +17,7 @@ AGAIN_MAX_SECONDS = 600.0
 REASONS_MAX = 20
 
 
-class Trouble:
+class OutageLog:
     """Rate-limits the log lines of one outage, from the first failure until `over`."""
 
     def __init__(self) -> None:

@@ -18,7 +18,7 @@ from ..clients.texts.masking import Mask
 from ..wire.frames import encode
 from .checkpoints import AT_ONCE as CHECKPOINTS_AT_ONCE
 from .checkpoints import CheckpointOutbox
-from .chunk_outbox import PieceOutbox
+from .chunk_outbox import ChunkOutbox
 from .frames import Key
 from .step_frames import StepOutbox
 
@@ -86,7 +86,7 @@ class ReportQueue:
         self._report_timer: asyncio.TimerHandle | None = None
         self.checkpoints = CheckpointOutbox(self.wake)
         self.takes_checkpoints = False  # whether the node supports checkpoints
-        self.pieces = PieceOutbox(self.wake)
+        self.pieces = ChunkOutbox(self.wake)
         self.measures = MeasureOutbox(has_price)
         self.steps = StepOutbox(self.wake, self.mask)
         self.overrunning: set[Key] = set()  # told to stop, but still running

@@ -25,7 +25,16 @@ from .frames import Key
 from .job_tasks import JobTasks
 from .output_store import MARKS
 from .report_queue import ReportQueue
-from .running_attempt import CANCELLED, RELEASED, STALE, STOPPED, TIMEOUT, TOLD, Kind, Running
+from .running_attempt import (
+    CANCELLED,
+    RELEASED,
+    STALE,
+    STOPPED,
+    TIMEOUT,
+    TOLD,
+    RunningAttempt,
+    SharedJobData,
+)
 
 logger = logging.getLogger("quorate.worker")
 
@@ -61,7 +70,7 @@ class Runner(JobTasks):
         self._hand_over: Callable[[list[Key]], None] = lambda keys: None
         self._blocker = ""  # the name of the task that the alarm found blocking the loop
         self._is_releasing = False  # The worker is handing all of its jobs back.
-        self.on_hung: Callable[[Running], None] = self.abandon
+        self.on_hung: Callable[[RunningAttempt], None] = self.abandon
         self.works_until: Callable[[float], None] = lambda _: None  # receives new deadlines
 
     def guard_loop(self, hand_over: Callable[[list[Key]], None]) -> None:
@@ -144,7 +153,7 @@ class Runner(JobTasks):
         self._next_stop_at = min(self._next_stop_at, stop_at or math.inf)
         self.works_until(stop_at or math.inf)
         has_references = any_has(filter(None, payloads), *MARKS)
-        kind = Kind(
+        kind = SharedJobData(
             like.name,
             like.queue,
             timeout_ms,
@@ -160,7 +169,7 @@ class Runner(JobTasks):
             if key in running or key in held:
                 self._outbox.credit(1)
                 continue
-            run = Running(key, kind, payload or b"", failed, stop_at, checkpoint, has_steps)
+            run = RunningAttempt(key, kind, payload or b"", failed, stop_at, checkpoint, has_steps)
             running[key] = run
             launch(run)
 
@@ -211,7 +220,7 @@ class Runner(JobTasks):
             if run is not None:
                 self._stop(run, reason)
 
-    def _stop(self, run: Running, reason: str) -> None:
+    def _stop(self, run: RunningAttempt, reason: str) -> None:
         run.may_finish = False
         if run.stop_reason is not None:
             # The first reason decides the result, unless no result is wanted any more.
@@ -222,14 +231,14 @@ class Runner(JobTasks):
         if not is_listening and not run.kind.executor.looks_up:
             self._interrupt(run)
 
-    def _begin_stop(self, run: Running, reason: str) -> bool:
+    def _begin_stop(self, run: RunningAttempt, reason: str) -> bool:
         """Marks the attempt as stopping. Returns whether its code was in `wait_cancelled`."""
         run.stop_reason = reason
         run.stop_since = run.insisted_at = self._loop.time()
         self._stopping[run.key] = run
         return run.context().request_stop(TOLD[reason])
 
-    def _interrupt(self, run: Running) -> None:
+    def _interrupt(self, run: RunningAttempt) -> None:
         """Cancels the task once, because a second cancellation would cut its clean-up short.
 
         An unstarted task is not cancelled: its coroutine would never run, and so never free its
@@ -239,7 +248,7 @@ class Runner(JobTasks):
             run.interrupted = True
             run.task.cancel()
 
-    def abandon(self, run: Running) -> None:
+    def abandon(self, run: RunningAttempt) -> None:
         """Reports the end of an attempt that does not stop. It keeps its slot until it really
         ends."""
         if run.settled or run.stop_reason == STOPPED:
@@ -302,7 +311,7 @@ class Runner(JobTasks):
         self._blocker = ""
         self._sweep_due = now + SWEEP_SECONDS
 
-    def _insist(self, run: Running, now: float) -> None:
+    def _insist(self, run: RunningAttempt, now: float) -> None:
         """Interrupts an attempt again. It still counts as running, so that no retry runs
         concurrently."""
         if run.key[0] in run.kind.executor.staying:

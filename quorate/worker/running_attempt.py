@@ -33,7 +33,7 @@ TOLD: dict[str, StopReason] = {
 _making = threading.Lock()  # The job's thread and the worker may both ask for the Context.
 
 
-class Kind(msgspec.Struct):
+class SharedJobData(msgspec.Struct):
     """The data that the jobs of one assignment batch share."""
 
     name: str
@@ -46,11 +46,11 @@ class Kind(msgspec.Struct):
     logical: LogicalTime | None = None
 
 
-class Running(msgspec.Struct, eq=False):
+class RunningAttempt(msgspec.Struct, eq=False):
     """The runner's record of one attempt. It is a Struct for speed, as there is one per job."""
 
     key: Key
-    kind: Kind
+    kind: SharedJobData
     payload: bytes
     failures: int
     stop_at: float  # on the loop's clock; 0 = never

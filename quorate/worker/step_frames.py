@@ -21,10 +21,10 @@ from ..wire.frames import encode
 from ..wire.frames.from_node import Begun, Saved
 from ..wire.frames.from_worker import STEPS_AT_ONCE
 from .frames import Key
-from .job_lease import Hold
+from .job_lease import JobLease
 
 if TYPE_CHECKING:
-    from ..application.durable.step_store import Said
+    from ..application.durable.step_store import StepMove
     from .step_store import StepLink, StepStore
 
 RESULT_BYTES_MAX = 64 << 10  # Larger results would delay other frames.
@@ -35,11 +35,11 @@ Beginning = tuple[Key, asyncio.Future[StepsAnswer | None]]
 Item = tuple[int, int, int, bytes, bytes, int, int]
 
 
-class Saying(Struct):
+class PendingMove(Struct):
     """A move in flight, with its sequence `number` and the future for its response."""
 
     store: StepStore
-    said: Said
+    said: StepMove
     answer: asyncio.Future[MoveAnswer]
     number: int
 
@@ -52,11 +52,11 @@ class StepOutbox:
     def __init__(self, wake: asyncio.Event, mask: Mask = NO_MASK) -> None:
         self.mask = mask
         self.is_taken = False  # whether the node takes steps
-        self.hold = Hold()
+        self.hold = JobLease()
         self._wake = wake
         self._ready: dict[StepStore, None] = {}  # stores with unsent moves
         self._new: list[Beginning] = []
-        self._unacked: dict[int, list[Saying]] = {}
+        self._unacked: dict[int, list[PendingMove]] = {}
         self._begun: dict[int, list[Beginning]] = {}
 
     @property
@@ -94,7 +94,7 @@ class StepOutbox:
             self._begun[seq] = new
             yield encode(("begin", seq, [key for key, _ in new]))
         ready, self._ready = self._ready, {}
-        says, items, size = list[Saying](), list[Item](), 0
+        says, items, size = list[PendingMove](), list[Item](), 0
         for store in ready:
             if store.is_busy:  # A request has taken its moves since. Its answer wakes it again.
                 continue
@@ -121,7 +121,7 @@ class StepOutbox:
         if items:
             yield self._frame(next_number(), says, items)
 
-    def _frame(self, seq: int, says: list[Saying], items: list[Item]) -> bytes:
+    def _frame(self, seq: int, says: list[PendingMove], items: list[Item]) -> bytes:
         self._unacked[seq] = says
         return encode(("steps", seq, items))
 

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ..application.attempts.failures import text_of
-from ..application.durable.step_store import Said, Store
+from ..application.durable.step_store import StepMove, Store
 from ..clients.connection.credentials import Credentials
 from ..clients.transport import Transport
 from ..clients.views import read
@@ -33,7 +33,7 @@ from ..errors import (
 from ..wire.durable import MOVES_MAX, Move, MoveAnswer, MovesAnswer, MovesRequest, StepsAnswer
 from ..wire.jobs import JobView
 from .frames import Key
-from .step_frames import Saying, StepOutbox
+from .step_frames import PendingMove, StepOutbox
 
 logger = logging.getLogger("quorate.worker")
 
@@ -53,7 +53,7 @@ class StepStore(Store):
 
     def __init__(self, link: StepLink, key: Key) -> None:
         self.key = key
-        self.waiting: deque[tuple[Said, asyncio.Future[MoveAnswer]]] = deque()
+        self.waiting: deque[tuple[StepMove, asyncio.Future[MoveAnswer]]] = deque()
         self.number = 0
         self.is_busy = False  # A move is in flight.
         self._link = link
@@ -82,19 +82,19 @@ class StepStore(Store):
     async def keep_output(self, output: bytes) -> bytes:
         return await self._link.keep(self.key, output) if self._link.keep else output
 
-    def say(self, said: Said) -> asyncio.Future[MoveAnswer]:
+    def say(self, said: StepMove) -> asyncio.Future[MoveAnswer]:
         answer: asyncio.Future[MoveAnswer] = self._loop.create_future()
         self.waiting.append((said, answer))
         if not self.is_busy:
             self._link.wake(self)
         return answer
 
-    def take(self) -> Saying:
+    def take(self) -> PendingMove:
         """Takes the next move, numbers it, and marks it as in flight."""
         self.is_busy = True
         self.number += 1
         said, answer = self.waiting.popleft()
-        return Saying(self, said, answer, self.number)
+        return PendingMove(self, said, answer, self.number)
 
 
 class StepLink:
@@ -179,7 +179,7 @@ class StepLink:
             if says := self._take():
                 self.ask_again(says)
 
-    def ask_again(self, says: list[Saying]) -> None:
+    def ask_again(self, says: list[PendingMove]) -> None:
         """Sends these moves by HTTP. They keep their numbers, so the cluster ignores duplicates."""
         task = asyncio.get_running_loop().create_task(self._send(says), context=Variables())
         self._requests.add(task)
@@ -189,9 +189,9 @@ class StepLink:
         self._requests.discard(task)
         self._begin()
 
-    def _take(self) -> list[Saying]:
+    def _take(self) -> list[PendingMove]:
         """Takes the moves for the next request."""
-        says = list[Saying]()
+        says = list[PendingMove]()
         size = 0
         while self._ready and len(says) < MOVES_MAX and size < BYTES_MAX:
             store = next(iter(self._ready))
@@ -205,7 +205,7 @@ class StepLink:
                 size += len(bytes(value)) if isinstance(value, msgspec.Raw) else 0
         return says
 
-    async def _send(self, says: list[Saying]) -> None:
+    async def _send(self, says: list[PendingMove]) -> None:
         moves = [_move(each.store.key, each.number, self._masked(each.said)) for each in says]
         try:
             answers = await self._post(moves)
@@ -224,7 +224,7 @@ class StepLink:
             for store in dict.fromkeys(saying.store for saying in says):
                 self.free(store)
 
-    def _masked(self, said: Said) -> Said:
+    def _masked(self, said: StepMove) -> StepMove:
         is_shown = said.is_shown or said.kind in ("failed", "tried")
         if not is_shown or not isinstance(said.value, msgspec.Raw):
             return said
@@ -264,7 +264,7 @@ def _is_transient(error: QuorateError) -> bool:
     return isinstance(error, Unavailable | AccessDenied | QueueFull) or error.status >= SERVER_ERROR
 
 
-def _move(key: Key, number: int, said: Said) -> Move:
+def _move(key: Key, number: int, said: StepMove) -> Move:
     job_id, attempt = key
     return Move(
         str(job_id), attempt, number, said.kind, msgspec.Raw(said.name), said.value,

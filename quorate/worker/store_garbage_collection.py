@@ -65,7 +65,7 @@ CREATE INDEX by_job ON name (job);
 """
 
 
-class Swept(NamedTuple):
+class SweepResult(NamedTuple):
     files: int  # removed
     left: int  # could not be removed
 
@@ -107,12 +107,12 @@ class StoreSweeper:
             return
         self._has_warned = False
 
-    async def sweep(self) -> Swept:
+    async def sweep(self) -> SweepResult:
         """Runs one sweep. Raises Conflict if another sweep is running or the next is not yet
         due."""
         view = await self._ask("GET", "", None, StoreView)
         if not view.cleans or view.now is None:
-            return Swept(0, 0)
+            return SweepResult(0, 0)
         if view.kept_seconds:
             wanted = max(view.kept_seconds / SWEEPS, EVERY_SECONDS_MIN)
             self._every_seconds = min(wanted, EVERY_SECONDS_MAX)
@@ -158,7 +158,7 @@ class StoreSweeper:
             await run_apart(partial(index.forget, forgotten))
             last = ids[-1]
 
-    async def _remove(self, index: StoreIndex, claimed_by: int) -> Swept:
+    async def _remove(self, index: StoreIndex, claimed_by: int) -> SweepResult:
         removed, wanted, last = 0, 0, ""
         while files := await run_apart(partial(index.free_after, last, FILES_MAX, claimed_by)):
             answer = await self._ask("POST", "/files", StoredFilesRequest(files), StoredFilesAnswer)
@@ -170,7 +170,7 @@ class StoreSweeper:
                 await self._keep_lock()
                 some = names[start : start + REMOVED_AT_ONCE]
                 removed += await run_apart(partial(self._outputs.remove, some))
-        return Swept(removed, wanted - removed)
+        return SweepResult(removed, wanted - removed)
 
     async def _ask(self, method: str, path: str, body: object, kind: type[T]) -> T:
         if body is not None:

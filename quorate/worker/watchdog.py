@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from ..application.context import CURRENT
-from .running_attempt import Running
+from .running_attempt import RunningAttempt
 from .watchdog_process import CALL, CALLS_MAX, LOOKS_PER_TTL, NAME_BYTES, TTL_SECONDS
 
 logger = logging.getLogger("quorate.worker")
@@ -208,7 +208,7 @@ class ThreadCalls:
         # Most jobs never need their Context, so it is not created just for this.
         get_context, at = CURRENT.get(), row * CALL.size
         job = getattr(get_context, "__self__", None)
-        if isinstance(job, Running):
+        if isinstance(job, RunningAttempt):
             name = job.kind.name
         else:
             job = get_context()

@@ -57,7 +57,7 @@ class Json:
 scan = make_scanner(Json)
 
 
-class Watched:
+class WatchedWorker:
     """The watchdog's view of the worker."""
 
     def __init__(self, pid: int, mark: str, calls: int) -> None:
@@ -266,7 +266,7 @@ def main() -> None:
         # These are for the worker, which the watchdog outlives.
         signal.signal(number, signal.SIG_IGN)
     parent = int(sys.argv[1])
-    watched, pipe = Watched(parent, sys.argv[2], int(sys.argv[3])), sys.stdin.fileno()
+    watched, pipe = WatchedWorker(parent, sys.argv[2], int(sys.argv[3])), sys.stdin.fileno()
     os.set_blocking(pipe, False)
     sources = [pipe]
     try:  # On Linux, this reports the worker's exit at once.

@@ -22,7 +22,7 @@ from .frames import SPOKEN, decode
 from .function_wakeups import wake
 from .leader_finder import CONNECT_SECONDS, LeaderFinder, Way
 from .link import KeyRefused, LinkLost, LinkParts
-from .outage_log import Trouble
+from .outage_log import OutageLog
 from .resource_labels import labels_now
 
 logger = logging.getLogger("quorate.worker")
@@ -60,7 +60,7 @@ class StreamLink:
         self._registered = False
         self._shown_key: str | None = None
         self._shown_labels: dict[str, str] = {}
-        self._trouble = Trouble()
+        self._trouble = OutageLog()
         self._closing: set[asyncio.Task[bool]] = set()
 
     # -- lifetime ------------------------------------------------------------------------------

@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from cluster.history.totals import DAY_MS, Key, Stored, Total, spread_of
+from cluster.history.totals import DAY_MS, EncodedTotals, Key, Total, spread_of
 from cluster.insight.forecast.arrivals import HOUR, STEP_MS
-from cluster.insight.forecast.forecasts import Past
+from cluster.insight.forecast.forecasts import HistoryInput
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     Batch,
@@ -27,7 +27,7 @@ RUN_MS = 60_000
 LANES = (("mail", "send"), ("api", "send"), ("shut", "send"), ("etl", "send"), ("night", "send"))
 
 
-def stored(start_ms: int, jobs: int, queue: str = "mail", waited_ms: int = 0) -> Stored:
+def stored(start_ms: int, jobs: int, queue: str = "mail", waited_ms: int = 0) -> EncodedTotals:
     """An hour of the history in which so many jobs of a minute ended. They came evenly, or if they
     waited, at its beginning less that time."""
     total = Total(jobs, jobs, jobs * RUN_MS, jobs * waited_ms, RUN_MS, spread_of([RUN_MS] * jobs))
@@ -36,12 +36,12 @@ def stored(start_ms: int, jobs: int, queue: str = "mail", waited_ms: int = 0) ->
     total.due = {step: jobs // len(steps) for step in steps}
     total.due[first] += jobs % len(steps)
     key = Key("task", queue, "send", "completed")
-    return Stored(
+    return EncodedTotals(
         start_ms, 1, msgspec.json.encode([key[1:]]).decode(), msgspec.msgpack.encode(total)
     )
 
 
-PAST = Past([], [stored(NOW_MS - DAY_MS, 10, queue) for queue, _ in LANES], {})
+PAST = HistoryInput([], [stored(NOW_MS - DAY_MS, 10, queue) for queue, _ in LANES], {})
 
 
 def state_of(*commands: Command) -> State:

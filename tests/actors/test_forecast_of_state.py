@@ -11,11 +11,11 @@ from forecast_rig import NOW_MS, PAST, RUN_MS, jobs, state_of, stored, tell
 from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
 from cluster.insight.forecast import simulation_results as telling
 from cluster.insight.forecast.arrivals import HOUR
-from cluster.insight.forecast.forecasts import Question, forecast
+from cluster.insight.forecast.forecasts import ForecastParameters, forecast
 from cluster.insight.forecast.key_groups import KEYS_MAX
-from cluster.insight.forecast.run_statistics import Usual
-from cluster.insight.forecast.simulation_results import Told
-from cluster.insight.forecast.workforce import Wanted
+from cluster.insight.forecast.run_statistics import RunStatistics
+from cluster.insight.forecast.simulation_results import ForecastResult
+from cluster.insight.forecast.workforce import RequestedSize
 from cluster.machine.commands import (
     JobGroup,
     PutSchedule,
@@ -32,8 +32,8 @@ from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 
 
-def told(state: State, **more: Any) -> Told:
-    return forecast(state, PAST, NOW_MS, Question(12 * HOUR_MS, **more))
+def told(state: State, **more: Any) -> ForecastResult:
+    return forecast(state, PAST, NOW_MS, ForecastParameters(12 * HOUR_MS, **more))
 
 
 def test_every_queue_ends_when_its_limits_and_slots_let_it() -> None:
@@ -48,7 +48,7 @@ def test_every_queue_ends_when_its_limits_and_slots_let_it() -> None:
     assert found["api"].empty_ms == pytest.approx(NOW_MS + 2 * HOUR_MS, abs=0.1 * HOUR_MS)
     assert (found["shut"].empty_ms, found["shut"].held_by) == (None, "queue_paused")
     assert (whole.waiting[0], whole.waiting[-1]) == (3_852 - 20, 5)  # 20 begin at once
-    fewer = told(state, wanted=(Wanted("", 1),), without=frozenset([("queue", "api")]))
+    fewer = told(state, wanted=(RequestedSize("", 1),), without=frozenset([("queue", "api")]))
     (mail,) = (each for each in fewer.queues if each.queue == "mail")
     assert mail.empty_ms == pytest.approx(NOW_MS + 6 * HOUR_MS, abs=0.2 * HOUR_MS)
 
@@ -117,7 +117,7 @@ def test_steps_of_a_daily_workflow_are_not_expected_twice() -> None:
         StepPlan("many", spec, one, (), (Edge(0),), items=many),
     )
     state = state_of(SubmitWorkflow("import", steps))
-    found = forecast(state, PAST._replace(hours=hours), NOW_MS, Question(12 * HOUR_MS))
+    found = forecast(state, PAST._replace(hours=hours), NOW_MS, ForecastParameters(12 * HOUR_MS))
     (flow,) = found.runs
     assert flow.end_ms == pytest.approx(NOW_MS + 45 * RUN_MS, abs=5 * RUN_MS)
 
@@ -127,14 +127,14 @@ def test_only_what_comes_every_day_is_expected() -> None:
     for day, once in ((1, 500), (2, 0)):
         days.append(stored(NOW_MS + (2 - 24 * day) * HOUR_MS, 120))
         days += [stored(NOW_MS + (4 - 24 * day) * HOUR_MS, once)] if once else []
-    usual = Usual(days, [], NOW_MS)
+    usual = RunStatistics(days, [], NOW_MS)
     arrivals, lane = usual.arrivals, ("mail", "send")
     expected = [arrivals.expected(lane, arrivals.now + step) for step in range(6 * HOUR)]
     assert arrivals.knows_day
     assert sum(expected) == pytest.approx(120)
     assert expected[2 * HOUR : 3 * HOUR] == [20] * HOUR
     assert usual.habit("mail", "send").runs_ms[0] == pytest.approx(RUN_MS, rel=0.01)
-    assert not Usual([], [], NOW_MS).arrivals.knows_day
+    assert not RunStatistics([], [], NOW_MS).arrivals.knows_day
 
 
 def test_a_burst_comes_at_its_time_and_only_once() -> None:
@@ -143,12 +143,12 @@ def test_a_burst_comes_at_its_time_and_only_once() -> None:
         for hour in (2, 3):
             waited_ms = (hour - 2) * HOUR_MS + 1
             days.append(stored(NOW_MS + (hour - 24 * day) * HOUR_MS + 1, 100, "mail", waited_ms))
-    before = Usual(days, [], NOW_MS).arrivals
+    before = RunStatistics(days, [], NOW_MS).arrivals
     burst = before.now + 2 * HOUR
     assert (before.expected(lane, burst), before.is_burst(lane, burst)) == (200, True)
     assert before.early(lane) == 0
     # Today they came half an hour earlier.
-    amid = Usual(days, [], NOW_MS + 2 * HOUR_MS - HOUR_MS // 4).arrivals
+    amid = RunStatistics(days, [], NOW_MS + 2 * HOUR_MS - HOUR_MS // 4).arrivals
     amid.add(lane, {burst - HOUR // 2: 200})
     assert amid.early(lane) == pytest.approx(200, abs=10)
 
@@ -181,7 +181,7 @@ def test_a_time_that_rests_on_few_runs_says_so(ran: int, long: int, said: list[s
     total = Total(ran, ran, sum(took_ms), 0, max(took_ms), spread_of(took_ms))
     day = stored(NOW_MS - DAY_MS, ran)._replace(numbers=msgspec.msgpack.encode(total))
     state, past = state_of(jobs("mail", 360)), PAST._replace(days=[day])
-    (mail,) = forecast(state, past, NOW_MS, Question(12 * HOUR_MS)).queues
+    (mail,) = forecast(state, past, NOW_MS, ForecastParameters(12 * HOUR_MS)).queues
     assert (mail.few, mail.unknown) == (said, [])
     assert mail.empty_ms is not None
 
@@ -265,7 +265,9 @@ def test_new_jobs_have_the_keys_of_those_that_wait() -> None:
     state = state_of(SetLimit("key", "customer", concurrency=1))
     keyed(state, ["ann"] * 120)
     hours = [stored(NOW_MS - n * HOUR_MS, 30, "api") for n in range(49, 0, -1)]
-    (api,) = forecast(state, PAST._replace(hours=hours), NOW_MS, Question(12 * HOUR_MS)).queues
+    (api,) = forecast(
+        state, PAST._replace(hours=hours), NOW_MS, ForecastParameters(12 * HOUR_MS)
+    ).queues
     assert api.empty_ms == pytest.approx(NOW_MS + 4 * HOUR_MS, abs=0.3 * HOUR_MS)
 
 

@@ -9,15 +9,15 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, stored
 
-from cluster.history.finished_batch import Ended
+from cluster.history.finished_batch import FinishedBatch
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
 from cluster.insight.forecast import child_jobs as offspring
 from cluster.insight.forecast.child_jobs import live_runs, maker_of
 from cluster.insight.forecast.child_waits import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
-from cluster.insight.forecast.forecasts import Question, forecast, read_past
-from cluster.insight.forecast.simulation_results import RunTold
-from cluster.insight.forecast.workforce import ANYBODY, Viewer, Wanted
+from cluster.insight.forecast.forecasts import ForecastParameters, forecast, read_past
+from cluster.insight.forecast.simulation_results import RunResult
+from cluster.insight.forecast.workforce import ANYBODY, RequestedSize, Viewer
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,
@@ -58,7 +58,7 @@ class Nights:
         self.now_ms, self.index = self.now_ms + after_ms, self.index + 1
         _, effects = apply(self.state, Batch(1, self.now_ms, list(commands)))
         if ended := list(effects.jobs_finished):
-            self.store.write(Ended.of([(self.index, ended)]), self.index, durable=False)
+            self.store.write(FinishedBatch.of([(self.index, ended)]), self.index, durable=False)
 
     def begin(self) -> None:
         self.tell(TriggerSchedule("night"), after_ms=60_000)
@@ -84,15 +84,15 @@ class Nights:
             self.work()
             self.end(then_ms)
 
-    def told(self, workers: int = 1, viewer: Viewer = ANYBODY) -> RunTold:
+    def told(self, workers: int = 1, viewer: Viewer = ANYBODY) -> RunResult:
         days = []
         for queue, run_ms in (("night", 8_000), ("parts", PART_MS)):
             total = Total(200, 200, 200 * run_ms, 0, run_ms, spread_of([run_ms] * 200))
             day = stored(NOW_MS - DAY_MS, 200, queue)
             days.append(day._replace(numbers=msgspec.msgpack.encode(total)))
         past = read_past(self.store, self.now_ms, live_runs(self.state))._replace(days=days)
-        wanted = () if viewer.sees else (Wanted("", workers),)
-        question = Question(12 * HOUR_MS, wanted, viewer=viewer)
+        wanted = () if viewer.sees else (RequestedSize("", workers),)
+        question = ForecastParameters(12 * HOUR_MS, wanted, viewer=viewer)
         runs = forecast(self.state, past, self.now_ms, question).runs
         return next(each for each in runs if each.what == "schedule")
 
@@ -125,7 +125,7 @@ def keyless(nights: Nights) -> None:
     nights.tell(SubmitJobs([JobGroup(PART, [b"1"] * 240)]))
 
 
-def took_s(run: RunTold) -> float:
+def took_s(run: RunResult) -> float:
     assert run.end_ms is not None
     return (run.end_ms - run.start_ms) / 1_000
 

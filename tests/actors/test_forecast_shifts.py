@@ -10,41 +10,43 @@ from forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 from cluster.history import worker_counts as crews
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS
-from cluster.history.worker_counts import Count, PastCrews
-from cluster.insight.forecast.forecasts import Past, Question, forecast
-from cluster.insight.forecast.worker_patterns import Shifts
-from cluster.insight.forecast.workforce import Wanted
+from cluster.history.worker_counts import WorkerCount, WorkerCountHistory
+from cluster.insight.forecast.forecasts import ForecastParameters, HistoryInput, forecast
+from cluster.insight.forecast.worker_patterns import PoolSizePredictor
+from cluster.insight.forecast.workforce import RequestedSize
 from cluster.machine.commands import RemoveWorker
 
 ALL = ("*",)
 
 
-def days(*evenings: int) -> list[Count]:
+def days(*evenings: int) -> list[WorkerCount]:
     """At 18:00 of each day, with the last one first, so many stay; from six in the morning on there
     are two. It is noon."""
     found = []
     for day, stay in enumerate(evenings, 1):
         found += [
-            Count(NOW_MS - DAY_MS * day - 6 * HOUR_MS, ALL, 2),
-            Count(NOW_MS - DAY_MS * day + 6 * HOUR_MS, ALL, stay),
+            WorkerCount(NOW_MS - DAY_MS * day - 6 * HOUR_MS, ALL, 2),
+            WorkerCount(NOW_MS - DAY_MS * day + 6 * HOUR_MS, ALL, stay),
         ]
-    return [*sorted(found), Count(NOW_MS - 6 * HOUR_MS, ALL, 2)]
+    return [*sorted(found), WorkerCount(NOW_MS - 6 * HOUR_MS, ALL, 2)]
 
 
 def test_workers_come_and_go_as_on_the_last_two_days() -> None:
-    shift = Shifts(days(1, 1), NOW_MS).of(ALL, 2, DAY_MS)
+    shift = PoolSizePredictor(days(1, 1), NOW_MS).of(ALL, 2, DAY_MS)
     assert shift == (((6 * HOUR_MS, 1), (18 * HOUR_MS, 2)), None)
     # Today twice as many are there, and so it is taken to stay.
-    assert Shifts(days(1, 1), NOW_MS).of(ALL, 4, 12 * HOUR_MS).changes == ((6 * HOUR_MS, 2),)
-    assert Shifts(days(0, 1), NOW_MS).of(ALL, 2, 12 * HOUR_MS).doubt_ms == 6 * HOUR_MS
-    assert Shifts(days(0, 1)[-2:], NOW_MS).of(ALL, 2, 12 * HOUR_MS) == ((), None)
+    assert PoolSizePredictor(days(1, 1), NOW_MS).of(ALL, 4, 12 * HOUR_MS).changes == (
+        (6 * HOUR_MS, 2),
+    )
+    assert PoolSizePredictor(days(0, 1), NOW_MS).of(ALL, 2, 12 * HOUR_MS).doubt_ms == 6 * HOUR_MS
+    assert PoolSizePredictor(days(0, 1)[-2:], NOW_MS).of(ALL, 2, 12 * HOUR_MS) == ((), None)
 
 
 def test_what_waits_ends_later_when_workers_go_home() -> None:
     # 20 slots do 1,200 jobs in each of six hours, 10 slots half as many.
-    def empty_h(past: Past, **more: object) -> float | None:
+    def empty_h(past: HistoryInput, **more: object) -> float | None:
         state = state_of(jobs("mail", 8_400))
-        question = Question(12 * HOUR_MS)._replace(**more)
+        question = ForecastParameters(12 * HOUR_MS)._replace(**more)
         (mail,) = forecast(state, past, NOW_MS, question).queues
         assert bool(mail.unknown) == (past.crews == days(0, 1))
         return None if mail.empty_ms is None else (mail.empty_ms - NOW_MS) / HOUR_MS
@@ -52,7 +54,7 @@ def test_what_waits_ends_later_when_workers_go_home() -> None:
     assert empty_h(PAST) == pytest.approx(7, 0.02)
     assert empty_h(PAST._replace(crews=days(1, 1))) == pytest.approx(8, 0.02)
     assert empty_h(PAST._replace(crews=days(0, 1))) == pytest.approx(7, 0.02)  # nobody knows
-    told = empty_h(PAST._replace(crews=days(1, 1)), wanted=(Wanted("", 2),))
+    told = empty_h(PAST._replace(crews=days(1, 1)), wanted=(RequestedSize("", 2),))
     assert told == pytest.approx(7, 0.02)  # who says a number means it
 
 
@@ -60,15 +62,17 @@ def test_who_left_is_expected_back() -> None:
     state = state_of(jobs("mail", 1_200))
     for worker in [*state.tables.workers]:
         tell(state, RemoveWorker(worker))
-    (mail,) = forecast(state, PAST, NOW_MS, Question(12 * HOUR_MS)).queues
+    (mail,) = forecast(state, PAST, NOW_MS, ForecastParameters(12 * HOUR_MS)).queues
     assert (mail.empty_ms, mail.held_by) == (None, "no_worker")
-    night = [Count(each.at_ms, ALL, 2 - each.workers) for each in days(0, 0)]
-    (mail,) = forecast(state, PAST._replace(crews=night), NOW_MS, Question(12 * HOUR_MS)).queues
+    night = [WorkerCount(each.at_ms, ALL, 2 - each.workers) for each in days(0, 0)]
+    (mail,) = forecast(
+        state, PAST._replace(crews=night), NOW_MS, ForecastParameters(12 * HOUR_MS)
+    ).queues
     assert mail.empty_ms == pytest.approx(NOW_MS + 7 * HOUR_MS, abs=0.1 * HOUR_MS)
 
 
 def test_counts_of_workers_are_kept_for_three_days(tmp_path: Path) -> None:
-    past, store = PastCrews(), Store(tmp_path / "history.sqlite")
+    past, store = WorkerCountHistory(), Store(tmp_path / "history.sqlite")
     for day in range(1, 8):
         past.add(day * DAY_MS, {("mail", "sms"): day, ("red.x",): 1} if day != 5 else {})
         with store.lock:

@@ -12,12 +12,17 @@ import pytest
 
 from cluster.history import History
 from cluster.insight.forecast import forecasts
-from cluster.insight.forecast.forecasts import ForecastError, Forecasts, Past, Question
-from cluster.insight.forecast.simulation_results import Told
+from cluster.insight.forecast.forecasts import (
+    ForecastError,
+    ForecastParameters,
+    Forecasts,
+    HistoryInput,
+)
+from cluster.insight.forecast.simulation_results import ForecastResult
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 
-ONE, OTHER = Question(1), Question(2)
+ONE, OTHER = ForecastParameters(1), ForecastParameters(2)
 
 
 class Node:
@@ -43,10 +48,10 @@ class Node:
     async def before_fork(self) -> None:
         """No entry is booked in part."""
 
-    async def search(self, look: Callable[..., object]) -> Past:
-        return Past([], [], {})
+    async def search(self, look: Callable[..., object]) -> HistoryInput:
+        return HistoryInput([], [], {})
 
-    def ask(self, question: Question) -> asyncio.Task[Told]:
+    def ask(self, question: ForecastParameters) -> asyncio.Task[ForecastResult]:
         asked = self.forecasts.ask(question, cast(RaftState, self), cast(History, self))
         return asyncio.create_task(asked)
 

@@ -21,7 +21,7 @@ from cluster.actors.dispatch.immediate import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.history.archivist import Archivist
 from cluster.actors.history.fetcher import Fetcher
-from cluster.actors.history.removal_check import Holders
+from cluster.actors.history.removal_check import RemovalCheck
 from cluster.actors.maintenance.upgrader import Upgrader
 from cluster.actors.payloads.sealing import Sealer
 from cluster.actors.proposals.proposer import Proposer
@@ -58,7 +58,7 @@ from cluster.machine.model import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.upgrade import raise_level
 from cluster.projections.metrics import Metrics
-from cluster.projections.pause_intervals import Closures
+from cluster.projections.pause_intervals import PauseIntervals
 from cluster.projections.time_series import TimeSeries
 from cluster.raft_state import MemberLevels
 from cluster.settings import Settings
@@ -276,8 +276,8 @@ class FakeNode:
             Planner(raft, self.guarded), Submissions(self.proposer, immediate),
             Source(nothing, self.history, self.raft.node_id, "1.0", folder),
             Upgrader(raft, self.proposer, 60.0), Vitals(), self.fetcher,
-            Holders(raft, self.history, self.fetcher),
-            self.corrector, self.ready, self.series, Closures(raft),
+            RemovalCheck(raft, self.history, self.fetcher),
+            self.corrector, self.ready, self.series, PauseIntervals(raft),
         )  # fmt: skip
         self.app = build_app(self.services)
 

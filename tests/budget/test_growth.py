@@ -14,7 +14,7 @@ from steps import Steps
 
 from bench import growth
 from cluster.history.totals import HOUR_MS
-from cluster.insight.forecast.forecasts import Question, forecast
+from cluster.insight.forecast.forecasts import ForecastParameters, forecast
 from cluster.machine.jobs.keys.table import KeyColumns
 from cluster.machine.jobs.links.requests import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.table import SetLimit
@@ -62,7 +62,7 @@ def test_keys_locks_and_dependencies_of_a_few_cost_a_forecast_no_step_for_the_ot
         behind = LinkedGroup(JobSpec("send", "etl"), [b"1"], depends_on=(Dependency(500),))
         tell(state, SubmitLinked([behind, LinkedGroup(behind.spec, [b"1"], locks=("db",))]))
         with (steps := Steps()).counting():
-            told = forecast(state, PAST, NOW_MS, Question(HOUR_MS))
+            told = forecast(state, PAST, NOW_MS, ForecastParameters(HOUR_MS))
         assert {each.queue: each.waiting for each in told.queues}["shut"] == count
         return steps.total
 

@@ -22,7 +22,7 @@ from quorate.executors import Tools, executors_for
 from quorate.wire.frames.from_node import Assignment
 from quorate.worker import job_tasks, runner
 from quorate.worker.report_queue import ReportQueue
-from quorate.worker.running_attempt import Running
+from quorate.worker.running_attempt import RunningAttempt
 from quorate.worker.watchdog import ThreadCalls
 
 GROUP = 4
@@ -103,7 +103,7 @@ def test_an_ordinary_job_takes_no_more_instructions_than_its_budget(
 async def test_a_job_that_does_not_use_its_context_gets_none(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(Running, "_make")
+    monkeypatch.delattr(RunningAttempt, "_make")
     async with slots() as worker:
         await worker.run_group(name)
 

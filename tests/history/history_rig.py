@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cluster.history import FinishedJob, History
-from cluster.history.finished_batch import Ended, spec_bytes, spent_of
+from cluster.history.finished_batch import FinishedBatch, spec_bytes, spent_of
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.model import Attempt, JobSpec
@@ -68,9 +68,9 @@ def lot(rows: Sequence[FinishedJob]) -> list[Finished]:
     return [finished(row) for row in rows]
 
 
-def ended(rows: Sequence[FinishedJob]) -> Ended:
+def ended(rows: Sequence[FinishedJob]) -> FinishedBatch:
     """The same rows on their way into the file."""
-    return Ended.of([(row.index, [finished(row)]) for row in rows])
+    return FinishedBatch.of([(row.index, [finished(row)]) for row in rows])
 
 
 def tidy(history: History) -> None:

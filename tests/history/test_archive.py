@@ -13,7 +13,7 @@ from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, HistoryError, PastAttempt, archive
 from cluster.history import maintenance as upkeep
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.finished_batch import Ended
+from cluster.history.finished_batch import FinishedBatch
 from cluster.history.store import Store
 from cluster.machine.queues import SomeQueues
 
@@ -46,7 +46,9 @@ class FullDisk:
         self._full = True
         write = Store.write
 
-        def write_or_refuse(store: Store, rows: Ended, index_last: int, **more: Any) -> None:
+        def write_or_refuse(
+            store: Store, rows: FinishedBatch, index_last: int, **more: Any
+        ) -> None:
             if self._full:
                 self._loop.call_soon_threadsafe(self._refusals.put_nowait, None)
                 raise HistoryError("history cannot be written (database or disk is full)")

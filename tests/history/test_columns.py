@@ -13,14 +13,14 @@ from hypothesis import strategies as st
 from cluster.history.chunks import chunk
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.columns import (
+    BytesColumn,
     Column,
-    Each,
-    Joined,
-    Near,
-    Rising,
-    Runs,
-    Same,
-    Table,
+    ConstantColumn,
+    DeltaColumn,
+    DictionaryColumn,
+    OffsetColumn,
+    PlainColumn,
+    RunLengthColumn,
     pack,
     pack_rising,
     unpack,
@@ -57,16 +57,16 @@ def test_ids_come_out_too(ids: set[int]) -> None:
 @pytest.mark.parametrize(
     ("values", "kind", "bytes_max"),
     [
-        ([NOW_MS] * 1000, Same, 12),
-        ([b"x" * 100] * 1000, Same, 110),
-        ([NOW_MS] * 500 + [NOW_MS + 7] * 500, Runs, 40),
-        ([NOW_MS + n * 7 % 256 for n in range(1000)], Near, 1020),
-        ([NOW_MS + n * 7919 % 65_000 for n in range(1000)], Near, 2020),
-        ([None, b"null"] * 500, Table, 1020),
-        (["mail", "web", "web"] * 300, Table, 920),
-        ([b"%d" % n for n in range(1000)], Joined, 3920),
-        ([f"error {n}" for n in range(1000)], Each, 11_000),
-        ([0, 1 << 64] * 10, Each, 150),  # further apart than eight bytes reach
+        ([NOW_MS] * 1000, ConstantColumn, 12),
+        ([b"x" * 100] * 1000, ConstantColumn, 110),
+        ([NOW_MS] * 500 + [NOW_MS + 7] * 500, RunLengthColumn, 40),
+        ([NOW_MS + n * 7 % 256 for n in range(1000)], OffsetColumn, 1020),
+        ([NOW_MS + n * 7919 % 65_000 for n in range(1000)], OffsetColumn, 2020),
+        ([None, b"null"] * 500, DictionaryColumn, 1020),
+        (["mail", "web", "web"] * 300, DictionaryColumn, 920),
+        ([b"%d" % n for n in range(1000)], BytesColumn, 3920),
+        ([f"error {n}" for n in range(1000)], PlainColumn, 11_000),
+        ([0, 1 << 64] * 10, PlainColumn, 150),  # further apart than eight bytes reach
     ],
     ids=lambda value: value.__name__ if isinstance(value, type) else "",
 )
@@ -79,20 +79,20 @@ def test_what_is_alike_is_there_once(values: list[Any], kind: type, bytes_max: i
 
 def test_ids_in_a_row_are_a_step() -> None:
     column = pack_rising(range(10**6, 10**6 + 1000))
-    assert column == Rising(10**6, Same(1))
+    assert column == DeltaColumn(10**6, ConstantColumn(1))
 
 
 @pytest.mark.parametrize(
     "column",
     [
-        Near(0, "B", b"\0\0"),
-        Near(0, "s", b"\0\0\0"),
-        Rising(1, Near(0, "H", b"\0")),
-        Runs([1, 2], [1, 1]),
-        Runs([1, 2], [3]),
-        Table(["a"], b"\0\1\0"),
-        Table(["a"], b"\0"),
-        Each(["a"]),
+        OffsetColumn(0, "B", b"\0\0"),
+        OffsetColumn(0, "s", b"\0\0\0"),
+        DeltaColumn(1, OffsetColumn(0, "H", b"\0")),
+        RunLengthColumn([1, 2], [1, 1]),
+        RunLengthColumn([1, 2], [3]),
+        DictionaryColumn(["a"], b"\0\1\0"),
+        DictionaryColumn(["a"], b"\0"),
+        PlainColumn(["a"]),
     ],
 )
 def test_a_column_that_does_not_fit_is_noticed(column: Column) -> None:

@@ -54,7 +54,7 @@ def test_what_is_merged_meanwhile_comes_once(
         found, pieces = copies(store, last, 99)
         assert found is not None
         last, count = found, count + _taken(other, pieces)
-    monkeypatch.setattr(merging, "FIRST", merging.Pass("merged_to", 16, 2))
+    monkeypatch.setattr(merging, "FIRST", merging.MergePass("merged_to", 16, 2))
     merger = merging.Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
     for _ in merger.steps():
         pass

@@ -17,12 +17,12 @@ from cluster.history.chunks.chunk import Chunk
 from cluster.history.transfer import exchange as exchanging
 from cluster.history.transfer.exchange import LackingError
 from cluster.history.transfer.gaps import Gap, LogPlace
-from cluster.history.transfer.piece import ROWS_MAX, Piece, PieceError, Seal
+from cluster.history.transfer.piece import ROWS_MAX, Piece, PieceCodec, PieceError
 from cluster.machine.durable.step_journal import Function, Record
 from cluster.machine.effects import UNDONE
 
 DAY_MS = 86_400_000
-SEAL = Seal("c1", "a secret of this cluster")
+SEAL = PieceCodec("c1", "a secret of this cluster")
 ENTRIES = 300
 
 
@@ -216,7 +216,11 @@ async def test_a_piece_of_another_cluster_secret_or_place_is_refused(nodes: Node
     source = await nodes.full("source", rows_of(1))
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
-    for seal in (Seal("c2", "a secret of this cluster"), Seal("c1", None), Seal("c1", "other")):
+    for seal in (
+        PieceCodec("c2", "a secret of this cluster"),
+        PieceCodec("c1", None),
+        PieceCodec("c1", "other"),
+    ):
         foreign = await source.exchange.offer(seal, LogPlace(1), 50, 0)
         with pytest.raises(PieceError, match="another cluster's"):
             await target.exchange.take(SEAL, LogPlace(1), foreign)

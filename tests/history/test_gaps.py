@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.history.store import Standing
+from cluster.history.store import WriteProgress
 from cluster.history.transfer.gaps import Gap, LogPlace, between, merged, subtract, within, without
 from cluster.history.transfer.missing import MissingHistory
 
@@ -47,7 +47,7 @@ def test_gaps_that_overlap_become_one() -> None:
 
 
 def test_a_snapshot_behind_what_came_by_leaves_no_gap_and_one_beyond_it_does() -> None:
-    lacks = MissingHistory(Standing(90, 100, 0, []))
+    lacks = MissingHistory(WriteProgress(90, 100, 0, []))
     assert not lacks.skip_to(100, 1)
     lacks.came(101)
     assert lacks.skip_to(150, 1_000)
@@ -57,7 +57,7 @@ def test_a_snapshot_behind_what_came_by_leaves_no_gap_and_one_beyond_it_does() -
 
 
 def test_what_was_pending_when_the_file_was_asked_is_still_lacking() -> None:
-    lacks = MissingHistory(Standing(0, 0, 0, []))
+    lacks = MissingHistory(WriteProgress(0, 0, 0, []))
     lacks.skip_to(10, 1)
     pending = lacks.pending()
     lacks.writing, lacks.unwritten = lacks.unwritten, []

@@ -17,11 +17,11 @@ from cluster.history.chunks import merging
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import BAND_BITS, Inserts
 from cluster.history.chunks.merging import Merger
-from cluster.history.maintenance import Upkeep
+from cluster.history.maintenance import Maintenance
 from cluster.history.record import HistoryError, Query
 from cluster.history.store import Store
 from cluster.history.transfer import piece_builder as cutting
-from cluster.history.transfer.piece import Seal
+from cluster.history.transfer.piece import PieceCodec
 
 HOUR_MS = 3_600_000
 NOW_MS = 1_700_000_000_000
@@ -212,7 +212,7 @@ async def test_a_peer_goes_on_fetching_while_chunks_are_merged(
 ) -> None:
     monkeypatch.setattr(cutting, "ROWS_MAX", 30)
     source, target = (History.open(tmp_path / name / "h.sqlite", 0) for name in ("a", "b"))
-    rng, seal = random.Random(3), Seal("c1", None)
+    rng, seal = random.Random(3), PieceCodec("c1", None)
     jobs = rng.sample(range(1, 9_000), 2 * STRETCH)
     for index, job_id in enumerate(jobs, 1):
         source.add(index, lot([some_job(rng, job_id, index, 300)]))
@@ -273,7 +273,7 @@ def test_a_power_failure_at_any_moment_loses_nothing(tmp_path: Path, store: Stor
 def test_pruning_goes_in_growing_steps_and_then_rests(path: Path, store: Store) -> None:
     clock = ManualClock(NOW_MS)
     at_an_ordinary_pace(store, 100)
-    upkeep = Upkeep(path, store, HOUR_MS, clock)
+    upkeep = Maintenance(path, store, HOUR_MS, clock)
     clock.advance(2 * HOUR_MS)
     assert upkeep.step() > 0
     assert upkeep.stats()["pruned_chunks"] == 16

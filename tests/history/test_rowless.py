@@ -7,7 +7,7 @@ import random
 import pytest
 
 from cluster.history.chunks import chunk
-from cluster.history.finished_batch import Ended, EndedInParts
+from cluster.history.finished_batch import FinishedBatch, PartitionedBatch
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,
@@ -63,7 +63,7 @@ def _done(chance: random.Random, worker_id: int, job_ids: list[int]) -> Complete
     )  # fmt: skip
 
 
-def _encoded(ended: Ended, cut: int) -> list[bytes]:
+def _encoded(ended: FinishedBatch, cut: int) -> list[bytes]:
     places = [(0, cut), (cut, len(ended)), (0, len(ended))]
     return [chunk.encode(ended.values(start, stop), stop - start) for start, stop in places]
 
@@ -72,10 +72,10 @@ def _encoded(ended: Ended, cut: int) -> list[bytes]:
 @pytest.mark.parametrize("seed", range(8))
 def test_columns_are_the_same_as_of_rows(seed: int, ends_in_order: bool) -> None:
     lots = _lots(random.Random(seed), ends_in_order=ends_in_order)
-    rowless = Ended.of(lots)
-    assert isinstance(rowless, EndedInParts) == ends_in_order
-    rows = Ended.of([(index, [*lot]) for index, lot in lots])
-    assert not isinstance(rows, EndedInParts)
+    rowless = FinishedBatch.of(lots)
+    assert isinstance(rowless, PartitionedBatch) == ends_in_order
+    rows = FinishedBatch.of([(index, [*lot]) for index, lot in lots])
+    assert not isinstance(rows, PartitionedBatch)
     assert ([*rowless.ids], rowless.indexes()) == (rows.ids, rows.indexes())
     assert rowless.runs() == rows.runs()
     cut = len(rows) // 3

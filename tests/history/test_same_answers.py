@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from cluster.history import FinishedJob, PastAttempt
 from cluster.history import totals_writer as booking
-from cluster.history.archive import Buffer
+from cluster.history.archive import WriteBuffer
 from cluster.history.chunks import postings
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.record import Query
@@ -124,7 +124,7 @@ def count(store: Store) -> None:
     """As the upkeep does after a while."""
     for counted in Totals(store.db, store.chunk).steps():
         if counted is not None:
-            booking.book(store.db, *counted)
+            booking.write_totals(store.db, *counted)
     while found := postings.unposted(store.db):
         postings.post(store.db, *found)
 
@@ -170,7 +170,7 @@ def test_the_buffer_answers_as_the_file_will(
 ) -> None:
     rows = rows_of(lots)
     expected = latest(rows)
-    buffer = Buffer()
+    buffer = WriteBuffer()
     for row in rows:
         buffer.add(row.index, [finished(row)])
         assert buffer.find(row.job_id) == row

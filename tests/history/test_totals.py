@@ -14,9 +14,9 @@ from cluster.history import FinishedJob, History, PastAttempt, totals
 from cluster.history import totals_writer as booking
 from cluster.history.chunks import merging
 from cluster.history.chunks.merging import Merger
-from cluster.history.maintenance import HURRIED_REST, MERGE_REST, PRUNE_REST, Upkeep
+from cluster.history.maintenance import HURRIED_REST, MERGE_REST, PRUNE_REST, Maintenance
 from cluster.history.record import Query
-from cluster.history.retry_totals import DUE_STEP_MS, Tries
+from cluster.history.retry_totals import DUE_STEP_MS, RetryTotals
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total, Totals
 from cluster.machine.effects import UNDONE
@@ -76,7 +76,7 @@ def test_each_end_of_a_job_is_counted_however_soon_it_came_back(
 def test_sums_are_those_of_the_jobs(
     tmp_path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(merging, "FIRST", merging.Pass("merged_to", 16, 2))
+    monkeypatch.setattr(merging, "FIRST", merging.MergePass("merged_to", 16, 2))
     merger = Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
     rows = _rows(1, 300)
     for start in range(0, 300, 3):  # small chunks, which are merged between the others
@@ -131,7 +131,7 @@ def test_what_no_sum_has_yet_is_known(tmp_path: Path, store: Store) -> None:
 def test_who_asks_has_the_others_counted_sooner(tmp_path: Path, store: Store) -> None:
     for start in range(1, 50, 5):  # a chunk each
         store.write(ended(_rows(start, 5)), start + 5, durable=False)
-    upkeep = Upkeep(tmp_path / "history.sqlite", store, 0, ManualClock(NOW_MS))
+    upkeep = Maintenance(tmp_path / "history.sqlite", store, 0, ManualClock(NOW_MS))
     assert upkeep.step() == PRUNE_REST
     assert upkeep.step() == MERGE_REST
     upkeep.hurry()
@@ -180,8 +180,8 @@ async def test_a_file_without_sums_gets_them(tmp_path: Path) -> None:
 def test_names_are_bounded(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(booking, "NAMES_MAX", 3)
     sums = {(NOW_MS, Key("task", "q", f"n{n}", "completed")): Total(1) for n in range(9)}
-    booking.book(store.db, 0, 1, sums, [])
-    booking.book(store.db, 0, 1, sums, [])  # somebody else has counted them
+    booking.write_totals(store.db, 0, 1, sums, [])
+    booking.write_totals(store.db, 0, 1, sums, [])  # somebody else has counted them
     found = _sums(store)
     assert len(found) == 4
     assert found[Key("task", "", "", "completed")].jobs == 6
@@ -193,7 +193,7 @@ def test_what_has_no_name_left_is_still_its_tenants(
     monkeypatch.setattr(booking, "NAMES_MAX", 2)
     queues = ("a", "a", "red.x", "red.x", "blue.x", "green.x")
     keys = [Key("task", queue, f"n{n}", "completed") for n, queue in enumerate(queues)]
-    booking.book(store.db, 0, 1, {(NOW_MS, key): Total(1) for key in keys}, [])
+    booking.write_totals(store.db, 0, 1, {(NOW_MS, key): Total(1) for key in keys}, [])
     found = {key[1:3]: total.jobs for key, total in _sums(store).items()}
     assert found == {("a", "n0"): 1, ("a", "n1"): 1, ("red.", ""): 2, ("blue.", ""): 1, ("", ""): 1}
 
@@ -276,7 +276,7 @@ def test_sums_know_when_jobs_came_and_how_often_they_were_tried(
     _work(merger)
     (hour,) = totals.stored(store.db, HOUR_MS, NOW_MS - 1, "task")
     ((_, total),) = hour.sums()
-    assert total.tries == Tries(1, 1, 2_000, 5_000)
+    assert total.tries == RetryTotals(1, 1, 2_000, 5_000)
     assert total.busy_ms == 4_000
     assert total.due == {(NOW_MS - HOUR_MS) // DUE_STEP_MS: 1, NOW_MS // DUE_STEP_MS: 1}
     (day,) = totals.stored(store.db, DAY_MS, NOW_MS - 1, "task")

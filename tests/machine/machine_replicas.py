@@ -10,7 +10,7 @@ from machine_values import Move
 
 from cluster.history.chunks import chunk
 from cluster.history.chunks.chunk import Chunk
-from cluster.history.finished_batch import Ended
+from cluster.history.finished_batch import FinishedBatch
 from cluster.history.record import FinishedJob
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
@@ -28,7 +28,7 @@ def dump(state: State) -> bytes:
 
 def written(finished: Sequence[Finished]) -> list[FinishedJob]:
     """What the history makes of jobs that ended."""
-    ended = Ended.of([(1, finished)])
+    ended = FinishedBatch.of([(1, finished)])
     if not len(ended):
         return []
     rows = Chunk.decode(*chunk.compressed(chunk.encode(ended.values(0, len(ended)), len(ended))))

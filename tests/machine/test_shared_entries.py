@@ -17,7 +17,7 @@ from msgspec.structs import astuple, replace
 
 from cluster.history import totals
 from cluster.history.entry_rows import Lot, rows_of_entry
-from cluster.history.finished_batch import Ended
+from cluster.history.finished_batch import FinishedBatch
 from cluster.history.record import Query
 from cluster.history.store import Store
 from cluster.machine import commands as c
@@ -58,7 +58,7 @@ class Node:
         return any(astuple(self._effects))
 
     def _write(self) -> None:
-        self.store.write(Ended.of(self._lots), self._index, durable=False)
+        self.store.write(FinishedBatch.of(self._lots), self._index, durable=False)
         self._lots = []
 
     def reads(self) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.insight.replay.incident import Shadow
+from cluster.insight.replay.incident import MaskedState
 from cluster.insight.replay.masking import Masks
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
@@ -52,7 +52,7 @@ def test_what_commands_answer_stays_the_same(name: str, begin: int) -> None:
             masks.meet(batch)
         for batch in batches[:begin]:
             apply(state, batch)
-        shadow = Shadow(state, masks)
+        shadow = MaskedState(state, masks)
         for batch in batches[begin:]:
             masked = decode_batch(encode_batch(shadow.masked(batch)))
             results, _ = apply(state, batch)

@@ -10,7 +10,7 @@ from cluster.policy.dispatch.preemption import (
     PATIENCE_MS_MAX,
     SHORT_S,
     Stake,
-    patience_ms,
+    overtake_window_ms,
     prefers_preemptible,
 )
 
@@ -35,7 +35,12 @@ def test_only_short_jobs_that_may_wait_take_preemptible_workers(
 
 
 def test_a_job_lets_others_ahead_for_a_small_part_of_its_run_time() -> None:
-    assert patience_ms(600.0, 5) == 60_000
-    assert patience_ms(86_400.0, 5) == PATIENCE_MS_MAX
-    assert [patience_ms(s, 5) for s in (None, 0.1, SHORT_S, inf)] == [0, 0, 0, PATIENCE_MS_MAX]
-    assert patience_ms(600.0, 1) == 0
+    assert overtake_window_ms(600.0, 5) == 60_000
+    assert overtake_window_ms(86_400.0, 5) == PATIENCE_MS_MAX
+    assert [overtake_window_ms(s, 5) for s in (None, 0.1, SHORT_S, inf)] == [
+        0,
+        0,
+        0,
+        PATIENCE_MS_MAX,
+    ]
+    assert overtake_window_ms(600.0, 1) == 0

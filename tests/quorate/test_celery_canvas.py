@@ -105,7 +105,7 @@ def test_a_chord_goes_on_after_its_dead_letters_are_replayed(
 def test_a_step_is_sent_once_if_its_predecessor_runs_twice(
     app: Celery, jobs: SubmittedJobs
 ) -> None:
-    real, interruptions = execution.tell, [RetryLater(0)]
+    real, interruptions = execution.signal_outcome, [RetryLater(0)]
 
     def tell(*args: Any) -> None:
         if interruptions:  # The next step has been submitted by now.
@@ -113,7 +113,7 @@ def test_a_step_is_sent_once_if_its_predecessor_runs_twice(
         real(*args)
 
     with pytest.MonkeyPatch.context() as patches:
-        patches.setattr(execution, "tell", tell)
+        patches.setattr(execution, "signal_outcome", tell)
         assert (app.signature("same", [[1]]) | app.signature("count")).delay().get(SECONDS) == 1
     assert [(job.name, job.attempt) for job in jobs] == [("same", 2), ("count", 1)]
 
@@ -123,7 +123,7 @@ def test_a_step_is_sent_once_if_its_predecessor_runs_twice(
 def test_a_redelivered_task_does_not_repeat_its_next_step(
     second_run: str, is_in_chord: bool, app: Celery, jobs: SubmittedJobs, monkeypatch: Any
 ) -> None:
-    real, interruptions, runs = execution.tell, [RetryLater(0)], []
+    real, interruptions, runs = execution.signal_outcome, [RetryLater(0)], []
 
     def tell(*args: Any) -> None:
         if interruptions:  # The next step has been submitted by now.
@@ -140,7 +140,7 @@ def test_a_redelivered_task_does_not_repeat_its_next_step(
         return [*runs]
 
     app.task(name="callback")(lambda value: None)
-    monkeypatch.setattr(execution, "tell", tell)
+    monkeypatch.setattr(execution, "signal_outcome", tell)
     canvas = fickle.s().set(link=app.signature("callback")) | app.signature("count")
     with jobs.held():
         result = (chord([canvas], app.signature("same")) if is_in_chord else canvas).delay()

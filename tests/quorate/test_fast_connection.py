@@ -130,7 +130,10 @@ async def test_a_request_whose_connection_broke_is_repeated_by_the_session_once(
 
 
 async def test_a_node_that_only_a_session_reaches_is_left_to_it() -> None:
-    line, head = fast_connection.FastLine(fast_connection.Credentials()), {"Content-Length": "13"}
+    line, head = (
+        fast_connection.FastConnectionPool(fast_connection.Credentials()),
+        {"Content-Length": "13"},
+    )
     with socket.socket() as place:
         place.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{place.getsockname()[1]}"
@@ -198,7 +201,7 @@ async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> 
 
 async def test_a_request_that_nobody_waits_for_leaves_no_answer_to_the_next() -> None:
     async with serving() as (node, url):
-        line = fast_connection.FastLine(fast_connection.Credentials())
+        line = fast_connection.FastConnectionPool(fast_connection.Credentials())
         line.answered(url, {"Content-Length": "13"})
         node.heads = [b""]
         node.answers = [HEAD]  # the rest does not come

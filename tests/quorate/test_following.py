@@ -13,7 +13,7 @@ import pytest
 from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Client, Unavailable
-from quorate.worker.outage_log import Trouble
+from quorate.worker.outage_log import OutageLog
 
 
 @pytest.fixture
@@ -164,7 +164,7 @@ def test_a_worker_says_again_and_again_that_it_finds_nobody(
     now = 1_000.0
     monkeypatch.setattr("quorate.worker.outage_log.time.monotonic", lambda: now)
     caplog.set_level(logging.INFO, "quorate.worker")
-    trouble = Trouble()
+    trouble = OutageLog()
     said = []
     for second in range(86_400):
         now = 1_000.0 + second

@@ -28,7 +28,7 @@ from quorate.cli import main
 from quorate.node import Node, Settings
 from quorate.testing import free_port
 from quorate.worker import store_garbage_collection as store_sweep
-from quorate.worker.store_garbage_collection import StoreSweeper, Swept
+from quorate.worker.store_garbage_collection import StoreSweeper, SweepResult
 
 MIB = 1 << 20
 LONG = "é" * MIB
@@ -59,7 +59,7 @@ async def forget(node: Node) -> None:
     node.history._writer_store.prune(1 << 60, 1_000)
 
 
-async def sweep(app: Scheduler) -> Swept:
+async def sweep(app: Scheduler) -> SweepResult:
     """Once it is due."""
     while True:
         with suppress(Conflict):
@@ -179,7 +179,7 @@ async def test_files_go_once_nothing_refers_to_them(
     }
     (tmp_path / "store" / "notes.txt").touch()
     before = files(tmp_path)
-    assert await sweep(app) == Swept(0, 0)
+    assert await sweep(app) == SweepResult(0, 0)
     await forget(node)
     assert (await sweep(app)).left == 0
     left = files(tmp_path)
@@ -249,6 +249,6 @@ async def test_what_cannot_be_removed_goes_the_next_time(
     with pytest.raises(QuorateError, match=r"nothing can be removed .*: this key may not remove"):
         await sweep(app)
     monkeypatch.setattr(Bucket, "is_closed", False)
-    assert await sweep(app) == Swept(6, 0)
+    assert await sweep(app) == SweepResult(6, 0)
     assert not list(app.client.large_outputs.names())
     await app.close()

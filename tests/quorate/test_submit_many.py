@@ -14,7 +14,7 @@ import pytest
 
 from quorate import Batch, PayloadInvalid, Scheduler, Task
 from quorate.application.observers import WATCHERS, Watcher
-from quorate.clients.requests import Alike, JobRequest
+from quorate.clients.requests import HomogeneousBatch, JobRequest
 from quorate.clients.transport import Response
 
 
@@ -155,7 +155,7 @@ async def test_a_trace_is_told_of_each(bodies: list[list[bytes]]) -> None:
 
 
 def test_they_are_requests_for_whoever_looks_at_them() -> None:
-    jobs = Alike(JobRequest(name="a", queue="q"), [b"1", b"[2]", b"3"])
+    jobs = HomogeneousBatch(JobRequest(name="a", queue="q"), [b"1", b"[2]", b"3"])
     wanted = [JobRequest(name="a", queue="q", payload=msgspec.Raw(p)) for p in (b"1", b"[2]", b"3")]
     assert [*jobs] == wanted
     assert [*jobs[1:]] == wanted[1:]

@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.history.record import HistoryError
-from cluster.history.totals import DAY_MS, HOUR_MS, Stored, Total, stored
+from cluster.history.totals import DAY_MS, HOUR_MS, EncodedTotals, Total, stored
 from cluster.projections.outcomes import Subject, subjects_of
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class Baseline(NamedTuple):
         return failed / expected if failed > expected + DEVIATIONS * math.sqrt(expected) else 0.0
 
 
-def read_buckets(store: Store, now_ms: int) -> list[Stored]:
+def read_buckets(store: Store, now_ms: int) -> list[EncodedTotals]:
     """Read whole days up to the start of yesterday, and from there whole hours that ended at least
     an hour ago."""
     yesterday_ms = now_ms - now_ms % DAY_MS - DAY_MS
@@ -85,7 +85,7 @@ def read_buckets(store: Store, now_ms: int) -> list[Stored]:
     ]
 
 
-def baselines_of(buckets: Iterable[Stored]) -> dict[Subject, Baseline]:
+def baselines_of(buckets: Iterable[EncodedTotals]) -> dict[Subject, Baseline]:
     """Add up the totals of these buckets by subject."""
     lanes = defaultdict[tuple[str, str, str], Total](Total)
     for bucket in buckets:

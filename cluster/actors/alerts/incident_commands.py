@@ -46,7 +46,7 @@ TEXT_CHARACTERS_MAX = 2_000
 _encode = msgspec.json.encode
 
 
-class Turn(NamedTuple):
+class PlannedTransition(NamedTuple):
     """A planned transition of one incident."""
 
     subject: str
@@ -55,7 +55,7 @@ class Turn(NamedTuple):
     text: str
 
 
-def moves(state: State, alert: Alert, turns: Sequence[Turn]) -> list[MoveIncident]:
+def moves(state: State, alert: Alert, turns: Sequence[PlannedTransition]) -> list[MoveIncident]:
     """Build the commands for incidents that make the same transition. If there are many, one
     summary message covers them all."""
     told, key = _to_announce(state, turns), ""
@@ -85,7 +85,7 @@ def ends(state: State, alert: Alert) -> list[MoveIncident]:
     """Resolve the incidents of an alert that is being deleted. Only paging channels are notified,
     because they keep paging until the incident is resolved."""
     rows = [row for row in state.tables.incidents.rows() if row.alert == alert.name]
-    turns = [Turn(row.subject, row, "over", "the alert was deleted") for row in rows]
+    turns = [PlannedTransition(row.subject, row, "over", "the alert was deleted") for row in rows]
     told = _to_announce(
         state, [turn for turn in turns if turn.incident and not turn.incident.over_ms]
     )
@@ -115,14 +115,14 @@ def new_key() -> str:
     return secrets.token_hex(8)
 
 
-def _to_announce(state: State, turns: Sequence[Turn]) -> list[Turn]:
+def _to_announce(state: State, turns: Sequence[PlannedTransition]) -> list[PlannedTransition]:
     """Return the transitions that cause a notification.
 
     A reminder or resolution is sent only if the incident itself was announced. Incidents that were
     announced in one message share a key. They get one reminder, and one resolution when the last of
     them ends.
     """
-    by_name: dict[str, Turn] = {}
+    by_name: dict[str, PlannedTransition] = {}
     for turn in turns:
         row = turn.incident
         if turn.to == "firing":
@@ -138,7 +138,7 @@ def _to_announce(state: State, turns: Sequence[Turn]) -> list[Turn]:
     return list(by_name.values())
 
 
-def _with_others(state: State, turn: Turn) -> str:
+def _with_others(state: State, turn: PlannedTransition) -> str:
     """Return the suffix for the resolution of an incident that was announced together with
     others."""
     row = turn.incident
@@ -152,7 +152,9 @@ def _name(row: Incident) -> str:
     return row.key or str(row.id)
 
 
-def _move(state: State, alert: Alert, turn: Turn, kinds: Container[str], key: str) -> MoveIncident:
+def _move(
+    state: State, alert: Alert, turn: PlannedTransition, kinds: Container[str], key: str
+) -> MoveIncident:
     """Build the command for one transition, with notification jobs for channels of these
     `kinds`."""
     messages, incident = None, turn.incident

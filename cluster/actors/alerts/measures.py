@@ -263,7 +263,9 @@ class Measures:
                 return Reading(0, "the check-in no longer exists")
             is_wrong = row.condition(self._now_ms) in WRONG
             return (
-                None if self._may_retry_soon(row) else Reading(is_wrong, told_of(row, self._now_ms))
+                None
+                if self._may_retry_soon(row)
+                else Reading(is_wrong, describe_checkin(row, self._now_ms))
             )
         if any(map(self._may_retry_soon, table.rows())):
             return None
@@ -294,7 +296,7 @@ def note_step_ms(alert: Alert) -> int:
     return max(round(alert.limit * 1000 * NOTE_PART), NOTE_MIN_MS)
 
 
-def told_of(row: Checkin, now_ms: int) -> str:
+def describe_checkin(row: Checkin, now_ms: int) -> str:
     """Describe the condition of a check-in in one sentence."""
     condition = row.condition(now_ms)
     if condition == "overrunning":

@@ -119,7 +119,7 @@ class Message(NamedTuple):
         return "\n".join(lines)
 
 
-class Told(Protocol):
+class Sendable(Protocol):
     """A notification that can be sent to a channel. PagerDuty channels take only `Message`."""
 
     @property
@@ -146,7 +146,7 @@ def iso(epoch_ms: int) -> str:
     return datetime.fromtimestamp(epoch_ms / 1000, UTC).isoformat(timespec="seconds")
 
 
-def request_of(channel: Channel, message: Told, now_ms: int) -> Request:
+def request_of(channel: Channel, message: Sendable, now_ms: int) -> Request:
     """Build the HTTP request for a Slack, PagerDuty or webhook channel."""
     if channel.kind == "slack":
         url, data = _slack(channel, message)
@@ -157,7 +157,7 @@ def request_of(channel: Channel, message: Told, now_ms: int) -> Request:
     return Request(url, {"Content-Type": "application/json"}, _encode(data))
 
 
-def _webhook(channel: Channel, message: Told, now_ms: int) -> Request:
+def _webhook(channel: Channel, message: Sendable, now_ms: int) -> Request:
     """Build a signed request in the format of standardwebhooks.com."""
     body = _encode(
         {"type": message.kind, "timestamp": iso(message.at_ms or now_ms), "data": message.data}
@@ -194,7 +194,7 @@ def _keys_of(secret: str) -> list[bytes]:
     return [key for key in (library, b"" if library and is_whole else secret.encode()) if key]
 
 
-def _slack(channel: Channel, message: Told) -> tuple[str, Any]:
+def _slack(channel: Channel, message: Sendable) -> tuple[str, Any]:
     """Build a Slack message. Mattermost, Rocket.Chat and Discord (with /slack appended to the URL)
     accept the same format."""
     text = message.text

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.measures import NOTIFY, QUEUE
-from cluster.actors.alerts.messages import Message, Told
+from cluster.actors.alerts.messages import Message, Sendable
 from cluster.actors.alerts.question_messages import EVENT, message_of
-from cluster.actors.alerts.rules import told_scope
+from cluster.actors.alerts.rules import describe_scope
 from cluster.actors.alerts.sender import NotSent, Sender
 from cluster.actors.payloads.data_keys import KeyMissing
 from cluster.actors.proposals.proposer import Proposer
@@ -115,7 +115,7 @@ class _Delivery(NamedTuple):
     sent, and `said` becomes the job's result."""
 
     channel: Channel
-    message: Told
+    message: Sendable
     said: str = ""
 
 
@@ -273,7 +273,7 @@ class Notifier(Actor):
             raise NotSent(f"the channel {payload.channel!r} no longer exists", True)
         alert = tables.alerts.by_name.get(incident.alert) or Alert(incident.alert, "", 0)
         prefix = self._tenant_of(channel)
-        scope = told_scope(alert.scope)
+        scope = describe_scope(alert.scope)
         alert = replace(alert, name=alert.name.removeprefix(prefix), scope=scope)
         response = responses(self._raft.state).of(incident.id)
         notification = Message(

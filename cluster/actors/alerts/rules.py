@@ -13,7 +13,7 @@ EACH = "*"
 SCOPES = ("queue", "task", "schedule", "checkin")
 
 
-def told_scope(scope: str) -> str:
+def describe_scope(scope: str) -> str:
     """Return the scope's name for messages. A tenant's task is shown as plain "task"."""
     return "task" if scope == TENANT_TASK else scope
 

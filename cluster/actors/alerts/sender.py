@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from urllib.parse import unquote, urlsplit
 
-from cluster.actors.alerts.messages import UNREADABLE, Message, Told, library_key, request_of
+from cluster.actors.alerts.messages import UNREADABLE, Message, Sendable, library_key, request_of
 from cluster.actors.daemon_threads import apart
 from cluster.actors.payloads.data_keys import DataKeys, KeyMissing
 from cluster.actors.payloads.sealing import opened_row
@@ -88,7 +88,7 @@ class Sender:
         is_read = channel.kind != "webhook" or not secret or library_key(secret)
         return response_text if is_read else f"{response_text}; but {UNREADABLE}"
 
-    async def send(self, channel: Channel, told: Told, taken: Sequence[str] = ()) -> str:
+    async def send(self, channel: Channel, told: Sendable, taken: Sequence[str] = ()) -> str:
         """Send a message and return a short description of the response. `taken` lists recipients
         to skip. Raises NotSent, whose text contains no secrets."""
         channel = self._decrypted(channel)
@@ -117,7 +117,7 @@ class Sender:
             after_s = min(after_s, WAIT_SECONDS_MAX)
         raise NotSent(text, answer.status == GONE, after_s=after_s)
 
-    async def _mail(self, channel: Channel, told: Told, taken: Sequence[str]) -> str:
+    async def _mail(self, channel: Channel, told: Sendable, taken: Sequence[str]) -> str:
         from quorate.wire.outgoing.mail import Delivery, MailNotSent, message
 
         try:

@@ -14,7 +14,7 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.incident_commands import Turn, escalation_of, moves
+from cluster.actors.alerts.incident_commands import PlannedTransition, escalation_of, moves
 from cluster.actors.alerts.measures import Measures, note_step_ms
 from cluster.actors.alerts.rules import EACH, WATCHES, is_about, is_for_each, is_reached, next_move
 from cluster.actors.dispatch.queues.ready import ReadyQueues
@@ -227,11 +227,15 @@ class AlertWatch(Actor):
         taken = sum(name.startswith(beginning) for name, _ in table)
         return max(min(FULL_FOR_TENANT - len(table), OF_TENANT_MAX - taken), guaranteed)
 
-    def _evaluate(self, alert: Alert, subject: str, measures: Measures) -> list[Turn]:
+    def _evaluate(self, alert: Alert, subject: str, measures: Measures) -> list[PlannedTransition]:
         """Return the transition that is due for this subject, as a list of at most one."""
         incident = self._raft.state.tables.incidents.find(alert.name, subject)
         if not is_about(alert, subject):
-            return [Turn(subject, incident, "over", "the alert no longer watches this subject")]
+            return [
+                PlannedTransition(
+                    subject, incident, "over", "the alert no longer watches this subject"
+                )
+            ]
         reading = measures.read(alert, subject)
         if reading is None:
             return []  # The value is unknown, so the incident keeps its state.
@@ -245,9 +249,9 @@ class AlertWatch(Actor):
         table = responses(self._raft.state)
         if move == "reminder" and incident is not None and table.of(incident.id).acknowledged_ms:
             return []
-        return [] if move is None else [Turn(subject, incident, move, reading.text)]
+        return [] if move is None else [PlannedTransition(subject, incident, move, reading.text)]
 
-    async def _turn(self, alert: Alert, turns: Sequence[Turn]) -> None:
+    async def _turn(self, alert: Alert, turns: Sequence[PlannedTransition]) -> None:
         if turns:
             await self._proposer.propose_all(moves(self._raft.state, alert, turns))
         for turn in turns:

@@ -104,7 +104,7 @@ class Assigned:
         return self._data_keys.opened(text, self._data_keys.owner_of(queue))
 
 
-class Together(Assigned):
+class AssignedSlices(Assigned):
     """Newly assigned jobs that the state stores as slices, which are already in columns."""
 
     def __init__(self, slices: Sequence[Slice]) -> None:
@@ -121,7 +121,7 @@ class Together(Assigned):
             kinds.setdefault(id(some.like.kind), []).append(some)
         many = {at: of for at, of in kinds.items() if sum([len(s.ids) for s in of]) >= LIKE_MIN}
         few = [some for some in self._slices if id(some.like.kind) not in many]
-        return [*map(_together, many.values())], Together(few).rows() if few else []
+        return [*map(_together, many.values())], AssignedSlices(few).rows() if few else []
 
 
 def _by_kind(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:

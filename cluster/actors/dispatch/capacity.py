@@ -245,13 +245,13 @@ class Capacity:
     def takers(
         self, queue: str, name: str, count: int, jobs_max: int, takers_max: int,
         prefers_preemptible: bool | None = None,
-    ) -> list[Taker]:  # fmt: skip
+    ) -> list[Recipient]:  # fmt: skip
         """Choose workers for `count` new jobs of this queue and task. Their credit is not
         changed."""
         lane = queue, name
         if prefers_preemptible is None:
             return self._takers(lane, count, jobs_max, takers_max)
-        takers: list[Taker] = []
+        takers: list[Recipient] = []
         for is_preemptible in (prefers_preemptible, not prefers_preemptible):
             left = count - sum(taker.share for taker in takers)
             some_max = takers_max - len(takers)
@@ -280,15 +280,15 @@ class Capacity:
     def _takers(
         self, lane: tuple[str, str], count: int, jobs_max: int, takers_max: int,
         is_preemptible: bool | None = None,
-    ) -> list[Taker]:  # fmt: skip
+    ) -> list[Recipient]:  # fmt: skip
         pools, able = self._free_pools(lane, min(count, takers_max), is_preemptible)
-        takers: list[Taker] = []
+        takers: list[Recipient] = []
         left: list[tuple[Session, Pool]] = []
         try:
             while count and able and len(takers) < takers_max:
                 session, pool = _most_free(pools)
                 taken = min(-(-count // able), session.credit, jobs_max)
-                takers.append(Taker(session, taken))
+                takers.append(Recipient(session, taken))
                 count -= taken
                 able -= 1
                 if count:  # Take it out of the pool, so that it is chosen only once.
@@ -321,7 +321,7 @@ class Capacity:
         return pools
 
 
-class Taker(NamedTuple):
+class Recipient(NamedTuple):
     """A worker and the number of jobs that it will get."""
 
     session: Session

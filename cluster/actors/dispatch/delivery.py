@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
-from cluster.actors.dispatch.assigned import Assigned, Together
+from cluster.actors.dispatch.assigned import Assigned, AssignedSlices
 from cluster.actors.payloads.data_keys import DataKeys
 from cluster.actors.payloads.sealing import AWAITS_KEY
 from cluster.actors.proposals.proposer import Proposer
@@ -88,7 +88,7 @@ class Delivery:
         if session.sink is None or not is_here:
             return False
         self.total += count
-        session.sink.send_jobs(Together(found))
+        session.sink.send_jobs(AssignedSlices(found))
         return True
 
     def _readable(

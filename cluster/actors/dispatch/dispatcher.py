@@ -18,7 +18,7 @@ from cluster.actors.dispatch.capacity import Share
 from cluster.actors.dispatch.delivery import RETRY_S, Delivery
 from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.quarantine import Quarantine
-from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.dispatch.share_out import LIMITED_AT_ONCE, share_out
 from cluster.actors.proposals.proposer import Proposer
@@ -62,7 +62,7 @@ class Dispatcher(Actor):
         self._proposer = proposer
         self._registry = registry
         self._ready = ready
-        self._room = Room(lambda: raft.state, lambda: raft.now_ms)
+        self._room = Headroom(lambda: raft.state, lambda: raft.now_ms)
         ready.watch(raft.state, self._room)
         self._placement = Placement(raft, registry, ready)
         self._affinity = Affinity(raft, registry, ready)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from cluster.actors.dispatch.capacity import Taker
+from cluster.actors.dispatch.capacity import Recipient
 from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, Dispatcher
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.proposals.proposer import Part, Proposer
@@ -167,7 +167,7 @@ class ImmediateDispatch:
         takers = capacity.takers(queue, name, 1, 1, 1, capacity.stakes.prefer_new(group))
         return takers[0].session if takers else None
 
-    def _takers(self, group: JobGroup) -> list[Taker]:
+    def _takers(self, group: JobGroup) -> list[Recipient]:
         """Choose workers for the group. Return none if its jobs are not due or not first in
         line."""
         queue, name = group.spec.queue, group.spec.name

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from cluster.machine.jobs.storage.groups import JobGroup
 from cluster.machine.tables import Job
 from cluster.machine.workers.placement import Wants
-from cluster.policy.dispatch.preemption import Stake, patience_ms, prefers_preemptible
+from cluster.policy.dispatch.preemption import Stake, overtake_window_ms, prefers_preemptible
 from quorate.wire.parsing.prices import PREEMPTIBLE
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class Stakes:
             self.run_times.look()
 
     def patience_ms(self, lane: LaneKey, priority: float) -> int:
-        return patience_ms(self._usual_s(lane), priority)
+        return overtake_window_ms(self._usual_s(lane), priority)
 
     def prefer_new(self, group: JobGroup) -> bool | None:
         """Return whether new jobs should prefer preemptible workers, or None for no preference."""

@@ -21,7 +21,7 @@ PATIENCE_MS = 60_000
 MISSES_MAX, AGAIN_MS = 3, 10_000  # After MISSES_MAX failed reservations, pause for AGAIN_MS.
 
 
-class Kept(NamedTuple):
+class Reservation(NamedTuple):
     """A reservation: the lane that it is for, and the latest time at which the worker is free."""
 
     lane: KeyedLane
@@ -38,7 +38,7 @@ class ReservedWorkers:
         self._raft = raft
         self._registry = registry
         self._may_start = may_start
-        self._kept: dict[int, Kept] = {}
+        self._kept: dict[int, Reservation] = {}
         self._queued: dict[KeyedLane, None] = {}  # The lanes in the heap below.
         # By the time at which each qualifies.
         self._due_heap: list[tuple[int, int, KeyedLane]] = []
@@ -125,5 +125,5 @@ class ReservedWorkers:
             if best is None or free_ms < best[0]:
                 best = free_ms, worker_id
         if best is not None:
-            self._kept[best[1]] = Kept(lane, best[0])
+            self._kept[best[1]] = Reservation(lane, best[0])
         return best is not None

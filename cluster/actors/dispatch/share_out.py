@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from operator import attrgetter
 
-from cluster.actors.dispatch.capacity import Capacity, Pool, Share, Taker
+from cluster.actors.dispatch.capacity import Capacity, Pool, Recipient, Share
 from cluster.actors.dispatch.preemptible import PreemptibleRebalancer
 from cluster.actors.dispatch.queues.lane_heaps import AnyLane
 from cluster.actors.dispatch.queues.ready import ReadyQueues
@@ -69,7 +69,7 @@ class _Pass:
                 session.enter(pool)
         return shares
 
-    def _takers(self, place: int, below: int, jobs_max: int, takers_max: int) -> list[Taker]:
+    def _takers(self, place: int, below: int, jobs_max: int, takers_max: int) -> list[Recipient]:
         """Choose a pool's next workers, while their credit is at least `below`, the best of other
         pools.
 
@@ -79,7 +79,7 @@ class _Pass:
         pool, served = self._pools[place]
         many = len(served)  # Each of these lanes has at least one job.
         waits: list[tuple[AnyLane, int]] = []
-        takers: list[Taker] = []
+        takers: list[Recipient] = []
         while len(takers) < takers_max and self._taken < self._taken_max:
             session = pool.first()
             if session is None or (takers and session.credit < below):
@@ -94,7 +94,7 @@ class _Pass:
                     break
             session.enter(None)
             self._served.append((session, pool))
-            takers.append(Taker(session, min(session.credit, share, jobs_max)))
+            takers.append(Recipient(session, min(session.credit, share, jobs_max)))
             self._taken += takers[-1].share
             many -= takers[-1].share
             if waits:
@@ -112,7 +112,7 @@ class _Pass:
         return -(-waits // free)
 
 
-def _deal(takers: list[Taker], jobs: Sequence[Job]) -> Iterator[Share]:
+def _deal(takers: list[Recipient], jobs: Sequence[Job]) -> Iterator[Share]:
     """Split `jobs` among the workers in order, and deduct their credit."""
     at = 0
     if len(jobs) < TOGETHER_MIN * len(takers):
@@ -125,11 +125,11 @@ def _deal(takers: list[Taker], jobs: Sequence[Job]) -> Iterator[Share]:
             yield Share(session, own)
 
 
-def _evenly(takers: list[Taker], count: int) -> list[Taker]:
+def _evenly(takers: list[Recipient], count: int) -> list[Recipient]:
     """Reduce the workers' shares to `count` jobs in total, as evenly as possible."""
-    found: list[Taker] = []
+    found: list[Recipient] = []
     for place, (session, share) in enumerate(sorted(takers, key=attrgetter("share"))):
-        found.append(Taker(session, min(share, -(-count // (len(takers) - place)))))
+        found.append(Recipient(session, min(share, -(-count // (len(takers) - place)))))
         count -= found[-1].share
     return found
 

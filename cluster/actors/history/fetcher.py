@@ -22,7 +22,7 @@ from cluster.consensus import PeerStatus
 from cluster.consensus_settings import api_url
 from cluster.history import History, HistoryError
 from cluster.history.transfer.gaps import LogPlace, between, total_entries, within
-from cluster.history.transfer.piece import PieceError, Seal
+from cluster.history.transfer.piece import PieceCodec, PieceError
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.fetcher")
@@ -46,7 +46,7 @@ class AskLaterError(AskError):
     """The other member is busy. Retry later."""
 
 
-class Held(Struct):
+class MemberHistory(Struct):
     """The part of the history that a member holds. `gaps` are (first, last) log indexes."""
 
     cluster_id: str
@@ -54,7 +54,7 @@ class Held(Struct):
     gaps: list[tuple[int, int]]
 
 
-class Known(NamedTuple):
+class ReportedGaps(NamedTuple):
     """The gaps that a member last reported, and the cluster's members at that time."""
 
     gaps: list[tuple[int, int]]
@@ -65,7 +65,7 @@ class Source(Protocol):
     """The client for requests to other members. Methods may raise AskError, and the caller sets the
     timeouts."""
 
-    async def held(self, base_url: str) -> Held: ...
+    async def held(self, base_url: str) -> MemberHistory: ...
 
     async def piece(
         self, base_url: str, start: LogPlace, last_index: int, since_ms: int
@@ -97,7 +97,7 @@ class Fetcher(Actor):
         self._retry_s = RETRY_FIRST_S
         self._not_before_s = 0.0
         self._logged_unavailable = False
-        self._known: dict[str, Known] = {}
+        self._known: dict[str, ReportedGaps] = {}
         self.activity: Activity = "complete" if history.is_complete else "waiting"
         self.source_id = ""  # the member that is being asked
         self.last_error = ""
@@ -112,18 +112,18 @@ class Fetcher(Actor):
     def cluster_id(self) -> str:
         return self._raft.consensus.cluster_id
 
-    def seal(self) -> Seal:
+    def seal(self) -> PieceCodec:
         """Return the seal with which both sender and receiver protect this cluster's chunks."""
-        return Seal(self.cluster_id, self._secret)
+        return PieceCodec(self.cluster_id, self._secret)
 
-    async def held_by(self, peer: PeerStatus) -> Held:
+    async def held_by(self, peer: PeerStatus) -> MemberHistory:
         """Ask a member which history it holds. Raises AskError. The caller sets the timeout."""
         if not (peer.connected and "http" in peer.meta):
             raise AskError("it cannot be reached")
         held = await self._source.held(api_url(peer.meta))
         if held.cluster_id != self.cluster_id:
             raise AskError("the node at that address is not a member of this cluster")
-        self._known[peer.id] = Known(held.gaps, self._members())
+        self._known[peer.id] = ReportedGaps(held.gaps, self._members())
         return held
 
     def known_to_lack(self, member_id: str) -> list[tuple[int, int]]:
@@ -230,7 +230,7 @@ class Fetcher(Actor):
             pieces += await self._fetch_range(base_url, start, last_index)
         return pieces
 
-    def _wanted(self, held: Held) -> Sequence[Where]:
+    def _wanted(self, held: MemberHistory) -> Sequence[Where]:
         stretches = list(between(held.complete_to, held.gaps))
         return [where for gap in self._history.lacks for where in within(gap, stretches)]
 

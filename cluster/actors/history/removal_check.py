@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from cluster.actors.history.fetcher import AskError, Fetcher, Held
+from cluster.actors.history.fetcher import AskError, Fetcher, MemberHistory
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
 from cluster.history.transfer.durability import holding
@@ -39,7 +39,7 @@ class Risk(NamedTuple):
         return f"log entries {shown}" + (f" and {more} more ranges" if more > 0 else "")
 
 
-class Holders:
+class RemovalCheck:
     """Compares the histories of all members. Runs on the leader, which may itself be leaving."""
 
     def __init__(self, raft: RaftState, history: History, fetcher: Fetcher) -> None:
@@ -78,14 +78,16 @@ class Holders:
         left = without(left, lacks)
         return Risk(left, answers) if left else None
 
-    async def _own(self, index: int) -> Held:
+    async def _own(self, index: int) -> MemberHistory:
         try:
             held = await holding(self._history, index)
         except HistoryError:
-            return Held(self._fetcher.cluster_id, 0, [])
-        return Held(self._fetcher.cluster_id, held.complete_to, [gap.entries for gap in held.gaps])
+            return MemberHistory(self._fetcher.cluster_id, 0, [])
+        return MemberHistory(
+            self._fetcher.cluster_id, held.complete_to, [gap.entries for gap in held.gaps]
+        )
 
-    async def _ask(self, peer: PeerStatus) -> Held | None:
+    async def _ask(self, peer: PeerStatus) -> MemberHistory | None:
         try:
             async with asyncio.timeout(ASK_S):
                 return await self._fetcher.held_by(peer)
@@ -93,5 +95,5 @@ class Holders:
             return None
 
 
-def _has(held: Held) -> Stretches:
+def _has(held: MemberHistory) -> Stretches:
     return list(between(held.complete_to, held.gaps))

@@ -22,6 +22,6 @@ def backup_scheduler_of(
     """Return the backup scheduler, or None if no backup folder is configured."""
     if settings.backup_folder is None:
         return None
-    from cluster.actors.maintenance.backup_scheduler import BackupScheduler, Habits
+    from cluster.actors.maintenance.backup_scheduler import BackupPolicy, BackupScheduler
 
-    return BackupScheduler(raft, source, Habits.of(settings, settings.backup_folder), clock)
+    return BackupScheduler(raft, source, BackupPolicy.of(settings, settings.backup_folder), clock)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Self
 
 from cluster.actors.actor import Actor
 from cluster.actors.daemon_threads import apart
-from cluster.actors.ongoing_problems import Troubles
+from cluster.actors.ongoing_problems import OngoingProblems
 from cluster.backup import BackupError
 from cluster.backup.folder import BackupFolder
 from cluster.backup.history_coverage import Stretches
@@ -52,7 +52,7 @@ CLAIM_READ_TIMEOUT_MS = 2_000
 
 
 @dataclass(frozen=True)
-class Habits:
+class BackupPolicy:
     """The backup settings: destination, interval and retention. `keeps_log` enables log
     archiving."""
 
@@ -78,7 +78,7 @@ class BackupScheduler(Actor):
 
     name = "keeper"
 
-    def __init__(self, raft: RaftState, source: Source, habits: Habits, clock: Clock) -> None:
+    def __init__(self, raft: RaftState, source: Source, habits: BackupPolicy, clock: Clock) -> None:
         super().__init__()
         self._raft = raft
         self._source = source
@@ -92,7 +92,7 @@ class BackupScheduler(Actor):
         self._is_connected = False  # Whether the connection to the store is usable.
         self._sending: asyncio.Task[None] | None = None
         self._sending_ms = 0  # When the current upload began.
-        self._troubles = Troubles(clock.monotonic_ms, lambda why: log.error("%s", why))
+        self._troubles = OngoingProblems(clock.monotonic_ms, lambda why: log.error("%s", why))
         self._began_ms = clock.monotonic_ms()
         self._moved_ms = self._began_ms  # When the folder last responded.
         self._has_looked = False  # Whether listing the full backups was attempted.

@@ -22,7 +22,7 @@ TOLD = 16  # The number of latest digests that are sent to other members.
 KEPT = 1_024  # Digests kept, because members are at different indexes when they compare.
 
 
-class Agreement:
+class DivergenceCheck:
     """Compares the digests of this node's entries with those of the other members."""
 
     def __init__(self, raft: RaftState) -> None:

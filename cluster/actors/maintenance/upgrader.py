@@ -35,7 +35,7 @@ class UpgradeRefused(Exception):
         self.reasons = reasons
 
 
-class Survey(NamedTuple):
+class LevelSupport(NamedTuple):
     """The members' support for feature levels. `willing` is the highest level that all members
     allow, or 0 while any member's support is unknown."""
 
@@ -127,9 +127,9 @@ class Upgrader(Actor):
 
     # -- by hand ---------------------------------------------------------------------------------
 
-    def survey(self) -> Survey:
+    def survey(self) -> LevelSupport:
         members = self._raft.levels()
-        return Survey(self._raft.feature_level, *Common.of(members), members)
+        return LevelSupport(self._raft.feature_level, *Common.of(members), members)
 
     def raises_in_s(self) -> float | None:
         """Return the seconds until the automatic upgrade, or None if this node has none pending."""

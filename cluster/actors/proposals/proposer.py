@@ -53,7 +53,7 @@ class Caller(Protocol):
         OutcomeUnknown it may be."""
 
 
-class Awaited(Generic[T]):
+class FutureCaller(Generic[T]):
     """A `Caller` that delivers the outcome through a future."""
 
     __slots__ = ("future",)
@@ -83,7 +83,7 @@ class LateCommands(Protocol):
         """Report that the commands were dropped before they were built."""
 
 
-class Waiting(NamedTuple):
+class QueuedCommands(NamedTuple):
     """A queued group of commands for one log entry. They are encoded as soon as they are final."""
 
     late: LateCommands | None
@@ -102,7 +102,7 @@ class Proposer:
         self._raft = raft
         self.sealer = sealer or Sealer(raft)
         self.overload = Overload(overload_wait_s)
-        self._queue: deque[Waiting] = deque()
+        self._queue: deque[QueuedCommands] = deque()
         self._queue_bytes = 0
         self._in_flight = 0
         self._next_pump: asyncio.Handle | None = None
@@ -137,7 +137,7 @@ class Proposer:
             commands = [*map(self.sealer.command, commands)]
         if SIGNER.get():
             commands = [*map(signed, commands)]
-        caller: Awaited[Result] = Awaited()
+        caller: FutureCaller[Result] = FutureCaller()
         deadline, last = asyncio.get_running_loop().time() + QUEUE_WAIT_S, commands[-1]
         for command in commands:
             self._put(_encoded([(command, caller if command is last else None)], deadline))
@@ -160,16 +160,18 @@ class Proposer:
         must encrypt their payloads."""
         self._require_place()
         deadline = asyncio.get_running_loop().time() + QUEUE_WAIT_S
-        self._put(Waiting(late, [], [], 0, deadline))
+        self._put(QueuedCommands(late, [], [], 0, deadline))
         self._added()
 
-    def _put(self, waiting: Waiting) -> None:
+    def _put(self, waiting: QueuedCommands) -> None:
         mark = REQUEST_MARK.get()
         if mark is not None and mark.command is not None:
             first, mark.command = _encoded([(mark.command, None)], waiting.deadline), None
             if waiting.late is None:
                 raws, callers = first.raws + waiting.raws, first.callers + waiting.callers
-                waiting = Waiting(None, raws, callers, first.size + waiting.size, waiting.deadline)
+                waiting = QueuedCommands(
+                    None, raws, callers, first.size + waiting.size, waiting.deadline
+                )
             else:
                 self._put(first)
         self._queue.append(waiting)
@@ -347,17 +349,17 @@ def _is_of_leader(results: object) -> bool:
     return isinstance(results, list) and bool(results) and results[0] is not Rejected.STALE_EPOCH
 
 
-def _encoded(parts: Sequence[Part], deadline: float) -> Waiting:
+def _encoded(parts: Sequence[Part], deadline: float) -> QueuedCommands:
     raws, callers, size = list[msgspec.Raw](), list[Caller | None](), 0
     for command, caller in parts:
         raw = _encode(command)
         size += len(raw)
         raws.append(msgspec.Raw(raw))
         callers.append(caller)
-    return Waiting(None, raws, callers, size, deadline)
+    return QueuedCommands(None, raws, callers, size, deadline)
 
 
-def _refuse(waiting: Waiting, error: Exception) -> None:
+def _refuse(waiting: QueuedCommands, error: Exception) -> None:
     """Fail queued commands that were never proposed."""
     if waiting.late is not None:
         waiting.late.failed(error)

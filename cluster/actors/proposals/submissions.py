@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
-from cluster.actors.proposals.proposer import Awaited, LateCommands, Part, Proposer
+from cluster.actors.proposals.proposer import FutureCaller, LateCommands, Part, Proposer
 from cluster.actors.proposals.request_marks import REQUEST_MARK
 from cluster.actors.services import NotLeader, Overloaded
 from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed
@@ -53,7 +53,7 @@ class Submissions:
     def __init__(self, proposer: Proposer, immediate: ImmediateDispatch) -> None:
         self._proposer = proposer
         self._immediate = immediate
-        self._open: _Gathered | None = None
+        self._open: _OpenCommand | None = None
         self._singles: _Singles | None = None
         self.waiting_bytes = 0
 
@@ -64,7 +64,7 @@ class Submissions:
             group = self._proposer.sealer.group(group)
         gathered = self._open
         if gathered is None or gathered.is_closed:
-            gathered = _Gathered(self)
+            gathered = _OpenCommand(self)
             self._enqueue(gathered)
             self._open = gathered
         self._proposer.count_submission()
@@ -116,7 +116,7 @@ class Submissions:
     def _propose(self, command: Command, assignments: list[Part]) -> asyncio.Future[Result]:
         if not assignments:
             return self._proposer.propose(command)
-        caller: Awaited[Result] = Awaited()
+        caller: FutureCaller[Result] = FutureCaller()
         try:
             self._proposer.propose_together([(command, caller), *assignments])
         except (NotLeader, Overloaded) as error:
@@ -131,7 +131,7 @@ class Submissions:
         return self._immediate.parts(groups)
 
 
-class _Gathered:
+class _OpenCommand:
     """A command that still accepts jobs, with the callers that wait for its result."""
 
     __slots__ = ("_bytes", "_groups", "_jobs", "_owner", "_waiting", "is_closed")
@@ -213,7 +213,7 @@ class _Singles:
         self.is_closed = False
 
     def add(self, command: SubmitJobs) -> asyncio.Future[Result]:
-        caller: Awaited[Result] = Awaited()
+        caller: FutureCaller[Result] = FutureCaller()
         group = command.groups[0]
         self._parts.append((command, caller))
         self._groups.append(group)

@@ -52,7 +52,7 @@ STEPS_SHARED = 1_000_000
 STEPS_MIN = 200
 
 
-class Case(NamedTuple):
+class PendingDecision(NamedTuple):
     """A decision in progress for a due schedule, with the version and fire time that it is based
     on."""
 
@@ -74,7 +74,7 @@ class Scheduler(Actor):
         self._clock = clock
         # OrderedDict, because a plain dict is slow to find its first entry after many deletions.
         self._due: OrderedDict[str, None] = OrderedDict()
-        self._long: deque[Case] = deque()
+        self._long: deque[PendingDecision] = deque()
         self._portion: dict[str, FireSchedule] = {}  # decided, not proposed yet
         self._in_flight: dict[asyncio.Future[Result], int] = {}  # with the number of launches
         raft.on_effects(self._on_effects, "schedules_due")
@@ -117,7 +117,7 @@ class Scheduler(Actor):
             if case is not None:
                 await self._go_on(case, slices)
 
-    def _begin(self) -> Case | None:
+    def _begin(self) -> PendingDecision | None:
         schedule_id, _ = self._due.popitem(last=False)
         row = self._due_row(schedule_id)
         if row is None:
@@ -125,7 +125,7 @@ class Scheduler(Actor):
         waiting = len(self._due) + len(self._long) + 1
         counted_max = min(max(STEPS_SHARED // waiting, STEPS_MIN), COUNTED_MAX)
         work = decision_of(self._raft.state, row, self._now_ms(), counted_max)
-        return Case(row.id, row.version, row.next_fire_ms, work)
+        return PendingDecision(row.id, row.version, row.next_fire_ms, work)
 
     def _due_row(self, schedule_id: str) -> ScheduleRow | None:
         """Return the schedule if it is still due, and otherwise None."""
@@ -137,7 +137,7 @@ class Scheduler(Actor):
     def _now_ms(self) -> int:
         return max(self._clock.now_ms(), self._raft.state.now_ms)
 
-    async def _go_on(self, case: Case, slices: Slices) -> None:
+    async def _go_on(self, case: PendingDecision, slices: Slices) -> None:
         try:
             for _ in range(TURN_STEPS):
                 next(case.work)
@@ -155,7 +155,7 @@ class Scheduler(Actor):
 
     # -- launching -------------------------------------------------------------------------------
 
-    def _launch(self, case: Case, decision: Decision | None, ended: str) -> None:
+    def _launch(self, case: PendingDecision, decision: Decision | None, ended: str) -> None:
         row = self._due_row(case.schedule_id)
         if row is None:
             return

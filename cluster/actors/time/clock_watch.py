@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Literal
 
 from cluster.actors.actor import Actor
-from cluster.actors.maintenance.divergence_check import Agreement
+from cluster.actors.maintenance.divergence_check import DivergenceCheck
 from cluster.actors.time.peer_clocks import RETRY_MS, SAMPLE_MS, ClockAnswer, PeerClocks
 from cluster.clock import Change, GuardedClock, Reading, Trust
 from cluster.consensus import PeerStatus
@@ -65,7 +65,7 @@ class ClockWatch(Actor):
         self._held_since_ms: int | None = None
         self._is_ahead = False
         self._differing: dict[str, str] = {}
-        self.agreement = Agreement(raft)
+        self.agreement = DivergenceCheck(raft)
         self.peers = PeerClocks(clock.guard.bound_ms, host)
         self.releases = releases
         self.version = version

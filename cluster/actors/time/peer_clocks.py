@@ -38,7 +38,7 @@ class ClockAnswer(msgspec.Struct, frozen=True, kw_only=True):
     releases: str = ""
     host: str = ""
     trust: int = -1
-    marks: dict[str, int] = {}  # see `Agreement`
+    marks: dict[str, int] = {}  # see `DivergenceCheck`
 
     @property
     def how_trusted(self) -> Trust:

@@ -31,7 +31,7 @@ Outputs = list[bytes | None] | None
 Logs = list[str | None] | None
 
 
-class Teller(Protocol):
+class ReportCallback(Protocol):
     """A callback for the outcome of a report. It is called exactly once, after `add` returns."""
 
     def booked(self, refused: list[int], /) -> None:
@@ -50,7 +50,7 @@ class Report(NamedTuple):
     attempts: list[int]
     outputs: Outputs
     logs: Logs
-    teller: Teller
+    teller: ReportCallback
 
     def command(self) -> CompleteJobs:
         return CompleteJobs(self.worker_id, self.job_ids, self.attempts, self.outputs, self.logs)
@@ -69,7 +69,7 @@ class Completions:
     def __init__(self, raft: RaftState, proposer: Proposer) -> None:
         self._raft = raft
         self._proposer = proposer
-        self._open: _Gathered | None = None
+        self._open: _OpenCommand | None = None
         self.waiting_bytes = 0
         # By worker id, the failed attempts since its last success.
         self.failures: dict[int, int] = {}
@@ -92,7 +92,7 @@ class Completions:
         if gathered is None:
             if self.waiting_bytes >= WAITING_BYTES_MAX:
                 raise Overloaded("too many job results are waiting to be committed")
-            gathered = _Gathered(self)
+            gathered = _OpenCommand(self)
             self._proposer.propose_late(gathered)
             self._open = gathered
         gathered.add(report)
@@ -101,7 +101,7 @@ class Completions:
         """Start a new command, so that later reports follow everything proposed so far."""
         self._open = None
 
-    def close(self, gathered: _Gathered) -> None:
+    def close(self, gathered: _OpenCommand) -> None:
         """Take no more reports for this command."""
         if self._open is gathered:
             self._open = None
@@ -111,13 +111,13 @@ class Completions:
         others."""
         for report in reports:
             try:
-                parts: list[Part] = [(report.command(), _Alone(report))]
+                parts: list[Part] = [(report.command(), _SingleReport(report))]
                 self._proposer.propose_together(parts, is_sealed=True)
             except Exception as error:  # The caller must get an answer after any error.
                 report.teller.failed(error)
 
 
-class _Gathered:
+class _OpenCommand:
     """A command that still accepts reports, with the callers that wait for its result."""
 
     __slots__ = ("_bytes", "_is_followed", "_jobs", "_owner", "_reports")
@@ -145,7 +145,7 @@ class _Gathered:
         """Close the command and return it with the commands that follow it in the entry."""
         self._leave()
         if len(self._reports) > 1 and not self._owner.may_share:
-            return [(report.command(), _Alone(report)) for report in self._reports]
+            return [(report.command(), _SingleReport(report)) for report in self._reports]
         following = self._owner.next_parts(self._reports)
         self._is_followed = bool(following)
         return [(_command(self._reports), self), *following]
@@ -185,7 +185,7 @@ class _Gathered:
         self._bytes = 0
 
 
-class _Alone:
+class _SingleReport:
     """Passes the result of a command with a single report to that report's callback."""
 
     __slots__ = ("_report",)

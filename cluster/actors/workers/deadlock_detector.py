@@ -38,7 +38,7 @@ class StepJobs(NamedTuple):
     ids: tuple[int, ...]
 
 
-class Places(NamedTuple):
+class PermitRequest(NamedTuple):
     """A request for several permits of one lock at once."""
 
     lock: str
@@ -47,13 +47,13 @@ class Places(NamedTuple):
 
 # A node of the wait-for graph: a job or workflow id, a lock, a slot for a (queue, task) pair,
 # capacity at a gate, or a workflow step.
-Thing = Awaited | Places | tuple[str, str] | Taken | StepJobs
+Thing = Awaited | PermitRequest | tuple[str, str] | Taken | StepJobs
 # Every inner list must be satisfied, each by any one of its items.
 Needs = Sequence[Sequence[Thing]]
 GOES_ON: Needs = ()
 
 
-class Standstills:
+class DeadlockSearch:
     """Searches the current wait-for graph. It caches results, so create a new instance per
     check."""
 
@@ -109,7 +109,7 @@ class Standstills:
         for thing in found:
             if thing in needs:
                 continue
-            if isinstance(thing, (str, Places)):
+            if isinstance(thing, (str, PermitRequest)):
                 needs[thing] = self._holders(thing, waiter, wanted)
             else:
                 needs[thing] = self._needs(thing)
@@ -133,13 +133,13 @@ class Standstills:
                         free.append(need[0])
         return needs
 
-    def _holders(self, thing: str | Places, waiter: int, wanted: Awaited) -> Needs:
+    def _holders(self, thing: str | PermitRequest, waiter: int, wanted: Awaited) -> Needs:
         """Return the jobs that hold the lock, or GOES_ON if a holder may release it without ending.
 
         A holder that is not a job may release it at any time. A job that acquired the lock in its
         own code is certain to keep it only while it waits inside the locked section.
         """
-        lock, places = thing if isinstance(thing, Places) else (thing, 1)
+        lock, places = thing if isinstance(thing, PermitRequest) else (thing, 1)
         row, holders = self._tables.locks.by_name.get(lock), list[Thing]()
         if row is None or row.has_room(places):
             return GOES_ON
@@ -226,7 +226,7 @@ class Standstills:
         if turn is not None and turn.place:
             for name, n in turn.wants.items():
                 if not locks.has_room(name, n):
-                    yield [name if n == 1 else Places(name, n)]
+                    yield [name if n == 1 else PermitRequest(name, n)]
         else:
             yield from ([other] for other in self._tables.dependents.open_of(job.id))
 

@@ -36,7 +36,7 @@ POSTPONED_MIN_MS = 100  # A task that always postpones itself must not keep the 
 LAST_WORDS_CHARS_MAX = 256 << 10  # The live log text that is saved for all jobs of one lost worker.
 
 
-class Verdicts:
+class FailurePolicy:
     """Turns failure reports and lost workers into commands."""
 
     def __init__(self, raft: RaftState, now_ms: Callable[[], int], rng: random.Random) -> None:

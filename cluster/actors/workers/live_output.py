@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from cluster.actors.workers.stream_chunks import StreamBuffers
-from cluster.actors.workers.waiting_holders import Waiting
+from cluster.actors.workers.waiting_holders import WaitingHolders
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
@@ -47,7 +47,7 @@ class LiveJobOutput:
         self._logs_chars = 0
         self.awaited: dict[int, dict[Awaited, Sequence[str]]] = {}
         self.keeping = set[int]()
-        self.waiting = Waiting(self.awaited)
+        self.waiting = WaitingHolders(self.awaited)
         self.pieces = StreamBuffers(raft)
         raft.on_effects(self._on_effects, "jobs_finished", "jobs_ready")
         raft.on_effects(lambda effects, index: self.waiting.forget(), "limits_changed")

@@ -22,7 +22,7 @@ from cluster.raft_state import RaftState
 from quorate.wire.frames.from_node import Assignment
 
 
-class Beat(NamedTuple):
+class HeartbeatResponse(NamedTuple):
     """The response to a polling worker's heartbeat."""
 
     gone: Attempts  # Attempts to stop without a report.
@@ -176,7 +176,7 @@ class PollingWorkers:
             await sink.arrival(min(left_s, interval_s))
             session.seen_ms = self._clock.monotonic_ms()
 
-    async def heartbeat(self, worker_id: int, running: Attempts) -> Beat:
+    async def heartbeat(self, worker_id: int, running: Attempts) -> HeartbeatResponse:
         """Handle a heartbeat that lists the worker's `running` attempts. Jobs that were handed out
         but are still not listed after one TTL are released."""
         session, sink = self._session(worker_id)
@@ -201,7 +201,7 @@ class PollingWorkers:
         # too.
         since_ms = self._raft.state.now_ms - self._ttl_ms
         woken = [(i, a) for i, a in running if functions.is_woken(i, since_ms)]
-        return Beat(gone, stopping, row is None or row.draining, tells_again, woken)
+        return HeartbeatResponse(gone, stopping, row is None or row.draining, tells_again, woken)
 
     async def _release_cancelled(
         self, worker_id: int, sink: PollSink, claimed: set[tuple[int, int]]

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.capacity import Capacity
 from cluster.actors.proposals.leadership_proof import LeadershipProof
-from cluster.actors.proposals.proposer import Awaited, Proposer
+from cluster.actors.proposals.proposer import FutureCaller, Proposer
 from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Overloaded, Sink
 from cluster.actors.workers.completions import Completions, Report
-from cluster.actors.workers.failures import Verdicts
+from cluster.actors.workers.failures import FailurePolicy
 from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.session import NO_USAGE, Session, Usage
 from cluster.actors.workers.stopping import asked_to_stop, held_by
@@ -92,7 +92,7 @@ class WorkerRegistry:
         self._grace_ms = reconnect_grace_ms
         self._deprioritiser = Deprioritiser(self.completions.failures, self.follow_offer)
         self.outages = Outages(reconnect_grace_ms)
-        self._verdicts = Verdicts(raft, self._now_ms, rng or random.Random())
+        self._verdicts = FailurePolicy(raft, self._now_ms, rng or random.Random())
         self._wake: Callable[[], None] = lambda: None
         self._watch: Callable[[Session], None] = lambda session: None
         self._to_redirect: list[Sink] = []
@@ -370,7 +370,7 @@ class WorkerRegistry:
         logs: list[str | None] | None,
     ) -> list[int]:
         """Commit successes. Return the ids of the jobs whose attempts were stale."""
-        answer = Awaited[list[int]]()
+        answer = FutureCaller[list[int]]()
         self.completions.add(Report(worker_id, job_ids, attempts, outputs, logs, answer))
         return await answer.future
 

@@ -63,7 +63,7 @@ class Part(Struct):
         return PART_BYTES + sum(map(len, self.texts)) + PIECE_BYTES * len(self.texts)
 
 
-class Sent:
+class BufferedStream:
     """The buffered stream of one job."""
 
     def __init__(self, *, is_whole: bool) -> None:
@@ -202,7 +202,7 @@ class StreamBuffers:
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
-        self._sent: dict[Key, Sent] = {}
+        self._sent: dict[Key, BufferedStream] = {}
         self._ends: dict[int, dict[int, int]] = {}  # By job and attempt, how many pieces it sent.
         self._size = 0
         self._readers: dict[int, set[asyncio.Event]] = {}
@@ -265,12 +265,12 @@ class StreamBuffers:
         sent = self._sent.get(job_id)
         return 1 if sent is None else sent.known(attempt) + 1
 
-    def _begin(self, key: Key) -> Sent:
+    def _begin(self, key: Key) -> BufferedStream:
         if len(self._sent) >= JOBS_MAX:
             self._forget(next(iter(self._sent)))
         job = self._raft.state.tables.jobs.get(key) if isinstance(key, int) else None
         is_whole = job is not None and job.created_ms >= self._leads_since_ms
-        self._sent[key] = sent = Sent(is_whole=is_whole)
+        self._sent[key] = sent = BufferedStream(is_whole=is_whole)
         if job is None:
             self._keep_a_while(key)
         return sent
@@ -303,7 +303,7 @@ class StreamBuffers:
             if not readers and self._readers.get(job_id) is readers:
                 del self._readers[job_id]
 
-    def sent(self, job_id: int, worker_id: int, attempt: int) -> Sent | None:
+    def sent(self, job_id: int, worker_id: int, attempt: int) -> BufferedStream | None:
         """Return the job's buffered stream. `worker_id` and `attempt` identify its last attempt."""
         return self._sent.get(job_id) or self._sent.get((job_id, worker_id, attempt))
 

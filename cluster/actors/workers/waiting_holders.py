@@ -18,7 +18,7 @@ from cluster.machine.workers.placement import suits
 from cluster.policy.dispatch import Taken
 
 
-class Waiting:
+class WaitingHolders:
     """An index of waiting jobs by the limits and workers that they occupy. Each query first brings
     it up to date with `awaited`."""
 
@@ -67,7 +67,7 @@ class WaitingTakers:
     """Finds the waiting jobs that hold what one job needs. Implements the gates' `Takers`
     protocol."""
 
-    def __init__(self, state: State, waiting: Waiting, job: Job) -> None:
+    def __init__(self, state: State, waiting: WaitingHolders, job: Job) -> None:
         self._state = state
         self._waiting = waiting
         self._job = job

@@ -19,7 +19,7 @@ from cluster.api.jobs.intake import group_alone
 from cluster.api.jobs.key_and_note_commands import Said
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.notes import extras_of
-from cluster.api.jobs.submission import RequestKey, recall_full, submit
+from cluster.api.jobs.submission import RequestKey, earlier_result_if_full, submit
 from cluster.machine.commands import JobGroup
 from cluster.machine.results import Submitted
 from cluster.machine.workflows.conditions import value_at
@@ -114,7 +114,7 @@ async def start(
     try:
         return await submit(services, groups, key, keys)
     except ProblemError as problem:
-        if (answered := await recall_full(services, key, problem)) is None:
+        if (answered := await earlier_result_if_full(services, key, problem)) is None:
             raise
         return answered
 

@@ -17,7 +17,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.services import Services
-from cluster.actors.workers.stream_chunks import KEPT_S, START, Place, Sent
+from cluster.actors.workers.stream_chunks import KEPT_S, START, BufferedStream, Place
 from cluster.api.access.decryption import plain
 from cluster.api.access.rights import CONTENTS
 from cluster.api.errors import ProblemError
@@ -103,7 +103,7 @@ class JobEvents:
         if lifecycle.is_finished(view.state):
             yield self.event("end", job)
 
-    def pieces(self, sent: Sent | None) -> bytes:
+    def pieces(self, sent: BufferedStream | None) -> bytes:
         """Returns events for the next unsent chunks, or b"" if there are none."""
         if sent is None or self.place >= sent.last:
             return b""
@@ -251,7 +251,7 @@ class EventWriter:
                 return b""  # The worker of the reader's attempt may still report where it ended.
         return self._events.pieces(sent)
 
-    def _sent(self, view: JobView) -> Sent | None:
+    def _sent(self, view: JobView) -> BufferedStream | None:
         return self._services.live.pieces.sent(view.id, view.worker_id, view.attempt)
 
     def _may_lack_some(self, view: JobView) -> bool:

@@ -14,7 +14,7 @@ from msgspec.structs import astuple, replace
 from cluster.actors.services import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.errors import PointedError, ProblemError, require_level
-from cluster.api.jobs.key_and_note_commands import Beside
+from cluster.api.jobs.key_and_note_commands import AttachCommands
 from cluster.api.jobs.lookup import find_job
 from cluster.machine.commands import JobGroup, SubmitLinked
 from cluster.machine.jobs import lifecycle
@@ -49,7 +49,7 @@ async def submit_linked(
     services: Services,
     groups: Sequence[JobGroup],
     key: tuple[str, int, int],
-    beside: Beside,
+    beside: AttachCommands,
 ) -> Result:
     """Create the jobs of all groups in one command. Raises ProblemError."""
     require_links(services)

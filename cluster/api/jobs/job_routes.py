@@ -49,9 +49,9 @@ from cluster.api.jobs.submission import (
     KEY_TTL,
     NO_ROOM,
     RequestKey,
+    earlier_result,
     ids_of,
     propose,
-    recall,
     request_key,
     submit,
     unique_conflict,
@@ -111,7 +111,7 @@ async def submit_job(call: Call[JobRequest, Query]) -> web.StreamResponse:
         group = group_alone(request, services.clock.now_ms(), services.settings)
         result = await submit(services, [group], key, [extras_of(request)])
     except ProblemError as problem:
-        answered = await recall(services, key) if problem.code in TIME_DEPENDENT else None
+        answered = await earlier_result(services, key) if problem.code in TIME_DEPENDENT else None
         if answered is None:
             raise
         result = answered

@@ -20,10 +20,10 @@ from cluster.machine.levels import RELAYS, SHARING
 # A job's keys: a plain mapping of names to values, a `KeySet` if there is more, or None.
 Keyed = Mapping[str, str] | KeySet | None
 Said = Keyed | Noted
-Beside = list[KeyCommand | NoteJobs | AdvanceFunctions]
+AttachCommands = list[KeyCommand | NoteJobs | AdvanceFunctions]
 
 
-def beside_jobs(services: Services, extras: Sequence[Said]) -> Steps[Beside]:
+def key_and_note_commands(services: Services, extras: Sequence[Said]) -> Steps[AttachCommands]:
     """Builds the commands that attach keys and notes to submitted jobs. `extras` has one item per
     job, in submission order. Raises ProblemError."""
     if Noted not in set(map(type, extras)):
@@ -35,7 +35,7 @@ def beside_jobs(services: Services, extras: Sequence[Said]) -> Steps[Beside]:
     yield
     notes = note_jobs(extras)
     yield
-    keyed: Beside = [(yield from _key_jobs(services, keys))] if any(keys) else []
+    keyed: AttachCommands = [(yield from _key_jobs(services, keys))] if any(keys) else []
     return [*keyed, notes]
 
 

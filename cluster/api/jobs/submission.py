@@ -23,7 +23,7 @@ from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.idempotency import idempotency_key
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
 from cluster.api.jobs.job_dependencies import submit_linked
-from cluster.api.jobs.key_and_note_commands import Said, beside_jobs
+from cluster.api.jobs.key_and_note_commands import Said, key_and_note_commands
 from cluster.api.jobs.unique_keys import scope_keys_to_tasks
 from cluster.api.routing import Header
 from cluster.machine.commands import (
@@ -221,7 +221,7 @@ async def submit_admitted(
         async with services.under_way.booked(quotas):
             return await _create(services, [*map(apart, groups)], key, keys, steps)
     except ProblemError as problem:
-        if (answered := await recall_full(services, key, problem)) is None:
+        if (answered := await earlier_result_if_full(services, key, problem)) is None:
             raise
         return answered
 
@@ -233,7 +233,9 @@ async def _create(
     keys: Sequence[Said],
     steps: AdvanceFunctions | None,
 ) -> Submitted:
-    beside = await Slices(services.clock).run(beside_jobs(services, keys)) if any(keys) else []
+    beside = (
+        await Slices(services.clock).run(key_and_note_commands(services, keys)) if any(keys) else []
+    )
     if steps is not None:
         beside.append(steps)
     if len(keys) > PART_JOBS:
@@ -272,7 +274,7 @@ def _by_priority(groups: list[JobGroup]) -> list[JobGroup]:
     ]
 
 
-async def recall(services: Services, key: RequestKey) -> Submitted | None:
+async def earlier_result(services: Services, key: RequestKey) -> Submitted | None:
     """Returns the earlier result for this idempotency key, or None.
 
     A repeated request must get its first response even if its run_at has passed or the queue has
@@ -298,11 +300,11 @@ def answered_before(services: Services, key: AtomicBatchKey) -> Submitted | None
     return found
 
 
-async def recall_full(
+async def earlier_result_if_full(
     services: Services, key: RequestKey, problem: ProblemError
 ) -> Submitted | None:
     """Returns the earlier result for this key if `problem` is about a lack of capacity."""
-    return await recall(services, key) if problem.code in NO_ROOM else None
+    return await earlier_result(services, key) if problem.code in NO_ROOM else None
 
 
 def ids_of(result: Submitted) -> Sequence[int]:

@@ -9,7 +9,7 @@ from typing import Self
 import aiohttp
 import msgspec
 
-from cluster.actors.history.fetcher import AskError, AskLaterError, Held
+from cluster.actors.history.fetcher import AskError, AskLaterError, MemberHistory
 from cluster.api.access.principals import Keyring
 from cluster.api.http.tls import peer_context
 from cluster.clock import Clock
@@ -58,7 +58,7 @@ class PeerHistoryClient:
         keyring = Keyring(raft, clock, settings.cluster_secret)
         return cls(keyring.node_token, peer_context(settings))
 
-    async def held(self, base_url: str) -> Held:
+    async def held(self, base_url: str) -> MemberHistory:
         """Returns which history a peer holds. Raises AskError. The caller sets the timeout."""
         body = await self._get(base_url + HISTORY_PATH, {}, ANSWER_BYTES_MAX)
         try:
@@ -66,7 +66,7 @@ class PeerHistoryClient:
         except msgspec.MsgspecError as error:
             raise AskError(f"the response is not a history status: {error}") from error
         gaps = [(lack.first_index, lack.last_index) for lack in status.lacks]
-        return Held(status.cluster_id, status.complete_to, gaps)
+        return MemberHistory(status.cluster_id, status.complete_to, gaps)
 
     async def piece(self, base_url: str, start: LogPlace, last_index: int, since_ms: int) -> bytes:
         """Fetches one chunk. Raises AskError, or AskLaterError if the peer is busy. The caller sets

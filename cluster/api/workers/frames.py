@@ -190,7 +190,7 @@ def _brief(row: Assignment) -> Assignment | tuple[Any, ...]:
     return astuple(row)[: -1 if row.has_steps else -2 if row.checkpoint else -3]
 
 
-def put_off(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:
+def deferral_frame(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:
     """Builds a `Failed` frame that postpones these jobs on behalf of a worker that is too old to
     resume them, so that another worker can take them."""
     message = (

@@ -15,7 +15,7 @@ from cluster.api.access.rights import LEAVE, READ_QUEUE
 from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError
 from cluster.api.routing import Call, Query, ReadQuery, Routes
-from cluster.insight.scaling.needs import Need
+from cluster.insight.scaling.needs import SlotDemand
 from cluster.insight.scaling.scaling import Scaling, names_of
 from cluster.machine.workers.pools import PoolKey
 from quorate.wire import scaling as wire
@@ -41,10 +41,10 @@ class ScalingQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
 async def pools_of(
     scaling: Scaling, target_s: float = 0, *, misses_one: bool = False
-) -> dict[str, Need]:
+) -> dict[str, SlotDemand]:
     """Returns the needs of the pools whose queues the caller may all see, by pool name."""
     who, slices = WHO.get(), Slices(scaling.clock)
-    seen: dict[PoolKey, Need] = {}
+    seen: dict[PoolKey, SlotDemand] = {}
     found = await scaling.look(target_s, misses_one=misses_one)
     for (label, queues, tasks), need in found.items():
         await slices.step()
@@ -54,7 +54,7 @@ async def pools_of(
     return {names[key]: seen[key] for key in sorted(seen, key=names.__getitem__)}
 
 
-async def _only(scaling: Scaling, name: str, target_s: float = 0) -> Need:
+async def _only(scaling: Scaling, name: str, target_s: float = 0) -> SlotDemand:
     """Returns the need of the pool with this name. Raises unknown_pool or ambiguous_pool."""
     pools = await pools_of(scaling, target_s)
     if name not in pools:  # Its first workers may have just registered.
@@ -122,7 +122,7 @@ def _minimums(query: ScalingQuery) -> Minimums:
 
 def view_of(
     name: str,
-    need: Need,
+    need: SlotDemand,
     worker_slots: int = 0,
     counted_in: Mapping[str, str] = {},
     minimum: int = 0,
@@ -139,7 +139,7 @@ def view_of(
     )  # fmt: skip
 
 
-def _why(need: Need, counted_in: Mapping[str, str]) -> str:
+def _why(need: SlotDemand, counted_in: Mapping[str, str]) -> str:
     reasons = [f"busy slots: {need.pool.busy}"] if need.pool.busy else []
     if need.waiting:
         reasons.append(f"jobs that wait: {need.waiting:.0f}")

@@ -162,7 +162,7 @@ class Connection:
         """Filters out and postpones jobs with saved steps, which an old worker would run again."""
         refused = [row for row in rows if row.has_steps]
         if refused and self._intake is not None:
-            self._intake.add(frames.put_off(refused, self.worker_id, ELSEWHERE_MS))
+            self._intake.add(frames.deferral_frame(refused, self.worker_id, ELSEWHERE_MS))
             seconds = 2 * ELSEWHERE_MS / 1000
             asyncio.get_running_loop().call_later(seconds, self._give_back, len(refused))
         return [row for row in rows if not row.has_steps]

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from cluster.actors.services import Services
-from cluster.actors.workers.deadlock_detector import Places, Standstills, StepJobs, Thing
+from cluster.actors.workers.deadlock_detector import DeadlockSearch, PermitRequest, StepJobs, Thing
 from cluster.actors.workers.live_output import Awaited
 from cluster.api.access.rights import REPORT
 from cluster.api.access.tenants import own, shown
@@ -68,7 +68,7 @@ def _record_wait(services: Services, waiter: int, awaited: Awaited, body: WaitsR
     )
     if body.is_over:
         return
-    circle = Standstills(state, services.registry, live).circle(waiter, awaited)
+    circle = DeadlockSearch(state, services.registry, live).circle(waiter, awaited)
     if not circle:
         return
     crowd = len(live.awaited)
@@ -89,7 +89,7 @@ def _record_wait(services: Services, waiter: int, awaited: Awaited, body: WaitsR
 
 def _steps(state: State, circle: Sequence[Thing]) -> Iterator[str]:
     for one, other in pairwise(circle):
-        if isinstance(one, (str, Places)):
+        if isinstance(one, (str, PermitRequest)):
             yield f"job {other} has lock {shown(one if isinstance(one, str) else one.lock)}"
             continue
         if isinstance(one, Taken):
@@ -106,7 +106,7 @@ def _steps(state: State, circle: Sequence[Thing]) -> Iterator[str]:
         )
         if isinstance(other, Taken):
             yield f"job {one} needs {_place(other)}"
-        elif isinstance(other, Places):
+        elif isinstance(other, PermitRequest):
             yield f"job {one} needs {other.number} places of lock {shown(other.lock)}"
         elif isinstance(other, str):
             yield f"job {one} {'waits for' if is_begun else 'needs'} lock {shown(other)}"

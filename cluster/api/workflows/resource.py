@@ -33,8 +33,8 @@ from cluster.api.jobs.lookup import beginning, decode_cursor, encode_cursor, fin
 from cluster.api.jobs.submission import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
+    earlier_result_if_full,
     propose,
-    recall_full,
     request_key,
 )
 from cluster.api.models import PageQuery, WaitQuery
@@ -113,7 +113,7 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
         async with room_for_jobs(services, len(plans), wanted):
             result = await propose(services, command)
     except ProblemError as problem:
-        if (answered := await recall_full(services, key, problem)) is None:
+        if (answered := await earlier_result_if_full(services, key, problem)) is None:
             raise
         result = answered
     headers = {"Location": f"/v1/workflows/{result.first}"}

@@ -17,7 +17,7 @@ import msgspec
 
 from cluster.fast_zlib import compress, decompress
 from cluster.history.chunks import columns
-from cluster.history.chunks.columns import Column, Each, Same
+from cluster.history.chunks.columns import Column, ConstantColumn, PlainColumn
 from cluster.history.record import FinishedJob, Query
 
 FIELDS = FinishedJob.__struct_fields__
@@ -66,7 +66,7 @@ def pack(values: Values) -> list[Column | None]:
         if name in values:
             pack_one = columns.pack_rising if name == "job_id" else columns.pack
             column = pack_one(values[name])
-            if isinstance(column, Same) and column.value == _DEFAULTS[name]:
+            if isinstance(column, ConstantColumn) and column.value == _DEFAULTS[name]:
                 column = None
         packed.append(column)
     while packed and packed[-1] is None:
@@ -111,7 +111,7 @@ class Chunk:
 
     @classmethod
     def empty(cls) -> Self:
-        return cls(0, [Each([]) for _ in FIELDS])
+        return cls(0, [PlainColumn([]) for _ in FIELDS])
 
     @classmethod
     def decode(cls, form: int, blob: bytes) -> Self:
@@ -159,7 +159,7 @@ class Chunk:
     def of_each(self, ends: Sequence[int], name: str) -> Sequence[Any]:
         """Returns a field's value in the last row of each run, given the runs' end positions."""
         packed = self._packed[_PLACES[name]]
-        if packed is None or isinstance(packed, Same):
+        if packed is None or isinstance(packed, ConstantColumn):
             return [_DEFAULTS[name] if packed is None else packed.value] * len(ends)
         found = self.taken_apart(name)
         return found if len(ends) == self._count else [found[end - 1] for end in ends]

@@ -28,7 +28,7 @@ SIZED_VALUES = 32  # elements sampled to estimate a list's memory
 WIDTHS = ((1 << 8, "B"), (1 << 16, "H"), (1 << 32, "I"), (1 << 64, "Q"))
 
 
-class Same(Struct, array_like=True, tag=0, frozen=True, gc=False):
+class ConstantColumn(Struct, array_like=True, tag=0, frozen=True, gc=False):
     """A column with the same value in every row."""
 
     value: Any
@@ -40,7 +40,7 @@ class Same(Struct, array_like=True, tag=0, frozen=True, gc=False):
         return self.value
 
 
-class Each(Struct, array_like=True, tag=1, frozen=True, gc=False):
+class PlainColumn(Struct, array_like=True, tag=1, frozen=True, gc=False):
     """A column stored as a plain list with one value per row."""
 
     values: list[Any]
@@ -52,7 +52,7 @@ class Each(Struct, array_like=True, tag=1, frozen=True, gc=False):
         return self.values[position]
 
 
-class Near(Struct, array_like=True, tag=2, frozen=True, gc=False):
+class OffsetColumn(Struct, array_like=True, tag=2, frozen=True, gc=False):
     """A column of integers, stored as fixed-width offsets from the minimum."""
 
     low: int
@@ -69,14 +69,14 @@ class Near(Struct, array_like=True, tag=2, frozen=True, gc=False):
         return self.low + int(above)
 
 
-class Rising(Struct, array_like=True, tag=3, frozen=True, gc=False):
+class DeltaColumn(Struct, array_like=True, tag=3, frozen=True, gc=False):
     """A column of ascending integers, stored as the first value and the deltas."""
 
     first: int
-    steps: Same | Near
+    steps: ConstantColumn | OffsetColumn
 
     def unpack(self, count: int) -> list[int]:
-        if self.steps == Same(1):  # the common case, three times as fast this way
+        if self.steps == ConstantColumn(1):  # the common case, three times as fast this way
             return list(range(self.first, self.first + count))
         return list(accumulate(self.steps.unpack(count - 1), initial=self.first))
 
@@ -84,7 +84,7 @@ class Rising(Struct, array_like=True, tag=3, frozen=True, gc=False):
         return self.unpack(count)[position]
 
 
-class Runs(Struct, array_like=True, tag=6, frozen=True, gc=False):
+class RunLengthColumn(Struct, array_like=True, tag=6, frozen=True, gc=False):
     """A run-length encoded column of integers: each value and its number of rows."""
 
     values: list[int]
@@ -101,7 +101,7 @@ class Runs(Struct, array_like=True, tag=6, frozen=True, gc=False):
         return next(value for value, end in zip(self.values, ends, strict=True) if position < end)
 
 
-class Table(Struct, array_like=True, tag=4, frozen=True, gc=False):
+class DictionaryColumn(Struct, array_like=True, tag=4, frozen=True, gc=False):
     """A dictionary-encoded column: the distinct values and a one-byte index per row."""
 
     values: list[Any]
@@ -115,10 +115,10 @@ class Table(Struct, array_like=True, tag=4, frozen=True, gc=False):
         return self.values[self.places[position]]
 
 
-class Joined(Struct, array_like=True, tag=5, frozen=True, gc=False):
+class BytesColumn(Struct, array_like=True, tag=5, frozen=True, gc=False):
     """A column of byte strings, concatenated, with their lengths. Length -1 means None."""
 
-    lengths: Same | Near
+    lengths: ConstantColumn | OffsetColumn
     data: bytes
 
     def unpack(self, count: int) -> list[bytes | None]:
@@ -140,7 +140,15 @@ class Joined(Struct, array_like=True, tag=5, frozen=True, gc=False):
         return self.data[start : start + lengths[position]]
 
 
-Column = Same | Each | Near | Rising | Runs | Table | Joined
+Column = (
+    ConstantColumn
+    | PlainColumn
+    | OffsetColumn
+    | DeltaColumn
+    | RunLengthColumn
+    | DictionaryColumn
+    | BytesColumn
+)
 
 
 class Blobs(NamedTuple):
@@ -167,30 +175,30 @@ def pack(values: Sequence[Any]) -> Column:
     if isinstance(values, Blobs):
         count, (first,) = len(values.lengths), values.first(1)
         if values.lengths.count(len(first)) == count and values.data == first * count:
-            return Same(first)
+            return ConstantColumn(first)
         if _are_few(values.first(SAMPLE_ROWS)):
             return pack(values.first(count))
-        return Joined(_lengths(values.lengths), values.data)
+        return BytesColumn(_lengths(values.lengths), values.data)
     first = values[0]
     if _is_same(values):
-        return Same(first)
+        return ConstantColumn(first)
     if isinstance(values, Repeated):
         return _few_runs(values) or pack([*chain.from_iterable(map(repeat, values, values.times))])
     if type(first) is int:
-        return _runs(values) or _near(values) or Each(list(values))
-    return _table(values) or _joined(values) or Each(list(values))
+        return _runs(values) or _near(values) or PlainColumn(list(values))
+    return _table(values) or _joined(values) or PlainColumn(list(values))
 
 
 def pack_rising(values: Sequence[int]) -> Column:
     """Packs strictly ascending integers."""
     first, last = values[0], values[-1]
     if len(values) == 1:
-        return Same(first)
+        return ConstantColumn(first)
     if last - first == len(values) - 1:
-        return Rising(first, Same(1))
+        return DeltaColumn(first, ConstantColumn(1))
     steps = list(map(sub, values[1:], values))
-    packed = Same(steps[0]) if _is_same(steps) else _near(steps)
-    return Rising(first, packed) if packed is not None else Each(list(values))
+    packed = ConstantColumn(steps[0]) if _is_same(steps) else _near(steps)
+    return DeltaColumn(first, packed) if packed is not None else PlainColumn(list(values))
 
 
 def unpack(column: Column, count: int) -> list[Any]:
@@ -209,23 +217,23 @@ def stretches(columns: Iterable[Column | None], count: int) -> Sequence[int]:
     constant column. If an encoding does not reveal its runs, every row is its own run."""
     ends = {count}
     for column in columns:
-        if isinstance(column, Runs):
+        if isinstance(column, RunLengthColumn):
             ends.update(accumulate(column.rows))
-        elif column is not None and not isinstance(column, Same):
+        elif column is not None and not isinstance(column, ConstantColumn):
             return range(1, count + 1)
     return sorted(ends)
 
 
 def packed_bytes(column: Column) -> int:
     """Estimates a packed column's memory use beyond the bytes that it was decoded from."""
-    return _bytes_of(column.values) if isinstance(column, Each) else 0
+    return _bytes_of(column.values) if isinstance(column, PlainColumn) else 0
 
 
 def unpacked_bytes(column: Column | None, values: list[Any]) -> int:
     """Estimates the additional memory that a column uses once it is unpacked into `values`."""
-    if isinstance(column, Each):
+    if isinstance(column, PlainColumn):
         return 0  # it is the same list
-    if column is None or isinstance(column, Same | Runs | Table):
+    if column is None or isinstance(column, ConstantColumn | RunLengthColumn | DictionaryColumn):
         return sys.getsizeof(values)
     return _bytes_of(values)
 
@@ -244,21 +252,21 @@ def _is_same(values: Sequence[Any]) -> bool:
     return bool(values[-1] == first) and values.count(first) == len(values)
 
 
-def _runs(values: Sequence[int]) -> Runs | None:
+def _runs(values: Sequence[int]) -> RunLengthColumn | None:
     if len(list(groupby(values[:SAMPLE_ROWS]))) > SAMPLE_ROWS // RUN_ROWS_MIN:
         return None
     runs = [(value, len(list(rows))) for value, rows in groupby(values)]
     if len(runs) > len(values) // RUN_ROWS_MIN:
         return None
-    return Runs([value for value, _ in runs], [rows for _, rows in runs])
+    return RunLengthColumn([value for value, _ in runs], [rows for _, rows in runs])
 
 
-def _few_runs(values: Repeated) -> Runs | None:
+def _few_runs(values: Repeated) -> RunLengthColumn | None:
     """Run-length encodes repeated integers without expanding them; None if there are too many
     runs."""
     if type(values[0]) is not int:
         return None
-    runs = Runs([], [])
+    runs = RunLengthColumn([], [])
     for value, times in zip(values, values.times, strict=True):
         if runs.values and value == runs.values[-1]:
             runs.rows[-1] += times
@@ -269,23 +277,23 @@ def _few_runs(values: Repeated) -> Runs | None:
     return runs if len(runs.rows) <= few else None
 
 
-def _near(values: Sequence[int]) -> Near | None:
+def _near(values: Sequence[int]) -> OffsetColumn | None:
     low = min(values)
     span = max(values) - low
     for bound, width in WIDTHS:
         if span < bound:
             above = [value - low for value in values]
-            return Near(low, width, struct.pack(f"<{len(above)}{width}", *above))
+            return OffsetColumn(low, width, struct.pack(f"<{len(above)}{width}", *above))
     return None
 
 
-def _table(values: Sequence[Any]) -> Table | None:
+def _table(values: Sequence[Any]) -> DictionaryColumn | None:
     if not _are_few(values[:SAMPLE_ROWS]):
         return None
     places = {value: place for place, value in enumerate(dict.fromkeys(values))}
     if len(places) > min(TABLE_VALUES_MAX, len(values) // 2):
         return None
-    return Table(list(places), bytes(map(places.__getitem__, values)))
+    return DictionaryColumn(list(places), bytes(map(places.__getitem__, values)))
 
 
 def _are_few(sample: Sequence[Any]) -> bool:
@@ -293,7 +301,7 @@ def _are_few(sample: Sequence[Any]) -> bool:
     return len(set(sample)) <= SAMPLE_ROWS // 4
 
 
-def _joined(values: Sequence[Any]) -> Joined | None:
+def _joined(values: Sequence[Any]) -> BytesColumn | None:
     if not isinstance(values[0], bytes | None):
         return None
     given = [value for value in values if value is not None]
@@ -301,10 +309,10 @@ def _joined(values: Sequence[Any]) -> Joined | None:
         lengths = [*map(len, values)]
     else:
         lengths = [-1 if value is None else len(value) for value in values]
-    return Joined(_lengths(lengths), b"".join(given))
+    return BytesColumn(_lengths(lengths), b"".join(given))
 
 
-def _lengths(lengths: Sequence[int]) -> Same | Near:
-    packed = Same(lengths[0]) if _is_same(lengths) else _near(lengths)
+def _lengths(lengths: Sequence[int]) -> ConstantColumn | OffsetColumn:
+    packed = ConstantColumn(lengths[0]) if _is_same(lengths) else _near(lengths)
     assert packed is not None, "no value is that long"
     return packed

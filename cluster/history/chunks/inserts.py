@@ -13,7 +13,7 @@ from cluster.history.chunks import chunk, signatures
 from cluster.history.chunks import notes_index as noted
 from cluster.history.chunks import recent_chunks as fresh
 from cluster.history.chunks.chunk import Chunk, Values
-from cluster.history.finished_batch import Ended
+from cluster.history.finished_batch import FinishedBatch
 
 BAND_BITS = 12
 CHUNK_BYTES_MAX = 4 << 20  # encoded; larger ones are halved, so that a reader's memory is bounded
@@ -34,7 +34,7 @@ class Inserts:
             "SELECT max(chunk_last, (SELECT ifnull(max(id), 0) FROM chunk)) FROM progress"
         ).fetchone()
 
-    def ended(self, ended: Ended, start: int, stop: int) -> None:
+    def ended(self, ended: FinishedBatch, start: int, stop: int) -> None:
         """Encodes and inserts the jobs from `start` to `stop`, which must be in one band."""
         values = ended.values(start, stop)
         packed = chunk.pack(values)

@@ -40,7 +40,7 @@ SPAN_MS_MAX = 6 * 3_600_000
 INDEX_MAX = (1 << 63) - 1
 
 
-class Pass(NamedTuple):
+class MergePass(NamedTuple):
     """The settings of one merge pass. `column` names the `progress` column with its last log
     index."""
 
@@ -49,8 +49,8 @@ class Pass(NamedTuple):
     group_min: int  # fewest chunks of one band that are worth merging
 
 
-FIRST = Pass("merged_to", 512, 4)
-SECOND = Pass("packed_to", STRETCH_ROWS, 2)
+FIRST = MergePass("merged_to", 512, 4)
+SECOND = MergePass("packed_to", STRETCH_ROWS, 2)
 
 
 class Outline(NamedTuple):
@@ -93,7 +93,7 @@ class Merger:
         for found in self._totals.steps():
             if found is not None:
                 with self._writer.lock, transaction(self._writer.db):
-                    booking.book(self._writer.db, *found)
+                    booking.write_totals(self._writer.db, *found)
             yield
 
     def _post(self) -> Iterator[None]:
@@ -102,7 +102,7 @@ class Merger:
                 postings.post(self._writer.db, *found)
             yield
 
-    def _next_range(self, which: Pass) -> tuple[int, int] | None:
+    def _next_range(self, which: MergePass) -> tuple[int, int] | None:
         """Returns the next log range (after, last) that is large or old enough to merge, if any."""
         db = self._reader.db
         merged_to, after = db.execute(f"SELECT merged_to, {which.column} FROM progress").fetchone()
@@ -128,7 +128,7 @@ class Merger:
             full = late if before is None else before
         return None if full is None else (after, full)
 
-    def _groups(self, which: Pass, after: int, last: int) -> list[list[Outline]]:
+    def _groups(self, which: MergePass, after: int, last: int) -> list[list[Outline]]:
         """Returns the small chunks in a log range, grouped by band, for bands with enough of
         them."""
         found = self._reader.db.execute(

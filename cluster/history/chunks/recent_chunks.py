@@ -28,7 +28,7 @@ def of_sums(packed: list[Column | None], count: int) -> Chunk | None:
     return found if len(found.stretches(SUMMED)) <= STRETCHES_MAX else None
 
 
-class FreshChunks:
+class RecentChunks:
     """Recently written chunks by id. The writer thread adds them; the maintenance thread takes
     them."""
 

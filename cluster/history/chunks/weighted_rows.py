@@ -22,7 +22,7 @@ RARE = ("attempts", "paid", "uses", "repeats")  # chunks with these fields are n
 Ends = Sequence[tuple[int, int]]
 
 
-class Summed:
+class WeightedRows:
     """Several chunks, read as one table of weighted rows. `times` is the number of jobs that each
     row stands for, and is negative for an undo. `earlier_ends` returns the previous finish times of
     revived jobs, by id and log index."""

@@ -16,7 +16,7 @@ from cluster.history.transfer.gaps import Gap, merged
 FLUSH_S = 1.0
 
 
-class Holding(NamedTuple):
+class DurableRange(NamedTuple):
     """The durable part of a history: jobs finished up to entry `complete_to`, except for `gaps` and
     possibly jobs that finished before `pruned_ms`."""
 
@@ -25,7 +25,7 @@ class Holding(NamedTuple):
     pruned_ms: int
 
 
-async def holding(history: History, index: int) -> Holding:
+async def holding(history: History, index: int) -> DurableRange:
     """Flushes up to entry `index` and returns the durable part, which ends earlier if the flush
     fails or times out. Raises HistoryError."""
     before = list(history.lacks)  # rows fetched during the wait may not be synced
@@ -34,4 +34,4 @@ async def holding(history: History, index: int) -> Holding:
             await history.flushed(index)
     standing = await history.exchange.standing()
     gaps = merged([*before, *history.lacks])
-    return Holding(standing.complete_to or 0, gaps, standing.pruned_ms)
+    return DurableRange(standing.complete_to or 0, gaps, standing.pruned_ms)

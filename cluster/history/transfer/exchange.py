@@ -28,12 +28,12 @@ from cluster.history.chunks.inserts import BAND_BITS, Inserts
 from cluster.history.file_recovery import is_broken, renew
 from cluster.history.record import HistoryDamagedError, HistoryError
 from cluster.history.schema import failure, transaction
-from cluster.history.store import Standing, Store
+from cluster.history.store import Store, WriteProgress
 from cluster.history.transfer import gaps
 from cluster.history.transfer import piece_builder as cutting
 from cluster.history.transfer.gaps import Gap, LogPlace
 from cluster.history.transfer.missing import MissingHistory
-from cluster.history.transfer.piece import Piece, PieceError, Seal
+from cluster.history.transfer.piece import Piece, PieceCodec, PieceError
 
 CACHE_BYTES = 8 << 20  # pieces are read once, one after the other
 RENEW_EVERY_S = 10.0  # limits recovery attempts on a disk that keeps failing
@@ -53,7 +53,7 @@ class BusyError(HistoryError):
     """This node is serving too many history requests. The peer should retry later."""
 
 
-class Taken(NamedTuple):
+class StoreResult(NamedTuple):
     """The result of storing a piece: where the next piece starts, the numbers of new rows and of
     events, and the remaining gaps."""
 
@@ -75,7 +75,7 @@ class Exchange:
         self._writer = writer
         self._missing = lacks
         self._on_gap = on_gap
-        self._unrepaired = damage.Unrepaired()
+        self._unrepaired = damage.DamageLog()
         self._store: Store | None = None
         self.readers: Sequence[Store] = ()  # all other connections to the file
         self._renewing: asyncio.Task[bool] | None = None
@@ -87,11 +87,13 @@ class Exchange:
             ("rows_fetched", "bytes_fetched", "rows_given", "chunks_damaged", "reads_damaged"), 0
         )
 
-    async def standing(self) -> Standing:
+    async def standing(self) -> WriteProgress:
         """Returns the file's progress and gaps, which determine what peers can request."""
         return await self.mended(lambda: self._run(lambda store: store.standing()))
 
-    async def offer(self, seal: Seal, start: LogPlace, last_index: int, since_ms: int) -> bytes:
+    async def offer(
+        self, seal: PieceCodec, start: LogPlace, last_index: int, since_ms: int
+    ) -> bytes:
         """Returns the next piece after `start`, encoded and checksummed.
 
         Raises LackingError, BusyError, or HistoryError when the file cannot be read.
@@ -108,7 +110,7 @@ class Exchange:
         self.counts["rows_given"] += rows
         return sealed
 
-    async def take(self, seal: Seal, start: LogPlace, sealed: bytes) -> Taken:
+    async def take(self, seal: PieceCodec, start: LogPlace, sealed: bytes) -> StoreResult:
         """Stores a piece that fills part of a gap from `start` on.
 
         Raises PieceError if it is not the requested piece, and HistoryError if it cannot be
@@ -162,7 +164,7 @@ class Exchange:
     async def _renew_once(self) -> bool:
         pending = self._missing.pending()
 
-        def work() -> Standing:
+        def work() -> WriteProgress:
             readers = [*self.readers, *filter(None, [self._store])]
             last, now_ms = lambda: self._missing.complete_to, round(time.time() * 1000)
             return renew(self._path, readers, self._writer, last, now_ms)
@@ -221,14 +223,14 @@ class Exchange:
         except sqlite3.Error as error:
             raise failure(self._path, "exchanged", error) from error
 
-    def _take(self, seal: Seal, start: LogPlace, sealed: bytes) -> Taken:
+    def _take(self, seal: PieceCodec, start: LogPlace, sealed: bytes) -> StoreResult:
         piece, chunks = _opened(seal, start, sealed)
         return self._changed(lambda store: _write(store, piece, chunks))
 
     # -- giving ----------------------------------------------------------------------------------
 
     def _cut(
-        self, store: Store, seal: Seal, start: LogPlace, last_index: int, since_ms: int
+        self, store: Store, seal: PieceCodec, start: LogPlace, last_index: int, since_ms: int
     ) -> tuple[int, bytes]:
         with store.moment():
             standing = store.standing()
@@ -241,7 +243,7 @@ class Exchange:
         raise LackingError(f"this node's history lacks log entry {start.entry}")
 
 
-def _opened(seal: Seal, start: LogPlace, sealed: bytes) -> tuple[Piece, Checked]:
+def _opened(seal: PieceCodec, start: LogPlace, sealed: bytes) -> tuple[Piece, Checked]:
     piece = seal.open(sealed)
     if piece.start != start or piece.end <= start:
         raise PieceError(
@@ -250,7 +252,7 @@ def _opened(seal: Seal, start: LogPlace, sealed: bytes) -> tuple[Piece, Checked]
     return piece, [(form, blob, _checked(form, blob, piece)) for form, blob in piece.chunks]
 
 
-def _write(store: Store, piece: Piece, chunks: Checked) -> Taken:
+def _write(store: Store, piece: Piece, chunks: Checked) -> StoreResult:
     start = piece.start
     rows = 0
     try:
@@ -273,7 +275,7 @@ def _write(store: Store, piece: Piece, chunks: Checked) -> Taken:
     except BaseException:
         store.forget()  # the rolled-back chunk ids will be reused
         raise
-    return Taken(piece.end, rows, len(piece.events), left)
+    return StoreResult(piece.end, rows, len(piece.events), left)
 
 
 def _is_last(db: sqlite3.Connection, start: LogPlace, end: LogPlace) -> bool:

@@ -7,7 +7,7 @@ holds.
 
 from __future__ import annotations
 
-from cluster.history.store import Standing
+from cluster.history.store import WriteProgress
 from cluster.history.transfer.gaps import Gap, merged
 
 
@@ -15,7 +15,7 @@ class MissingHistory:
     """The current gaps. The writer thread moves new gaps from `unwritten` to `writing`, and back if
     the write fails."""
 
-    def __init__(self, standing: Standing) -> None:
+    def __init__(self, standing: WriteProgress) -> None:
         self.gaps = list(standing.gaps)
         self.unwritten: list[Gap] = []
         self.writing: list[Gap] = []

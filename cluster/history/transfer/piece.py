@@ -57,7 +57,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Piece).decode
 
 
-class Seal:
+class PieceCodec:
     """Encodes pieces with a digest that is specific to one cluster, and verifies that digest."""
 
     def __init__(self, cluster_id: str, secret: str | None) -> None:

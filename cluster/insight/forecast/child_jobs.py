@@ -52,7 +52,7 @@ class Origin(NamedTuple):
     is_deeper: bool = False
 
 
-class Brood(Struct):
+class ChildJobStats(Struct):
     """Statistics for jobs of one origin. `busy_ms` is their total run time, and `open_ms` their
     total time from due to finished."""
 
@@ -64,7 +64,7 @@ class Brood(Struct):
     busy_ms: int = 0
     open_ms: int = 0
 
-    def add(self, other: Brood) -> None:
+    def add(self, other: ChildJobStats) -> None:
         self.jobs += other.jobs
         self.first_due_ms = min(self.first_due_ms, other.first_due_ms)
         self.last_due_ms = max(self.last_due_ms, other.last_due_ms)
@@ -74,23 +74,23 @@ class Brood(Struct):
         self.open_ms += other.open_ms
 
 
-class Trace(NamedTuple):
+class RunTrace(NamedTuple):
     """A run of a schedule and the finished jobs submitted after it. `others` are the ids of
     concurrent runs."""
 
     job_id: int
     start_ms: int
     end_ms: int
-    broods: dict[Origin, Brood]
+    broods: dict[Origin, ChildJobStats]
     others: frozenset[int]
 
 
-class Traces(NamedTuple):
+class RunTraces(NamedTuple):
     """By schedule, the traces of its last completed runs (newest first) and of its current run.
     Time ran out for the schedules in `unread` and for all from `unread_from` on."""
 
-    ended: Mapping[str, Sequence[Trace]] = {}
-    live: Mapping[str, Trace] = {}
+    ended: Mapping[str, Sequence[RunTrace]] = {}
+    live: Mapping[str, RunTrace] = {}
     unread: frozenset[str] = frozenset()
     unread_from: str | None = None
 
@@ -110,16 +110,20 @@ def live_runs(state: State) -> dict[str, int]:
     return {name: schedules[name].last_job_id for name in names if name in schedules}
 
 
-def read_traces(store: Store, live: Mapping[str, int]) -> Traces:
+def read_traces(store: Store, live: Mapping[str, int]) -> RunTraces:
     """Reads the schedules' traces in a history thread. Each schedule gets at most half of the
     remaining time."""
-    end_s, ended, going = time.thread_time() + READ_S, dict[str, list[Trace]](), dict[str, Trace]()
+    end_s, ended, going = (
+        time.thread_time() + READ_S,
+        dict[str, list[RunTrace]](),
+        dict[str, RunTrace](),
+    )
     unread, name = set[str](), ""
     with store.moment():
         while name := schedule_runs.next_schedule(store.db, name):
             if (now_s := time.thread_time()) > end_s:
                 break
-            until_s, traces = (now_s + end_s) / 2, list[Trace]()
+            until_s, traces = (now_s + end_s) / 2, list[RunTrace]()
             try:
                 for run in islice(_completed(store, name), RUNS):
                     start_ms = run.attempts[0].started_ms if run.attempts else run.started_ms
@@ -132,7 +136,7 @@ def read_traces(store: Store, live: Mapping[str, int]) -> Traces:
             if traces and traces[0].broods and name in live:
                 with suppress(TimeoutError):  # without it, live jobs show the run's progress
                     going[name] = _trace(store, live[name], 0, NO_END, until_s)
-    return Traces(ended, going, frozenset(unread), name or None)
+    return RunTraces(ended, going, frozenset(unread), name or None)
 
 
 def _completed(store: Store, name: str) -> Iterator[FinishedJob]:
@@ -142,10 +146,10 @@ def _completed(store: Store, name: str) -> Iterator[FinishedJob]:
             yield run
 
 
-def _trace(store: Store, job_id: int, start_ms: int, end_ms: int, until_s: float) -> Trace:
+def _trace(store: Store, job_id: int, start_ms: int, end_ms: int, until_s: float) -> RunTrace:
     """Collects the jobs submitted after a run. Raises TimeoutError at thread CPU time `until_s`."""
     others = frozenset(schedule_runs.run_ids_between(store.db, job_id - NEAR, job_id + NEAR))
-    trace = Trace(job_id, start_ms, end_ms, {}, others - {job_id})
+    trace = RunTrace(job_id, start_ms, end_ms, {}, others - {job_id})
     last_ms = end_ms + max(AFTER_MS, (end_ms - start_ms) // 2)
     sql = "SELECT id FROM chunk WHERE band >= ? AND last_id > ? ORDER BY band, first_id"
     with closing(store.db.execute(sql, (job_id >> BAND_BITS, job_id))) as chunks:
@@ -159,7 +163,7 @@ def _trace(store: Store, job_id: int, start_ms: int, end_ms: int, until_s: float
     return trace
 
 
-def _count(trace: Trace, rows: Chunk, last_ms: int) -> None:
+def _count(trace: RunTrace, rows: Chunk, last_ms: int) -> None:
     """Adds a chunk's jobs to the trace, handling consecutive similar jobs together for speed."""
     fields = ("queue", "name", "tags", "schedule_id", "status")
     queues, tasks, tags, schedules, statuses = map(rows.column, fields)
@@ -181,14 +185,14 @@ def _count(trace: Trace, rows: Chunk, last_ms: int) -> None:
             origin = _origin(trace, (queues[low], tasks[low]), tags[low], keys[low])
             if origin is not None:
                 dues, ends = due[low:high], ended[low:high]
-                brood = Brood(
+                brood = ChildJobStats(
                     high - low, min(dues), max(dues), min(ends), max(ends),
                     sum(ends) - sum(started[low:high]), sum(ends) - sum(dues),
                 )  # fmt: skip
-                trace.broods.setdefault(origin, Brood()).add(brood)
+                trace.broods.setdefault(origin, ChildJobStats()).add(brood)
 
 
-def _origin(trace: Trace, lane: Lane, tags: Sequence[str], key: str) -> Origin | None:
+def _origin(trace: RunTrace, lane: Lane, tags: Sequence[str], key: str) -> Origin | None:
     """Classifies jobs by their key and tags. Returns None if they belong to another run."""
     maker, is_called = maker_of(key), False
     for tag in tags:

@@ -12,15 +12,15 @@ from collections.abc import Set as AbstractSet
 from functools import cached_property
 
 from cluster.insight.forecast.arrivals import STEP_MS, Lane
-from cluster.insight.forecast.child_jobs import Traces, maker_of
+from cluster.insight.forecast.child_jobs import RunTraces, maker_of
 from cluster.insight.forecast.exclusions import LeftOut, leaves_out
-from cluster.insight.forecast.kinds import Kinds
-from cluster.insight.forecast.parts import PARTS_MAX, Named, Parts
+from cluster.insight.forecast.kinds import JobKinds
+from cluster.insight.forecast.parts import PARTS_MAX, Parts, TrackedRun
 from cluster.insight.forecast.stages import (
-    Routine,
+    RunPattern,
     Source,
     Stage,
-    Work,
+    TracedJobs,
     maker_of_workflow,
     routine_of,
     source_of,
@@ -41,13 +41,18 @@ NEVER = "none of its last runs has completed, so it may take longer than they di
 UNREAD = "there was no time to look up whether its last runs waited for other jobs"
 
 
-class Awaiting:
+class ChildWaits:
     """Adds child jobs to `parts`, which must otherwise be complete. Jobs in `waiting` count only
     through their parts. `usual` has the predicted arrivals of the jobs in `stages`, so that the
     daily pattern does not count them again."""
 
     def __init__(
-        self, state: State, kinds: Kinds, parts: Parts, now_ms: int, without: AbstractSet[LeftOut]
+        self,
+        state: State,
+        kinds: JobKinds,
+        parts: Parts,
+        now_ms: int,
+        without: AbstractSet[LeftOut],
     ) -> None:
         self._state, self._kinds, self._parts = state, kinds, parts
         self._now_ms, self._without = now_ms, without
@@ -55,8 +60,8 @@ class Awaiting:
         self.stages: set[int] = set()
         self.usual: list[tuple[Lane, float, int]] = []
 
-    def read(self, traces: Traces) -> None:
-        runs, omitted = defaultdict[str, list[Named]](list), set[int]()
+    def read(self, traces: RunTraces) -> None:
+        runs, omitted = defaultdict[str, list[TrackedRun]](list), set[int]()
         for each in self._parts.named:
             if each.what == "schedule":
                 runs[each.name].append(each)
@@ -79,14 +84,14 @@ class Awaiting:
                     omitted.add(id(run))
         self._parts.named = [each for each in self._parts.named if id(each) not in omitted]
 
-    def _routine(self, run: Named, traces: Traces) -> Routine:
+    def _routine(self, run: TrackedRun, traces: RunTraces) -> RunPattern:
         ended = traces.ended.get(run.name, ())
         if not ended:
-            return Routine()
+            return RunPattern()
         alive = {source for trace in ended for source in self._live_children(run, trace.job_id)}
         return routine_of(self._state, ended, lambda lane: self._counts(run, lane), alive)
 
-    def _counts(self, run: Named, lane: Lane) -> bool:
+    def _counts(self, run: TrackedRun, lane: Lane) -> bool:
         """Whether a lane can hold the run's children: it is not excluded and has the same tenant.
         Another tenant's key could start with the same id."""
         tenants = map(self._kinds.tenant_of, (run.queues[0], lane[0]))
@@ -106,7 +111,7 @@ class Awaiting:
             found[maker_of_workflow(flows[flow_id])].append(flow_id)
         return found
 
-    def _live_children(self, run: Named, job_id: int) -> dict[Source, list[int]]:
+    def _live_children(self, run: TrackedRun, job_id: int) -> dict[Source, list[int]]:
         """Returns the live descendants of a job, grouped by source."""
         tables, found = self._state.tables, defaultdict[Source, list[int]](list)
         makers, known, counts = [job_id], {job_id}, dict[Lane, bool]()
@@ -127,7 +132,7 @@ class Awaiting:
                         makers.append(each)
         return found
 
-    def _read_live(self, run: Named, routine: Routine, traces: Traces) -> None:
+    def _read_live(self, run: TrackedRun, routine: RunPattern, traces: RunTraces) -> None:
         tables, parts = self._state.tables, self._parts
         job = tables.jobs[run.job_id]
         living = self._live_children(run, job.id)
@@ -156,7 +161,7 @@ class Awaiting:
             run.part = parts.add(Part((run.part, *after)))
             run.guesses += () if is_sure else (IF_IT_WAITS,)
 
-    def _watch(self, run: Named, source: Source, ids: list[int]) -> Iterator[int]:
+    def _watch(self, run: TrackedRun, source: Source, ids: list[int]) -> Iterator[int]:
         """Tracks these jobs or workflows as children of the run, and yields their parts."""
         parts = self._parts
         if source[0]:
@@ -177,14 +182,14 @@ class Awaiting:
                 yield number
 
     def _progress(
-        self, run: Named, job: Job, living: Mapping[Source, list[int]], traces: Traces
+        self, run: TrackedRun, job: Job, living: Mapping[Source, list[int]], traces: RunTraces
     ) -> tuple[Counter[Source], float]:
         """Returns how many children the run has submitted, and how long it has had no live
         child."""
         made = Counter({source: len(ids) for source, ids in living.items()})
         trace, last_ms = traces.live.get(run.name), job.started_ms
         if trace is not None and trace.job_id == job.id:
-            work = Work(self._state, trace, lambda lane: self._counts(run, lane))
+            work = TracedJobs(self._state, trace, lambda lane: self._counts(run, lane))
             made.update(work.jobs)
             for source, ids in work.flows.items():
                 made[source] += len(ids.difference(living.get(source, ())))
@@ -194,19 +199,19 @@ class Awaiting:
 
     # -- what is to come -------------------------------------------------------------------------
 
-    def _read_coming(self, run: Named, routine: Routine) -> None:
+    def _read_coming(self, run: TrackedRun, routine: RunPattern) -> None:
         self._read_head(run, routine, run.part)
         after = self._stages(run, routine, [run.part])
         run.part = self._parts.add(Part(after, lasts_ms=routine.tail_ms))
 
-    def _read_head(self, run: Named, routine: Routine, number: int) -> None:
+    def _read_head(self, run: TrackedRun, routine: RunPattern, number: int) -> None:
         """Models the first phase of a run, before it submits a child."""
         spec, part = self._state.tables.schedules[run.name].spec, self._parts.all[number]
         kind = self._kinds.of(spec.queue, spec.name, spec.priority)
         part.lots, part.is_prompt = ((self._kinds.lasting(kind, _head_ms(routine)), 1),), True
 
     def _stages(
-        self, run: Named, routine: Routine, head: Sequence[int],
+        self, run: TrackedRun, routine: RunPattern, head: Sequence[int],
         there: Mapping[Source, list[int]] = {}, made: Mapping[Source, int] = {},
         idle_ms: float = 0.0,
     ) -> tuple[int, ...]:  # fmt: skip
@@ -237,7 +242,7 @@ class Awaiting:
         run.guesses += () if routine.is_sure else (IF_IT_WAITS,)
         return tuple({*head, *(part for some in ends for part in some)})
 
-    def _expect(self, run: Named, routine: Routine, stage: Stage) -> None:
+    def _expect(self, run: TrackedRun, routine: RunPattern, stage: Stage) -> None:
         brood = stage.brood
         first_ms = run.start_ms + brood.first_due_ms - routine.start_ms
         count = (brood.last_due_ms - brood.first_due_ms) // STEP_MS + 1
@@ -245,7 +250,7 @@ class Awaiting:
             self.usual.append((stage.lane, first_ms + step * STEP_MS, -(-brood.jobs // count)))
 
 
-def _head_ms(routine: Routine) -> float:
+def _head_ms(routine: RunPattern) -> float:
     return min((stage.gap_ms for stage in routine.stages if not stage.after), default=0.0)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Set as AbstractSet
 
 from cluster.insight.forecast.arrivals import Lane
-from cluster.insight.forecast.run_statistics import Usual
+from cluster.insight.forecast.run_statistics import RunStatistics
 from cluster.insight.forecast.workforce import Viewer
 from cluster.machine.access.tenant_task_names import own_task, told
 from cluster.machine.state import State
@@ -26,7 +26,7 @@ def leaves_out(without: AbstractSet[LeftOut], lane: Lane) -> bool:
 
 
 def require_known(
-    state: State, usual: Usual, without: AbstractSet[LeftOut], viewer: Viewer
+    state: State, usual: RunStatistics, without: AbstractSet[LeftOut], viewer: Viewer
 ) -> None:
     """Raises UnknownNameError for an excluded name without recent, current or scheduled jobs."""
     if not without:

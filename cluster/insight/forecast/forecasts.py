@@ -26,16 +26,22 @@ from cluster.consensus.snapshots.child import ERROR_BYTES, run_child
 from cluster.history import worker_counts as crews
 from cluster.history.finished_batch import finished_of
 from cluster.history.record import Query
-from cluster.history.totals import DAY_MS, HOUR_MS, HOURS_KEPT, Stored, stored
-from cluster.history.worker_counts import Count
+from cluster.history.totals import DAY_MS, HOUR_MS, HOURS_KEPT, EncodedTotals, stored
+from cluster.history.worker_counts import WorkerCount
 from cluster.insight.forecast.arrivals import Lane
-from cluster.insight.forecast.child_jobs import Traces, live_runs, read_traces
+from cluster.insight.forecast.child_jobs import RunTraces, live_runs, read_traces
 from cluster.insight.forecast.exclusions import UnknownNameError, require_known
-from cluster.insight.forecast.run_statistics import DAYS, Usual
-from cluster.insight.forecast.simulation_input import look
-from cluster.insight.forecast.simulation_results import QueueTold, Told, tell
-from cluster.insight.forecast.worker_patterns import Shifts
-from cluster.insight.forecast.workforce import ANYBODY, UnknownPoolError, Viewer, Wanted, Workforce
+from cluster.insight.forecast.run_statistics import DAYS, RunStatistics
+from cluster.insight.forecast.simulation_input import build_input
+from cluster.insight.forecast.simulation_results import ForecastResult, QueueResult, run_forecast
+from cluster.insight.forecast.worker_patterns import PoolSizePredictor
+from cluster.insight.forecast.workforce import (
+    ANYBODY,
+    RequestedSize,
+    UnknownPoolError,
+    Viewer,
+    Workforce,
+)
 from cluster.machine.state import State
 
 if TYPE_CHECKING:
@@ -62,48 +68,52 @@ class ForecastError(Exception):
     """A valid forecast request could not be answered now."""
 
 
-class Question(NamedTuple):
+class ForecastParameters(NamedTuple):
     """The parameters of a forecast. `without` holds (kind, name) pairs to exclude, where the kind
     is queue, task or schedule."""
 
     horizon_ms: int
-    wanted: tuple[Wanted, ...] = ()
+    wanted: tuple[RequestedSize, ...] = ()
     without: frozenset[tuple[str, str]] = frozenset()
     viewer: Viewer = ANYBODY
 
 
-class Past(NamedTuple):
+class HistoryInput(NamedTuple):
     """The forecast's input from the history. Totals stay encoded until the child reads them."""
 
-    hours: list[Stored]
-    days: list[Stored]
+    hours: list[EncodedTotals]
+    days: list[EncodedTotals]
     priorities: Mapping[Lane, int]
-    crews: Sequence[Count] = ()
-    traces: Traces = Traces()
+    crews: Sequence[WorkerCount] = ()
+    traces: RunTraces = RunTraces()
 
 
-def forecast(state: State, past: Past, now_ms: int, question: Question) -> Told:
+def forecast(
+    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters
+) -> ForecastResult:
     """Computes a forecast. It is slow and read-only. Raises UnknownPoolError and
     UnknownNameError."""
-    shifts = Shifts(past.crews, now_ms)
+    shifts = PoolSizePredictor(past.crews, now_ms)
     force = Workforce(state, shifts, question.horizon_ms, question.wanted, question.viewer)
-    usual = Usual(past.hours, past.days, now_ms)
+    usual = RunStatistics(past.hours, past.days, now_ms)
     require_known(state, usual, question.without, question.viewer)
     horizon_ms, without = question.horizon_ms, question.without
-    sight = look(state, usual, force, now_ms, horizon_ms, without, past.priorities, past.traces)
-    return seen(tell(sight, now_ms), question.viewer)
+    sight = build_input(
+        state, usual, force, now_ms, horizon_ms, without, past.priorities, past.traces
+    )
+    return seen(run_forecast(sight, now_ms), question.viewer)
 
 
-def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> Past:
+def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> HistoryInput:
     """Reads the forecast's input in a history thread. `live` maps schedules to their current
     job."""
     hours = stored(store.db, HOUR_MS, now_ms - HOURS_KEPT * HOUR_MS, "task")
     days = stored(store.db, DAY_MS, now_ms - DAYS * DAY_MS, "task")
     traces = read_traces(store, live)
-    return Past(hours, days, _priorities(store, hours), crews.read(store.db), traces)
+    return HistoryInput(hours, days, _priorities(store, hours), crews.read(store.db), traces)
 
 
-def _priorities(store: Store, hours: list[Stored]) -> dict[Lane, int]:
+def _priorities(store: Store, hours: list[EncodedTotals]) -> dict[Lane, int]:
     """Returns the priority of the busiest lanes. Totals have no priorities, so it is taken from
     each lane's latest job."""
     counted: Counter[Lane] = Counter()
@@ -127,7 +137,7 @@ def _priorities(store: Store, hours: list[Stored]) -> dict[Lane, int]:
 class _Pending:
     """A forecast in progress and the number of callers that wait for it."""
 
-    def __init__(self, task: asyncio.Task[Told]) -> None:
+    def __init__(self, task: asyncio.Task[ForecastResult]) -> None:
         self.task = task
         self.waiters = 0
 
@@ -136,10 +146,14 @@ class Forecasts:
     """A node's forecast service, which caches results and runs one computation at a time."""
 
     def __init__(self) -> None:
-        self._made: dict[Question, tuple[float, Told]] = {}  # with its expiry in loop time
-        self._pending: dict[Question, _Pending] = {}  # at most one
+        self._made: dict[
+            ForecastParameters, tuple[float, ForecastResult]
+        ] = {}  # with its expiry in loop time
+        self._pending: dict[ForecastParameters, _Pending] = {}  # at most one
 
-    async def ask(self, question: Question, raft: RaftState, history: History) -> Told:
+    async def ask(
+        self, question: ForecastParameters, raft: RaftState, history: History
+    ) -> ForecastResult:
         """Returns a forecast. Raises ForecastError and the errors of `forecast`. Cancelling the
         last waiting caller kills the child process."""
         until_s, told = self._made.get(question, (0.0, None))
@@ -162,7 +176,9 @@ class Forecasts:
                 del self._pending[question]
                 pending.task.cancel()
 
-    async def _make(self, question: Question, raft: RaftState, history: History) -> Told:
+    async def _make(
+        self, question: ForecastParameters, raft: RaftState, history: History
+    ) -> ForecastResult:
         clock = asyncio.get_running_loop().time
         begun_s = clock()
         live = live_runs(raft.state)
@@ -177,7 +193,9 @@ class Forecasts:
         return told
 
 
-async def _in_child(state: State, past: Past, now_ms: int, question: Question) -> Told:
+async def _in_child(
+    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters
+) -> ForecastResult:
     reader, writer = os.pipe()
     try:
         child = os.fork()
@@ -199,7 +217,7 @@ async def _in_child(state: State, past: Past, now_ms: int, question: Question) -
             with contextlib.suppress(ProcessLookupError):
                 os.kill(child, signal.SIGKILL)
     if answer.startswith(GOOD):
-        return msgspec.msgpack.decode(answer[len(GOOD) :], type=Told)
+        return msgspec.msgpack.decode(answer[len(GOOD) :], type=ForecastResult)
     text = answer[:ERROR_BYTES].decode(errors="replace")
     for mark, kind in REFUSALS.items():
         if text.startswith(mark):
@@ -207,7 +225,9 @@ async def _in_child(state: State, past: Past, now_ms: int, question: Question) -
     raise ForecastError(f"the forecast failed: {text or 'its process was ended'}")
 
 
-def _work(state: State, past: Past, now_ms: int, question: Question, pipe: int) -> None:
+def _work(
+    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters, pipe: int
+) -> None:
     """Runs in the child. CPU and memory limits end it if it is orphaned or would starve the
     node."""
     resource.setrlimit(resource.RLIMIT_CPU, (round(TIME_S), round(TIME_S)))
@@ -218,7 +238,9 @@ def _work(state: State, past: Past, now_ms: int, question: Question, pipe: int) 
     _write(_encoded_result(state, past, now_ms, question), pipe)
 
 
-def _encoded_result(state: State, past: Past, now_ms: int, question: Question) -> bytes:
+def _encoded_result(
+    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters
+) -> bytes:
     try:
         return GOOD + msgspec.msgpack.encode(forecast(state, past, now_ms, question))
     except tuple(REFUSALS.values()) as error:
@@ -239,7 +261,7 @@ def _read_answer(reader: int, child: int) -> bytes:
     return told
 
 
-def seen(told: Told, viewer: Viewer) -> Told:
+def seen(told: ForecastResult, viewer: Viewer) -> ForecastResult:
     """Returns the queues and runs that the viewer may see, most urgent first and truncated, with
     their total backlog. This runs in the child process, so the event loop never handles tens of
     thousands of queues."""
@@ -261,5 +283,5 @@ def seen(told: Told, viewer: Viewer) -> Told:
     return replace(told, queues=queues[:LISTED_MAX], runs=runs[:LISTED_MAX], waiting=waits)
 
 
-def _urgency(each: QueueTold) -> tuple[bool, int, int]:
+def _urgency(each: QueueResult) -> tuple[bool, int, int]:
     return each.empty_ms is not None, -each.waits[-1], -each.waiting

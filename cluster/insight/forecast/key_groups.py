@@ -28,7 +28,7 @@ Apart = tuple[Asks, Wants | None, tuple[str, ...]]
 PLAIN: Apart = ((), None, ())
 
 
-class Room(NamedTuple):
+class LimitCapacity(NamedTuple):
     """The capacity that a limit allows: concurrency, rate and burst."""
 
     places: float = ENDLESS
@@ -36,13 +36,13 @@ class Room(NamedTuple):
     starts_at_once: float = ENDLESS
 
 
-class Crowds:
+class KeyGroups:
     """Groups rare key values and locks. `joined` maps a job's constraints to their grouped form.
     `rooms` has the capacity of each group, which takes the place of a key value or lock."""
 
     def __init__(self, state: State, jobs: Mapping[Apart, int]) -> None:
         self._tables = state.tables
-        self.rooms: dict[Subject, Room] = {}
+        self.rooms: dict[Subject, LimitCapacity] = {}
         self.joined: dict[Apart, Apart] = {}
         if len(jobs) > KEYS_MAX:
             self._join(jobs, self._gather(jobs))
@@ -55,13 +55,13 @@ class Crowds:
                 asked[subject] += count
             for name in locks:
                 asked[lock(name)] += count
-        groups = defaultdict[tuple[str, Room], list[Subject]](list)
+        groups = defaultdict[tuple[str, LimitCapacity], list[Subject]](list)
         for subject, _ in asked.most_common()[KEYS_MAX:]:
             groups[subject.name, self.room_of(subject)].append(subject)
         found: dict[Subject, Subject] = {}
         for number, ((name, room), members) in enumerate(groups.items()):
             crowd = Subject("key", name, f"\0{number}")
-            self.rooms[crowd] = Room(*(each * len(members) for each in room))
+            self.rooms[crowd] = LimitCapacity(*(each * len(members) for each in room))
             found.update(dict.fromkeys(members, crowd))
         return found
 
@@ -80,23 +80,25 @@ class Crowds:
             ]
             self.joined.update(dict.fromkeys(members, (tuple(mean), wants, locks)))
 
-    def room_of(self, subject: Subject) -> Room:
+    def room_of(self, subject: Subject) -> LimitCapacity:
         """Returns the capacity of a group, a key value or a lock."""
         if subject in self.rooms:
             return self.rooms[subject]
         if subject.name != LOCK:
             rooms = [_room(each.limit) for each in key_demands(self._tables, ((subject, 1),))]
-            return Room(*map(min, zip(Room(), *rooms, strict=True)))  # its limit and its breaker
+            return LimitCapacity(
+                *map(min, zip(LimitCapacity(), *rooms, strict=True))
+            )  # its limit and its breaker
         row = self._tables.locks.by_name.get(subject.value)
-        return Room(row.size if row is not None else 1)
+        return LimitCapacity(row.size if row is not None else 1)
 
 
 def lock(name: str) -> Subject:
     return Subject("key", LOCK, name)
 
 
-def _room(limit: Limit) -> Room:
+def _room(limit: Limit) -> LimitCapacity:
     places, rate = 0 if limit.paused_ms else limit.concurrency or ENDLESS, limit.rate
     if not rate.count:
-        return Room(places)
-    return Room(places, MS_NS / rate.interval_ns, rate.tolerance_ns / rate.interval_ns)
+        return LimitCapacity(places)
+    return LimitCapacity(places, MS_NS / rate.interval_ns, rate.tolerance_ns / rate.interval_ns)

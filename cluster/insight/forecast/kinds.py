@@ -9,9 +9,9 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.queues.headroom import Room
-from cluster.insight.forecast.key_groups import PLAIN, Apart, Crowds, lock
-from cluster.insight.forecast.run_statistics import SAMPLES, Habit, Usual
+from cluster.actors.dispatch.queues.headroom import Headroom
+from cluster.insight.forecast.key_groups import PLAIN, Apart, KeyGroups, lock
+from cluster.insight.forecast.run_statistics import SAMPLES, RunStatistics, TaskStatistics
 from cluster.insight.forecast.workforce import Workforce
 from cluster.machine.jobs.admission import Demand, demands, key_demands
 from cluster.machine.jobs.keys.table import Asks
@@ -24,19 +24,19 @@ from cluster.policy.forecast import ENDLESS, Kind, Limit, Share
 ASSUMED_MS = 10_000.0  # run time assumed for a task that has never finished
 
 
-class Kinds:
+class JobKinds:
     """A registry of job kinds. It creates them on demand and identifies them by their index in
     `all`."""
 
-    def __init__(self, state: State, force: Workforce, usual: Usual, now_ms: int) -> None:
+    def __init__(self, state: State, force: Workforce, usual: RunStatistics, now_ms: int) -> None:
         self._state, self._force, self._usual, self._now_ms = state, force, usual, now_ms
-        self._room = Room(lambda: state, lambda: now_ms)
+        self._room = Headroom(lambda: state, lambda: now_ms)
         self._room.has_new_tenants()
         self._takes_turns = self._room.has_weights or bool(self._room.tenants)
         self._known: dict[tuple[str, str, float, Apart], int] = {}
         self._lasting: dict[tuple[int, float], int] = {}
         self._subjects: dict[Subject, int] = {}
-        self._crowds = Crowds(state, {})
+        self._crowds = KeyGroups(state, {})
         self._turns: dict[tuple[str, str], int] = {}
         self._priorities: dict[tuple[str, str], int] = {}
         self.all: list[Kind] = []
@@ -79,7 +79,7 @@ class Kinds:
         habit = self._usual.habit(queue, task)
         if not habit.runs_ms:
             self.unknown.setdefault(queue, set()).add(task)
-            habit = Habit((ASSUMED_MS,) * SAMPLES)
+            habit = TaskStatistics((ASSUMED_MS,) * SAMPLES)
         elif habit.is_vague:
             self.few[queue, task] = habit.ran
         pools = force.takers(queue, task, wants)
@@ -151,7 +151,7 @@ class Kinds:
     def join(self, jobs: Mapping[Apart, int]) -> Mapping[Apart, Apart]:
         """Groups rare keys and locks, given job counts, and returns each job class's grouped form.
         Call it before creating their kinds."""
-        self._crowds = Crowds(self._state, jobs)
+        self._crowds = KeyGroups(self._state, jobs)
         return self._crowds.joined
 
     def _shared_limit(self, subject: Subject, gate: str) -> int:

@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from cluster.insight.forecast.kinds import Kinds
+from cluster.insight.forecast.kinds import JobKinds
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
@@ -27,7 +27,7 @@ RUNS_MAX = 5_000  # fire times computed exactly, over all schedules
 RUNS_MIN = 2  # per schedule
 
 
-class Named(Struct):
+class TrackedRun(Struct):
     """A schedule run or workflow whose finish time is reported. Times are milliseconds from now.
 
     `due_ms` is its deadline, and `queues` are the queues that it uses. `waits_for` says why its end
@@ -50,12 +50,12 @@ class Named(Struct):
 class Parts:
     """The parts of the current state. `of_job` maps individually tracked jobs to their parts."""
 
-    def __init__(self, state: State, kinds: Kinds, now_ms: int, horizon_ms: float) -> None:
+    def __init__(self, state: State, kinds: JobKinds, now_ms: int, horizon_ms: float) -> None:
         self._state, self._kinds = state, kinds
         self._now_ms, self._horizon_ms = now_ms, horizon_ms
         self.all: list[Part] = []
-        self.named: list[Named] = []
-        self.workflows: dict[int, Named] = {}  # by id
+        self.named: list[TrackedRun] = []
+        self.workflows: dict[int, TrackedRun] = {}  # by id
         self.of_job: dict[int, int] = {}
         self._ranges: list[tuple[int, int, int]] = []  # (first id, end id, part)
         # (kind, first time, interval) of runs without a part
@@ -163,7 +163,7 @@ class Parts:
 
     def _name_run(self, row: ScheduleRow, part: int, at_ms: float, next_ms: float | None) -> None:
         due_ms = at_ms + row.total_timeout_ms if row.total_timeout_ms else next_ms
-        self.named.append(Named("schedule", row.id, (row.spec.queue,), part, at_ms, due_ms))
+        self.named.append(TrackedRun("schedule", row.id, (row.spec.queue,), part, at_ms, due_ms))
 
     # -- workflows -------------------------------------------------------------------------------
 
@@ -201,7 +201,7 @@ class Parts:
         due_ms = flow.deadline_ms - self._now_ms if flow.deadline_ms else None
         start_ms = flow.created_ms - self._now_ms
         name = flow.name or str(flow.id)
-        self.workflows[flow.id] = Named(
+        self.workflows[flow.id] = TrackedRun(
             "workflow", name, queues, whole, start_ms, due_ms, waits_for
         )
         self.named.append(self.workflows[flow.id])

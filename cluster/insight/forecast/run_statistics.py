@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from cluster.history.retry_totals import Tries
-from cluster.history.totals import Stored, Total
+from cluster.history.retry_totals import RetryTotals
+from cluster.history.totals import EncodedTotals, Total
 from cluster.insight.forecast.arrivals import Arrivals, Lane
 
 DAYS = 30  # fallback period for tasks that have not run recently
@@ -19,7 +19,7 @@ SAMPLES = 64  # quantiles kept; a workflow step ends with its slowest job, so th
 ORDER = (*(int(f"{n:06b}"[::-1], 2) for n in range(1, SAMPLES)), 0)
 
 
-class Habit(NamedTuple):
+class TaskStatistics(NamedTuple):
     """The run time distribution and retry rate of one queue and task. `runs_ms` are equally likely
     attempt durations, empty if unknown. The share `again` of attempts is retried after `pause_ms`.
     `ran` is the sample size."""
@@ -37,15 +37,17 @@ class Habit(NamedTuple):
         return self.ran < FEW or self.ran * mean**2 < SURE**2 * variance
 
 
-class Usual:
+class RunStatistics:
     """Statistics from the hourly totals of the last two days and the daily totals of recent
     weeks."""
 
-    def __init__(self, hours: Iterable[Stored], days: Iterable[Stored], now_ms: int) -> None:
+    def __init__(
+        self, hours: Iterable[EncodedTotals], days: Iterable[EncodedTotals], now_ms: int
+    ) -> None:
         self._recent: dict[Lane, Total] = defaultdict(Total)
         self._long: dict[Lane, Total] = defaultdict(Total)
         self._tasks: dict[str, Total] = defaultdict(Total)
-        self._habits: dict[Lane, Habit] = {}
+        self._habits: dict[Lane, TaskStatistics] = {}
         self.arrivals = Arrivals(now_ms)
         for step in hours:
             for lane, total in _lanes(step):
@@ -62,7 +64,7 @@ class Usual:
         """Yields the lanes with jobs that finished in the last two days."""
         yield from self._recent
 
-    def habit(self, queue: str, task: str) -> Habit:
+    def habit(self, queue: str, task: str) -> TaskStatistics:
         """Returns a lane's statistics for the last two days if it had ENOUGH runs, or else for
         recent weeks."""
         lane = queue, task
@@ -71,23 +73,26 @@ class Usual:
             is_enough = recent is not None and recent.ran >= ENOUGH
             known = (recent if is_enough else None, self._long.get(lane), recent)
             found = next((total for total in (*known, self._tasks.get(task)) if total), None)
-            self._habits[lane] = _habit(found) if found is not None and found.ran else Habit()
+            self._habits[lane] = (
+                _statistics_of(found) if found is not None and found.ran else TaskStatistics()
+            )
         return self._habits[lane]
 
 
-def _lanes(step: Stored) -> Iterator[tuple[Lane, Total]]:
+def _lanes(step: EncodedTotals) -> Iterator[tuple[Lane, Total]]:
     for (queue, task, _), total in step.sums():
         if task:
             yield (queue, task), total
 
 
-def _habit(total: Total) -> Habit:
-    """Builds a `Habit`. The histogram is accurate to 9 %, so it is scaled to the exact total."""
-    tries = total.tries or Tries()
+def _statistics_of(total: Total) -> TaskStatistics:
+    """Builds a `TaskStatistics`. The histogram is accurate to 9 %, so it is scaled to the exact
+    total."""
+    tries = total.tries or RetryTotals()
     found = total.quantiles_ms([(place + 0.5) / SAMPLES for place in ORDER])
     attempts = max(total.ran + tries.attempts, 1)  # undo can make the count 0 or negative
     factor = total.busy_ms / attempts / max(sum(found) / SAMPLES, 1e-3)
-    return Habit(
+    return TaskStatistics(
         tuple(max(each, 1e-3) * factor for each in found),
         tries.attempts / attempts, tries.pauses_ms / max(tries.jobs, 1), total.ran,
     )  # fmt: skip

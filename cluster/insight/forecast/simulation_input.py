@@ -14,13 +14,13 @@ from msgspec import Struct
 
 from cluster.history.totals import HOUR_MS
 from cluster.insight.forecast.arrivals import HOUR, STEP_MS, Lane
-from cluster.insight.forecast.child_jobs import Traces
-from cluster.insight.forecast.child_waits import Awaiting
+from cluster.insight.forecast.child_jobs import RunTraces
+from cluster.insight.forecast.child_waits import ChildWaits
 from cluster.insight.forecast.exclusions import leaves_out
 from cluster.insight.forecast.key_groups import PLAIN, Apart
-from cluster.insight.forecast.kinds import Kinds
-from cluster.insight.forecast.parts import Named, Parts
-from cluster.insight.forecast.run_statistics import Usual
+from cluster.insight.forecast.kinds import JobKinds
+from cluster.insight.forecast.parts import Parts, TrackedRun
+from cluster.insight.forecast.run_statistics import RunStatistics
 from cluster.insight.forecast.workforce import Workforce
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.table import KeyRow
@@ -68,7 +68,7 @@ class JobMix:
             yield kinds[at], jobs // draws + (draw < jobs % draws)
 
 
-class Sight(Struct):
+class ForecastInput(Struct):
     """The simulation's input (`outlook`) and the facts needed to explain its result.
 
     * `unlike`: (actual, expected) arrivals for queues whose last hour differs from the day before.
@@ -80,7 +80,7 @@ class Sight(Struct):
     """
 
     outlook: Outlook
-    named: list[Named]
+    named: list[TrackedRun]
     knows_day: bool
     unlike: dict[str, tuple[int, int]]
     unknown: dict[str, set[str]]
@@ -96,7 +96,7 @@ class _Reader:
     def __init__(
         self,
         state: State,
-        usual: Usual,
+        usual: RunStatistics,
         force: Workforce,
         now_ms: int,
         horizon_ms: float,
@@ -104,9 +104,9 @@ class _Reader:
     ) -> None:
         self._state, self._usual, self._force = state, usual, force
         self._now_ms, self._horizon_ms, self._without = now_ms, horizon_ms, without
-        self.kinds = Kinds(state, force, usual, now_ms)
+        self.kinds = JobKinds(state, force, usual, now_ms)
         self.parts = Parts(state, self.kinds, now_ms, horizon_ms)
-        self._awaiting = Awaiting(state, self.kinds, self.parts, now_ms, without)
+        self._awaiting = ChildWaits(state, self.kinds, self.parts, now_ms, without)
         self._moment_ms = max(horizon_ms / MOMENTS, 1.0)
         self._specs: dict[int, SpecRow] = {}
         self._aparts: dict[int, Apart] = {}
@@ -128,7 +128,7 @@ class _Reader:
         self.due: Counter[str] = Counter()
         self.later: dict[str, dict[float, int]] = {}
 
-    def read(self, priorities: Mapping[Lane, int], traces: Traces) -> None:
+    def read(self, priorities: Mapping[Lane, int], traces: RunTraces) -> None:
         parts, tables = self.parts, self._state.tables
         for spec in tables.specs:
             self.kinds.learn_priority(spec.queue, spec.name, spec.priority)
@@ -362,16 +362,16 @@ class _Reader:
         }
 
 
-def look(
+def build_input(
     state: State,
-    usual: Usual,
+    usual: RunStatistics,
     force: Workforce,
     now_ms: int,
     horizon_ms: float,
     without: frozenset[tuple[str, str]],
     priorities: Mapping[Lane, int],
-    traces: Traces,
-) -> Sight:
+    traces: RunTraces,
+) -> ForecastInput:
     """Builds the forecast's input. `priorities` apply to future jobs."""
     reader = _Reader(state, usual, force, now_ms, horizon_ms, without)
     reader.read(priorities, traces)
@@ -384,7 +384,7 @@ def look(
     )  # fmt: skip
     knows_day = usual.arrivals.knows_day
     unlike = dict(usual.arrivals.unlike()) if knows_day else {}
-    return Sight(
+    return ForecastInput(
         outlook, parts.named, knows_day, unlike, kinds.unknown, reader.later, parts.is_cut,
         set() if knows_day else reader.steady(), force.doubts_ms, kinds.few, reader.due,
     )  # fmt: skip

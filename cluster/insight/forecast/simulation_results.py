@@ -14,9 +14,9 @@ from typing import Any
 from msgspec import Struct
 
 from cluster.insight.forecast.child_waits import IF_IT_WAITS, STRANGERS
-from cluster.insight.forecast.parts import Named
-from cluster.insight.forecast.simulation_input import Sight
-from cluster.insight.forecast.uncertainties import Doubts
+from cluster.insight.forecast.parts import TrackedRun
+from cluster.insight.forecast.simulation_input import ForecastInput
+from cluster.insight.forecast.uncertainties import Uncertainties
 from cluster.policy.forecast import Answer, Outlook, QueueProjection, run
 
 SEARCH_S = 2.0  # CPU time limit of the search for more slots
@@ -28,7 +28,7 @@ UNSEEN = 1.8
 HOUR_MS = 3_600_000
 
 
-class QueueTold(Struct, array_like=True):
+class QueueResult(Struct, array_like=True):
     """The forecast for one queue. Times are epoch ms. `waits` is the backlog at even intervals up
     to the horizon. `unknown` lists the reasons why the time until empty cannot be predicted."""
 
@@ -48,7 +48,7 @@ class QueueTold(Struct, array_like=True):
     few: list[str] = []  # a warning if the estimate is based on few runs
 
 
-class RunTold(Struct, array_like=True):
+class RunResult(Struct, array_like=True):
     what: str
     name: str
     queues: tuple[str, ...]
@@ -66,11 +66,11 @@ class RunTold(Struct, array_like=True):
     guesses: list[str] = []  # assumptions about its child jobs
 
 
-class Told(Struct, array_like=True):
+class ForecastResult(Struct, array_like=True):
     at_ms: int
     horizon_ms: float
-    queues: list[QueueTold]
-    runs: list[RunTold]
+    queues: list[QueueResult]
+    runs: list[RunResult]
     pools: dict[str, tuple[int, int]]  # (workers, slots) of the pools that the caller may see
     knows_day: bool
     is_cut: bool
@@ -81,10 +81,10 @@ class Told(Struct, array_like=True):
 Fits = Callable[[Answer], bool]
 
 
-def tell(sight: Sight, now_ms: int) -> Told:
+def run_forecast(sight: ForecastInput, now_ms: int) -> ForecastResult:
     """Runs the simulation and returns a self-contained result."""
     outlook = sight.outlook
-    more, doubts = _SlotSearch(outlook), Doubts(sight)
+    more, doubts = _SlotSearch(outlook), Uncertainties(sight)
     answer = more.answer
     queues = [
         _queue(sight, name, course, now_ms, more, doubts)
@@ -96,20 +96,25 @@ def tell(sight: Sight, now_ms: int) -> Told:
         if pool.name:
             workers, slots = pools.get(pool.name, (0, 0))
             pools[pool.name] = workers + pool.workers, slots + pool.slots
-    return Told(
+    return ForecastResult(
         now_ms, outlook.horizon_ms, queues, runs, pools, sight.knows_day, sight.is_cut,
         workers_change=any(pool.changes for pool in outlook.pools),
     )  # fmt: skip
 
 
 def _queue(
-    sight: Sight, name: str, course: QueueProjection, now_ms: int, more: _SlotSearch, doubts: Doubts
-) -> QueueTold:
+    sight: ForecastInput,
+    name: str,
+    course: QueueProjection,
+    now_ms: int,
+    more: _SlotSearch,
+    doubts: Uncertainties,
+) -> QueueResult:
     waits, hours = course.waits, sight.outlook.horizon_ms / HOUR_MS
     back = len(waits) // LAST_PART
     growth = (waits[-1] - waits[-1 - back]) / (hours * back / (len(waits) - 1))
     held = course.held.most_common(1)
-    result = QueueTold(
+    result = QueueResult(
         name, sight.waiting[name],
         None if course.empty_ms is None else now_ms + course.empty_ms,
         course.most, now_ms + course.most_ms, waits, growth if waits[-1] else 0.0,
@@ -133,7 +138,7 @@ def _delayed(later: dict[float, int], horizon_ms: float, count: int) -> list[int
     return found
 
 
-def _is_late(each: Named, answer: Answer, horizon_ms: float) -> bool | None:
+def _is_late(each: TrackedRun, answer: Answer, horizon_ms: float) -> bool | None:
     """Whether a run misses its deadline; None if that is unknown or it has no deadline."""
     ended_ms = answer.ended_ms[each.part]
     if each.due_ms is None or each.waits_for:
@@ -143,15 +148,15 @@ def _is_late(each: Named, answer: Answer, horizon_ms: float) -> bool | None:
     return ended_ms > each.due_ms
 
 
-def _grouped(named: list[Named]) -> list[list[Named]]:
+def _grouped(named: list[TrackedRun]) -> list[list[TrackedRun]]:
     """Groups the runs by schedule and the workflows by name."""
-    found = defaultdict[tuple[Any, ...], list[Named]](list)
+    found = defaultdict[tuple[Any, ...], list[TrackedRun]](list)
     for each in named:
         found[each.what, each.name, each.queues, each.waits_for].append(each)
     return [*found.values()]
 
 
-def _first(group: list[Named], answer: Answer, horizon_ms: float) -> Named:
+def _first(group: list[TrackedRun], answer: Answer, horizon_ms: float) -> TrackedRun:
     """Picks the run to report. For a schedule, it is the first late run, or else the next run. For
     workflows, it is the last to finish, preferring late ones."""
     late = [each for each in group if _is_late(each, answer, horizon_ms)] or group
@@ -162,8 +167,13 @@ def _first(group: list[Named], answer: Answer, horizon_ms: float) -> Named:
 
 
 def _run(
-    sight: Sight, group: list[Named], answer: Answer, now_ms: int, more: _SlotSearch, doubts: Doubts
-) -> RunTold:
+    sight: ForecastInput,
+    group: list[TrackedRun],
+    answer: Answer,
+    now_ms: int,
+    more: _SlotSearch,
+    doubts: Uncertainties,
+) -> RunResult:
     horizon_ms = sight.outlook.horizon_ms
     each = _first(group, answer, horizon_ms)
     ended_ms = answer.ended_ms[each.part]
@@ -172,7 +182,7 @@ def _run(
     # Uncounted children make "in time" uncertain. Children that it may not wait for make "late"
     # uncertain.
     is_open = is_late is None or (IF_IT_WAITS if is_late else STRANGERS) in each.guesses
-    result = RunTold(
+    result = RunResult(
         each.what, each.name, each.queues, now_ms + each.start_ms,
         None if ended_ms is None or each.waits_for else now_ms + ended_ms,
         None if each.due_ms is None else now_ms + each.due_ms,

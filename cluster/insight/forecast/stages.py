@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from cluster.insight.forecast.arrivals import Lane
-from cluster.insight.forecast.child_jobs import Brood, Trace, maker_of
+from cluster.insight.forecast.child_jobs import ChildJobStats, RunTrace, maker_of
 from cluster.machine.state import State
 from cluster.machine.workflows.table import Workflow
 
@@ -28,7 +28,7 @@ class Stage(NamedTuple):
 
     source: Source
     lane: Lane
-    brood: Brood
+    brood: ChildJobStats
     made: int
     after: tuple[int, ...]
     gap_ms: float
@@ -46,7 +46,7 @@ class Stage(NamedTuple):
         return busy * (brood.last_end_ms - brood.first_due_ms) if self.is_gradual else 0.0
 
 
-class Routine(NamedTuple):
+class RunPattern(NamedTuple):
     """The pattern of a schedule's runs, from the run that began at `start_ms` and continued for
     `tail_ms` after its last stage. `left_alone` are the children that it does not wait for.
     `has_strangers` means that jobs not marked as its children finished with every run."""
@@ -59,13 +59,13 @@ class Routine(NamedTuple):
     has_strangers: bool = False
 
 
-class Work:
+class TracedJobs:
     """The jobs of a trace, split into the run's children (`own`) and others (`strangers`). `counts`
     says which lanes can hold children."""
 
-    def __init__(self, state: State, trace: Trace, counts: Callable[[Lane], bool]) -> None:
-        self.own = defaultdict[tuple[Source, Lane, str], Brood](Brood)
-        self.strangers = defaultdict[Lane, Brood](Brood)
+    def __init__(self, state: State, trace: RunTrace, counts: Callable[[Lane], bool]) -> None:
+        self.own = defaultdict[tuple[Source, Lane, str], ChildJobStats](ChildJobStats)
+        self.strangers = defaultdict[Lane, ChildJobStats](ChildJobStats)
         self.deeper = set[Lane]()
         self.flows = defaultdict[Source, set[int]](set)
         self.jobs = defaultdict[Source, int](int)
@@ -105,11 +105,14 @@ def maker_of_workflow(flow: Workflow) -> int:
 
 
 def routine_of(
-    state: State, traces: Sequence[Trace], counts: Callable[[Lane], bool], alive: Iterable[Source]
-) -> Routine:
+    state: State,
+    traces: Sequence[RunTrace],
+    counts: Callable[[Lane], bool],
+    alive: Iterable[Source],
+) -> RunPattern:
     """Derives the pattern from the newest trace. `alive` are the sources of these runs' unfinished
     children."""
-    works = [Work(state, trace, counts) for trace in traces]
+    works = [TracedJobs(state, trace, counts) for trace in traces]
     left_alone = frozenset(alive).union(
         source
         for trace, work in zip(traces, works, strict=True)
@@ -135,9 +138,9 @@ def routine_of(
     if stages and _ends_with(trace, last_ms):
         strangers &= work.deeper
     tail_ms = trace.end_ms - last_ms
-    return Routine(stages, trace.start_ms, tail_ms, is_sure, left_alone, bool(strangers))
+    return RunPattern(stages, trace.start_ms, tail_ms, is_sure, left_alone, bool(strangers))
 
 
-def _ends_with(trace: Trace, end_ms: int) -> bool:
+def _ends_with(trace: RunTrace, end_ms: int) -> bool:
     soon_ms = max(SOON_MS, SOON_PART * (trace.end_ms - trace.start_ms))
     return 0 <= trace.end_ms - end_ms <= soon_ms

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator
 
-from cluster.insight.forecast.simulation_input import Sight
+from cluster.insight.forecast.simulation_input import ForecastInput
 
 COMING = "there is less than a day of history, so the number of future jobs is unknown"
 WORKERS = "the last two days had different workers, so the number of future workers is unknown"
@@ -14,10 +14,10 @@ NO_RUN_TIME = (
 NAMED_MAX = 3  # tasks with few runs that one warning names
 
 
-class Doubts:
+class Uncertainties:
     """The forecast's uncertainties by queue, each with the time from which it applies."""
 
-    def __init__(self, sight: Sight) -> None:
+    def __init__(self, sight: ForecastInput) -> None:
         self._first_ms: dict[str, dict[str, float]] = {}
         for queue in sight.steady:
             self._add(queue, COMING, 0.0)
@@ -65,7 +65,9 @@ class Doubts:
         return [f"the estimate rests on only {', '.join(named)}"] if named else []
 
 
-def _due(sight: Sight, wanted: Container[tuple[str, str]]) -> Iterator[tuple[str, str, float]]:
+def _due(
+    sight: ForecastInput, wanted: Container[tuple[str, str]]
+) -> Iterator[tuple[str, str, float]]:
     """Yields (queue, task, due time) for the jobs in the `wanted` lanes. Omits waiting jobs that
     are paused or that no worker accepts, because they hold no slot."""
     outlook = sight.outlook

@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from cluster.history.totals import DAY_MS, HOUR_MS
-from cluster.history.worker_counts import Count, Queues
+from cluster.history.worker_counts import Queues, WorkerCount
 
 STEP_MS = 600_000
 SIMILAR_RATIO = 2.0  # two days whose counts differ by more than this factor disagree
@@ -20,7 +20,7 @@ SIMILAR_RATIO = 2.0  # two days whose counts differ by more than this factor dis
 DOUBT_STEPS = HOUR_MS // STEP_MS
 
 
-class Shift(NamedTuple):
+class PoolSizeForecast(NamedTuple):
     """The predicted size of a pool. `changes` are (ms from now, workers). `doubt_ms` is the time
     from which the last two days disagree, or None."""
 
@@ -28,10 +28,10 @@ class Shift(NamedTuple):
     doubt_ms: float | None = None
 
 
-class Shifts:
+class PoolSizePredictor:
     """Predicts pool sizes from the worker counts in the history."""
 
-    def __init__(self, counts: Iterable[Count], now_ms: int) -> None:
+    def __init__(self, counts: Iterable[WorkerCount], now_ms: int) -> None:
         self._now_ms = now_ms
         self._known = [
             (at_ms, {each.queues: each.workers for each in some})
@@ -48,10 +48,10 @@ class Shifts:
         place = bisect_right(self._known, at_ms, key=lambda known: known[0])
         return self._known[place - 1][1].get(queues, 0) if place else None
 
-    def of(self, queues: Queues, present: int, horizon_ms: float) -> Shift:
+    def of(self, queues: Queues, present: int, horizon_ms: float) -> PoolSizeForecast:
         """Predicts the size of the pool for `queues`, which has `present` workers now."""
         if not self.knows_day:
-            return Shift()
+            return PoolSizeForecast()
         before = self._at(self._now_ms - DAY_MS, queues)
         factor = present / before if present and before else 1.0
         changes, last, unlike = list[tuple[float, float]](), float(present), 0
@@ -63,9 +63,11 @@ class Shifts:
             unlike = unlike + 1 if high > SIMILAR_RATIO * low else 0
             if unlike == DOUBT_STEPS:
                 doubt_ms = float(after_ms - (unlike - 1) * STEP_MS)
-                return Shift(tuple(each for each in changes if each[0] < doubt_ms), doubt_ms)
+                return PoolSizeForecast(
+                    tuple(each for each in changes if each[0] < doubt_ms), doubt_ms
+                )
             workers = (low + high) / 2 * factor
             if workers != last:
                 changes.append((float(after_ms), workers))
                 last = workers
-        return Shift(tuple(changes))
+        return PoolSizeForecast(tuple(changes))

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from cluster.history.worker_counts import Queues
-from cluster.insight.forecast.worker_patterns import Shifts
+from cluster.insight.forecast.worker_patterns import PoolSizePredictor
 from cluster.insight.scaling.pool_identity import LabelledPools
 from cluster.insight.scaling.scaling import names_of
 from cluster.machine.model import WorkerSpec
@@ -25,7 +25,7 @@ class UnknownPoolError(Exception):
     """A scenario resizes a pool that has no worker, so the jobs that it accepts are unknown."""
 
 
-class Wanted(NamedTuple):
+class RequestedSize(NamedTuple):
     """A requested number of workers for a pool, or for all pools together if `pool` is empty."""
 
     pool: str
@@ -43,7 +43,7 @@ class Viewer(NamedTuple):
 ANYBODY = Viewer()
 
 
-class Crew(NamedTuple):
+class WorkerGroup(NamedTuple):
     """Workers that accept the same jobs. `name` is their pool's name, or empty if the caller cannot
     see it. `rows` is empty for workers that have left and are expected back."""
 
@@ -69,7 +69,11 @@ class Workforce:
     daily pattern. `doubts_ms` has the time from which a pool's size is unknown."""
 
     def __init__(
-        self, state: State, shifts: Shifts, horizon_ms: float, wanted: Sequence[Wanted] = (),
+        self,
+        state: State,
+        shifts: PoolSizePredictor,
+        horizon_ms: float,
+        wanted: Sequence[RequestedSize] = (),
         viewer: Viewer = ANYBODY,
     ) -> None:  # fmt: skip
         rows = [row for row in state.tables.workers.values() if not row.draining]
@@ -77,7 +81,7 @@ class Workforce:
         for pool in keys:
             labelled.add(pool)
         names = _names({labelled.pool(each) for each in keys}, viewer)
-        found: dict[tuple[object, ...], Crew] = {}
+        found: dict[tuple[object, ...], WorkerGroup] = {}
         is_placed = bool(state.tables.job_keys.placed)
         for row in rows:
             spec, pool = row.spec, pool_of(row.spec)
@@ -85,7 +89,7 @@ class Workforce:
             labels = spec.labels if is_placed else {}
             key = (pool, spec.tasks, *sorted(labels.items()))
             if key not in found:
-                found[key] = Crew(
+                found[key] = WorkerGroup(
                     names.get(labelled.pool(pool), ""), spec.queues, spec.tasks, labels, []
                 )
             found[key].rows.append(row)
@@ -114,7 +118,7 @@ class Workforce:
             changes = tuple((at_ms, count * each) for at_ms, count in shift.changes)
             self.pools.append(Pool(crew.name, slots, workers, changes))
 
-    def _factors(self, wanted: Sequence[Wanted]) -> dict[int, float]:
+    def _factors(self, wanted: Sequence[RequestedSize]) -> dict[int, float]:
         """Returns the scale factor for each resized group of workers, by index."""
         factors: dict[int, float] = {}
         named = [place for place, crew in enumerate(self.crews) if crew.name]
@@ -143,7 +147,7 @@ class Workforce:
         return found
 
 
-def _gone(state: State, present: Set[Queues]) -> Iterator[Crew]:
+def _gone(state: State, present: Set[Queues]) -> Iterator[WorkerGroup]:
     """Yields a group for each set of queues that no worker serves now, modelled on its last
     worker."""
     found: dict[Queues, WorkerSpec] = {}
@@ -151,7 +155,7 @@ def _gone(state: State, present: Set[Queues]) -> Iterator[Crew]:
         found[past.spec.queues] = past.spec
     for queues in found.keys() - present:
         spec = found[queues]
-        yield Crew("", queues, spec.tasks, spec.labels, [], spec.slots)
+        yield WorkerGroup("", queues, spec.tasks, spec.labels, [], spec.slots)
 
 
 def _names(pools: Iterable[PoolKey], viewer: Viewer) -> dict[PoolKey, str]:

@@ -26,12 +26,12 @@ from .action_text import words_of
 from .bisect import Found, Range, find
 from .conditions import ConditionError, parse_condition
 from .default_condition import guess
-from .idle_time import Quiet, with_quiet_end
+from .idle_time import IdlePeriod, with_quiet_end
 from .incident import export, unpack
 from .masking import Masks
-from .operator_actions import Act
-from .recorded_log import Record, leading_to, open_record
-from .rehearsal import Mark, rehearse
+from .operator_actions import OperatorAction
+from .recorded_log import RecordedLog, leading_to, open_record
+from .rehearsal import DigestMark, rehearse
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -102,7 +102,7 @@ def _ms(text: str) -> int:
     return round(past_moment(text).timestamp() * 1000)
 
 
-def _opened(args: argparse.Namespace, wanted: Range, scratch: Path) -> Record:
+def _opened(args: argparse.Namespace, wanted: Range, scratch: Path) -> RecordedLog:
     """Opens the log. Raises BackupError if that fails or the log starts after the range."""
     record = open_record(args.data, scratch)
     oldest = record.starts[0].at_ms
@@ -111,7 +111,7 @@ def _opened(args: argparse.Namespace, wanted: Range, scratch: Path) -> Record:
             f"{record.where} reaches back to {utc(oldest)} only: give a folder of backups with "
             "their log"
         )
-    return with_quiet_end(record, wanted.to_ms, Quiet(*args.quiet))
+    return with_quiet_end(record, wanted.to_ms, IdlePeriod(*args.quiet))
 
 
 def _bisect(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
@@ -119,7 +119,7 @@ def _bisect(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], in
     if args.data is None:
         return {}, 0
     record = _opened(args, wanted, scratch)
-    result = told_of(record, args.until, wanted)
+    result = search_result(record, args.until, wanted)
     return result, int(not result["found"])
 
 
@@ -160,7 +160,7 @@ def _run(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
 
 
 def _rehearse(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:
-    marks = msgspec.json.decode(args.marks, type=list[Mark])
+    marks = msgspec.json.decode(args.marks, type=list[DigestMark])
     record = open_record(args.data, scratch)
     if args.state:
         record = leading_to(record, args.state, scratch)
@@ -180,11 +180,11 @@ def replay_incident(file: Path, scratch: Path) -> dict[str, Any]:
     incident, folder = unpack(file, scratch)
     differs: list[int] = []
     record = open_record(str(folder), scratch)._replace(is_strict=False, differs=differs)
-    result = told_of(record, incident.until, Range(0, float("inf")))
+    result = search_result(record, incident.until, Range(0, float("inf")))
     return result | {"release": incident.release, "differs_from": differs[0] if differs else None}
 
 
-def told_of(record: Record, until: str, wanted: Range) -> dict[str, Any]:
+def search_result(record: RecordedLog, until: str, wanted: Range) -> dict[str, Any]:
     """Searches the log and returns the JSON result. It has `found`, or `already_at` if the
     condition held from the start."""
     found = find(record, until, wanted)
@@ -208,7 +208,7 @@ def told_of(record: Record, until: str, wanted: Range) -> dict[str, Any]:
     return result | {"found": False, "already_at": since, "before": before, "alike": found.alike}
 
 
-def _act_json(act: Act) -> dict[str, Any]:
+def _act_json(act: OperatorAction) -> dict[str, Any]:
     return {
         "at": utc(act.at_ms),
         "by": act.by or None,

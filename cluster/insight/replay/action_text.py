@@ -8,7 +8,7 @@ from typing import Any
 from cluster.backup.kept_log import utc
 from cluster.machine.limits.table import Rate, rate_text
 
-from .operator_actions import CAME, Act, said
+from .operator_actions import CAME, OperatorAction, said
 
 PAST = {
     "backfill": "backfilled", "cancel": "cancelled", "change": "changed", "delete": "deleted",
@@ -22,7 +22,7 @@ CHANGES_MAX = 5
 CHARACTERS_MAX = 80
 
 
-def words_of(act: Act) -> str:
+def words_of(act: OperatorAction) -> str:
     """Describes an action in one line, with control characters replaced so that it is safe to
     print."""
     words = _words_of(act)
@@ -31,7 +31,7 @@ def words_of(act: Act) -> str:
     return "".join(each if each.isprintable() else " " for each in words)
 
 
-def _words_of(act: Act) -> str:
+def _words_of(act: OperatorAction) -> str:
     target = act.target.removeprefix("limit of ")
     if act.action == "undo" and isinstance(act.before, dict):
         return f"undid {act.before['action']!r} of {act.before['jobs']}, {target}"

@@ -20,9 +20,9 @@ from cluster.machine.jobs.creator_tags import split_tags
 from cluster.machine.model import JobSpec
 from cluster.machine.state import State
 
-from .conditions import Oldest, Thing, alike, parse_condition
-from .operator_actions import CLUSTER, Act, Acts
-from .recorded_log import Record, Start, Step, replay
+from .conditions import OldestJobCondition, Thing, parse_condition, similar_names
+from .operator_actions import CLUSTER, ActionCollector, OperatorAction
+from .recorded_log import RecordedLog, StartingState, Step, replay
 
 MINUTE_MS = 60_000
 MINUTES_KEPT = 10
@@ -31,7 +31,7 @@ TOP_SUBMITTERS = 3
 SUSPECTS = 10
 
 
-class Arrived(NamedTuple):
+class SubmitterCount(NamedTuple):
     """The number of jobs that one submitter sent for a task. `by` is a person, a schedule or the
     cluster, and is empty without access control."""
 
@@ -70,14 +70,16 @@ class Arrivals:
             return f"schedule {schedule}"
         return CLUSTER if views.opening(self._state) is not None else ""
 
-    def most(self) -> list[Arrived]:
+    def most(self) -> list[SubmitterCount]:
         """Returns the top submitters of the last minutes, largest first."""
         since = self._state.now_ms // MINUTE_MS - MINUTES_KEPT
         total: Counter[tuple[str, str]] = Counter()
         for minute, counts in self._minutes:
             if minute > since:
                 total.update(counts)
-        return [Arrived(by, task, jobs) for (by, task), jobs in total.most_common(TOP_SUBMITTERS)]
+        return [
+            SubmitterCount(by, task, jobs) for (by, task), jobs in total.most_common(TOP_SUBMITTERS)
+        ]
 
 
 def _specs(state: State, job_id: int, end: int) -> Iterator[tuple[JobSpec, int, str]]:
@@ -108,9 +110,9 @@ class Found(Struct, frozen=True):
 
     index: int
     at_ms: int
-    did: list[Act]
-    before: list[Act]
-    arrived: list[Arrived]
+    did: list[OperatorAction]
+    before: list[OperatorAction]
+    arrived: list[SubmitterCount]
     times: int
     first_ms: int
 
@@ -121,18 +123,18 @@ class NotFound(Struct, frozen=True):
     condition's name does not exist at the end of the log."""
 
     already_ms: int = 0
-    before: list[Act] = []
+    before: list[OperatorAction] = []
     alike: list[str] = []
 
 
 class _Interval(NamedTuple):
     """The log from one snapshot to the next, or to the end."""
 
-    start: Start
-    following: Start | None
+    start: StartingState
+    following: StartingState | None
 
 
-def find(record: Record, text: str, wanted: Range) -> Found | NotFound:
+def find(record: RecordedLog, text: str, wanted: Range) -> Found | NotFound:
     """Finds the last time that the condition `text` became true. Raises BackupError and
     ConditionError."""
     starts = [each for each in record.starts if each.at_ms <= wanted.to_ms]
@@ -189,7 +191,7 @@ class _Watch:
         self._condition = parse_condition(text)
         self._state = state
         self._wanted = wanted
-        self._acts, self._arrivals = Acts(state), Arrivals(state, self._condition.about)
+        self._acts, self._arrivals = ActionCollector(state), Arrivals(state, self._condition.about)
         self._found: Found | NotFound = NotFound()
         self._holds: bool | None = None
 
@@ -222,11 +224,11 @@ class _Watch:
 
     def _waited_until(self, now_ms: float) -> int | None:
         """Returns when an `oldest` condition became true; no other kind changes between entries."""
-        if not isinstance(self._condition, Oldest):
+        if not isinstance(self._condition, OldestJobCondition):
             return None
         return self._condition.since_ms(self._state, round(now_ms))
 
-    def _began(self, index: int, at_ms: int, did: list[Act]) -> None:
+    def _began(self, index: int, at_ms: int, did: list[OperatorAction]) -> None:
         about, last = self._condition.about, self._found
         times, first_ms = (last.times + 1, last.first_ms) if isinstance(last, Found) else (1, at_ms)
         before = [act for act in self._acts.about(about, SUSPECTS) if act not in did]
@@ -240,12 +242,12 @@ class _Watch:
         about = self._condition.about
         before = self._acts.about(about, SUSPECTS)
         return replace(
-            self._found, before=before, alike=[] if before else alike(self._state, about)
+            self._found, before=before, alike=[] if before else similar_names(self._state, about)
         )
 
 
 def _search(
-    record: Record, text: str, interval: _Interval, state: State, wanted: Range
+    record: RecordedLog, text: str, interval: _Interval, state: State, wanted: Range
 ) -> Found | NotFound:
     watch = _Watch(text, state, wanted)
     if max(state.now_ms, interval.start.at_ms) >= wanted.from_ms:

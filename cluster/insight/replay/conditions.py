@@ -56,7 +56,7 @@ class Thing(NamedTuple):
         return self.name == (spec.queue if self.kind == "queue" else spec.name)
 
 
-def alike(state: State, thing: Thing) -> list[str]:
+def similar_names(state: State, thing: Thing) -> list[str]:
     """Suggests existing names, most similar first. Returns none if `thing` exists."""
     tables = state.tables
     names = set({"queue": tables.queues, "schedule": tables.schedules}.get(thing.kind, ()))
@@ -95,14 +95,14 @@ def parse_condition(text: str) -> Condition:
     if about.kind != KNOWN_OF.get(word, about.kind):
         raise ConditionError(f"{text!r}: {word} applies only to a {KNOWN_OF[word]}")
     if word in COUNTS:
-        return Counted(about, COUNTS[word], COMPARED[comparison], limit)
+        return CountCondition(about, COUNTS[word], COMPARED[comparison], limit)
     if comparison not in (">", ">="):
         raise ConditionError(
             f"{text!r}: {word} supports only > and >=, e.g. {word}({name}) > {value}"
         )
     if word == "oldest":
-        return Oldest(about, round(limit * 1000))
-    return Failed(about, limit if comparison == ">" else limit - 1)
+        return OldestJobCondition(about, round(limit * 1000))
+    return DeadLetterCondition(about, limit if comparison == ">" else limit - 1)
 
 
 def _limit(text: str, value: str, *, is_time: bool) -> float:
@@ -122,17 +122,19 @@ def _thing(name: str, kind: str) -> Thing:
     return Thing(first, rest.strip()) if first in get_args(Kind) and rest else Thing(kind, name)
 
 
-def _switch(text: str, word: str, name: str, comparison: str | None, value: str | None) -> Switch:
+def _switch(
+    text: str, word: str, name: str, comparison: str | None, value: str | None
+) -> BooleanCondition:
     if word == "paused" and comparison is None:
-        return Switch(_thing(name, "queue"), _is_paused)
+        return BooleanCondition(_thing(name, "queue"), _is_paused)
     if word == "schedule" and comparison == "is" and value in SCHEDULE_STATES:
-        return Switch(Thing("schedule", name), SCHEDULE_STATES[value])
+        return BooleanCondition(Thing("schedule", name), SCHEDULE_STATES[value])
     raise ConditionError(
         f"{text!r}: write paused({name}), schedule({name}) is deleted or schedule({name}) is paused"
     )
 
 
-class Switch(NamedTuple):
+class BooleanCondition(NamedTuple):
     """A boolean condition, such as a paused queue or a deleted schedule."""
 
     about: Thing
@@ -157,7 +159,7 @@ SCHEDULE_STATES: dict[str, Callable[[State, Thing], bool]] = {
 }
 
 
-class Counted(NamedTuple):
+class CountCondition(NamedTuple):
     """A condition that compares a count from the state with a limit."""
 
     about: Thing
@@ -198,7 +200,7 @@ COUNTS: dict[str, Callable[[State, Thing], float]] = {
 }
 
 
-class Oldest:
+class OldestJobCondition:
     """The condition that a ready job in a queue has been due for longer than `limit_ms`."""
 
     def __init__(self, about: Thing, limit_ms: int) -> None:
@@ -238,7 +240,7 @@ def _due(state: State, queue: str) -> Iterator[tuple[int, int]]:
             yield next(each.ids()), each.run_at_ms
 
 
-class Failed:
+class DeadLetterCondition:
     """The condition that a task has more than `limit` dead letters."""
 
     def __init__(self, about: Thing, limit: float) -> None:

@@ -10,7 +10,7 @@ from cluster.machine.state import State
 
 from .bisect import Range
 from .conditions import ConditionError
-from .recorded_log import Record, replay
+from .recorded_log import RecordedLog, replay
 
 LONG_MS = 10_000  # shorter waits are not a problem
 LOOK_MS = 5_000  # minimum time between samples, as each scans all jobs
@@ -48,7 +48,7 @@ class _Worst:
         return f"oldest({queue}) > {(self.first_waits[queue] + self.waits[queue]) // 2_000}s"
 
 
-def guess(record: Record, wanted: Range) -> str:
+def guess(record: RecordedLog, wanted: Range) -> str:
     """Returns a condition that describes the worst problem in the range. Raises BackupError and
     ConditionError."""
     before = [each for each in record.starts if each.at_ms <= wanted.from_ms]

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from cluster.backup.kept_log import stamp_ms
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 
-from .recorded_log import Record
+from .recorded_log import RecordedLog
 
 
-class Quiet(NamedTuple):
+class IdlePeriod(NamedTuple):
     """An idle period that the cluster reported: its last entry is from `from_ms`, and its current
     time is `to_ms`."""
 
@@ -22,7 +22,7 @@ class Quiet(NamedTuple):
     to_ms: int = 0
 
 
-def with_quiet_end(record: Record, to_ms: float, quiet: Quiet) -> Record:
+def with_quiet_end(record: RecordedLog, to_ms: float, quiet: IdlePeriod) -> RecordedLog:
     """Returns the record with an empty final entry that advances time as far towards `to_ms` as the
     log is known to be idle."""
 
@@ -46,7 +46,7 @@ def with_quiet_end(record: Record, to_ms: float, quiet: Quiet) -> Record:
     return record._replace(entries=entries)
 
 
-def _last_of(record: Record, index: int) -> Batch | None:
+def _last_of(record: RecordedLog, index: int) -> Batch | None:
     """Returns an empty batch with the epoch and time of the snapshot at `index`, if there is
     one."""
     start = next((each for each in record.starts if each.index == index), None)

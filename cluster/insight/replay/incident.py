@@ -34,7 +34,7 @@ from cluster.machine.tables import Job
 from .bisect import Range
 from .conditions import parse_condition
 from .masking import Masks
-from .recorded_log import Record, Start, Step, replay
+from .recorded_log import RecordedLog, StartingState, Step, replay
 
 NOTE = "incident.json"
 FOLDER = "log"
@@ -57,7 +57,7 @@ class Incident(Struct, frozen=True, kw_only=True):
 
 
 def export(
-    record: Record, until: str, wanted: Range, into: Path, scratch: Path, masks: Masks | None
+    record: RecordedLog, until: str, wanted: Range, into: Path, scratch: Path, masks: Masks | None
 ) -> Incident:
     """Writes an incident file for a time range, unmasked if `masks` is None. Raises BackupError and
     OSError."""
@@ -91,7 +91,7 @@ def masked_condition(until: str, masks: Masks) -> str:
     return until.replace(name, masks.name(name))
 
 
-class Shadow:
+class MaskedState:
     """A masked copy of a state, kept in step with the original."""
 
     def __init__(self, source: State, masks: Masks) -> None:
@@ -116,8 +116,8 @@ class Shadow:
 
 
 class _Copy:
-    """Writes the incident's state and log. With masking, it replays the masked log on a `Shadow`,
-    so that the digests match the file's content."""
+    """Writes the incident's state and log. With masking, it replays the masked log on a
+    `MaskedState`, so that the digests match the file's content."""
 
     def __init__(self, folder: Path, state: State, masks: Masks | None) -> None:
         self._folder = folder
@@ -125,7 +125,7 @@ class _Copy:
         self._masks = masks
         self._log = KeptLog(folder)
         self._some: list[tuple[int, int, bytes]] = []
-        self._shadow: Shadow | None = None
+        self._shadow: MaskedState | None = None
         self._batch: Batch | None = None
         self.begun = False
         self.entries = 0
@@ -134,7 +134,7 @@ class _Copy:
         """Writes the starting state. Call it before the first entry of the range."""
         self.begun = True
         if self._masks is not None:
-            self._shadow = Shadow(self._source, self._masks)
+            self._shadow = MaskedState(self._source, self._masks)
         chunks = snapshot.dump(self._source) if self._shadow is None else self._shadow.chunks
         _write_state(self._folder, self._source, chunks, index, at_ms)
 
@@ -171,7 +171,12 @@ def _job(state: State, job_id: int) -> Job | None:
 
 
 def _write(
-    record: Record, start: Start, until: str, wanted: Range, folder: Path, masks: Masks | None
+    record: RecordedLog,
+    start: StartingState,
+    until: str,
+    wanted: Range,
+    folder: Path,
+    masks: Masks | None,
 ) -> Incident:
     state = start.load()
     copy = _Copy(folder, state, masks)

@@ -38,7 +38,7 @@ CHANGE = "change"
 CLUSTER = "the cluster"  # by itself: it removes lost workers, for instance
 
 
-class Act(Struct, frozen=True):
+class OperatorAction(Struct, frozen=True):
     """One action by an operator or the cluster.
 
     `before` and `after` are JSON values, as in the audit trail. `things` are the queues, tasks and
@@ -77,7 +77,7 @@ def said(value: Any) -> Any:
     return None if is_nothing else value
 
 
-class _Seen(Struct):
+class _PendingCommand(Struct):
     """A command that is about to be applied."""
 
     command: Any
@@ -88,14 +88,14 @@ class _Seen(Struct):
     deed: UndoEntry | None = None
 
 
-class Acts:
+class ActionCollector:
     """Collects actions during a replay. Call `look` before each entry and `take` after it."""
 
     def __init__(self, state: State) -> None:
-        self.found: deque[Act] = deque(maxlen=ACTS_MAX)
+        self.found: deque[OperatorAction] = deque(maxlen=ACTS_MAX)
         self._state = state
         self._number = state.tables.audit.last_number
-        self._seen: list[_Seen] = []
+        self._seen: list[_PendingCommand] = []
         self._parted: set[tuple[type, int]] = set()  # bulk requests that span several commands
         self._offers = {  # the latest worker's spec for each set of queues
             worker.spec.queues: worker.spec for worker in state.tables.workers.values()
@@ -110,21 +110,21 @@ class Acts:
             if kind is Signed or kind in AUDITED:
                 self._seen.append(self._before(command))
             elif kind is NoteAct:
-                self._seen.append(_Seen(command, True, "", None, frozenset()))
+                self._seen.append(_PendingCommand(command, True, "", None, frozenset()))
             elif isinstance(command, RegisterWorker) and self._is_new_release(command.spec):
-                self._seen.append(_Seen(command, False, "", None, frozenset()))
+                self._seen.append(_PendingCommand(command, False, "", None, frozenset()))
 
-    def _before(self, command: Any) -> _Seen:
+    def _before(self, command: Any) -> _PendingCommand:
         is_signed = isinstance(command, Signed)
         inner = decode_command(msgspec.Raw(command.command)) if is_signed else command
         if type(inner) not in AUDITED:
-            return _Seen(inner, is_signed, "", None, frozenset())
+            return _PendingCommand(inner, is_signed, "", None, frozenset())
         target, before = AUDITED[type(inner)][1](self._state, inner)
         things = frozenset(_touched(self._state, inner))
         deed = self._state.tables.undo_log.entries.get(getattr(inner, "undo_id", 0))
-        return _Seen(inner, is_signed, target, _plain(before), things, deed)
+        return _PendingCommand(inner, is_signed, target, _plain(before), things, deed)
 
-    def take(self, step: Step) -> list[Act]:
+    def take(self, step: Step) -> list[OperatorAction]:
         """Records and returns the actions of the entry that was just applied."""
         if not self._seen:
             return []
@@ -147,7 +147,7 @@ class Acts:
             by = CLUSTER if is_lost or views.opening(state) is not None else ""
             things = one.things | _named(one.target) | _shown(one.before) | _shown(after)
             what = action, one.target, one.before, after
-            acts.append(Act(step.index, state.now_ms, by, *what, things, one.deed))
+            acts.append(OperatorAction(step.index, state.now_ms, by, *what, things, one.deed))
         self.found.extend(acts)
         return acts
 
@@ -160,7 +160,7 @@ class Acts:
             spec.labels.get(RELEASE),
         )
 
-    def _registered(self, index: int, spec: WorkerSpec) -> Act:
+    def _registered(self, index: int, spec: WorkerSpec) -> OperatorAction:
         last = self._offers.get(spec.queues, spec)
         self._offers[spec.queues] = spec
         shown = {
@@ -171,7 +171,7 @@ class Acts:
         things = {Thing("queue", name) for name in spec.queues}
         things |= {Thing("task", name) for name in (*spec.tasks, *last.tasks)}
         target, now_ms = f"worker {spec.name}", self._state.now_ms
-        return Act(index, now_ms, CLUSTER, CAME, target, None, shown, frozenset(things))
+        return OperatorAction(index, now_ms, CLUSTER, CAME, target, None, shown, frozenset(things))
 
     def _is_part(self, command: Any) -> bool:
         """Whether the command continues a bulk request. Only the first command names its author."""
@@ -181,11 +181,11 @@ class Acts:
             self._parted.add(request)
         return is_known
 
-    def about(self, thing: Thing, limit: int) -> list[Act]:
+    def about(self, thing: Thing, limit: int) -> list[OperatorAction]:
         """Returns up to `limit` recent actions that affect `thing`, newest first, plus older
         setting changes that still apply, up to twice `limit` in all. The cluster's own removals of
         workers are capped so that they do not crowd out operators' actions."""
-        found, leaving, things = list[Act](), 0, {thing, *_templates(self._state, thing)}
+        found, leaving, things = list[OperatorAction](), 0, {thing, *_templates(self._state, thing)}
         holders, changed = set(_holders(self._state, thing)), set[tuple[str, str]]()
         for act in reversed(self.found):
             if len(found) == 2 * limit:
@@ -232,12 +232,12 @@ def _templates(state: State, thing: Thing) -> Iterator[Thing]:
                     yield from (Thing(kind, name), Thing(kind, f"{tenant}{dot}{name}"))
 
 
-def _of_trail(entry: Entry, index: int, seen: Iterable[_Seen]) -> Act:
+def _of_trail(entry: Entry, index: int, seen: Iterable[_PendingCommand]) -> OperatorAction:
     before, after = msgspec.json.decode(entry.before), msgspec.json.decode(entry.after)
     own = [one for one in seen if one.target == entry.target]
     things = _named(entry.target).union(_shown(before), _shown(after), *(one.things for one in own))
     deed = own[0].deed if own else None
-    return Act(
+    return OperatorAction(
         index, entry.at_ms, entry.by, entry.action, entry.target, before, after, things, deed
     )
 

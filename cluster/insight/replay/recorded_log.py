@@ -41,7 +41,7 @@ IDENTITY_FILE = "identity.json"
 PROGRESS_INTERVAL_S = 0.5
 
 
-class Start(Struct, frozen=True):
+class StartingState(Struct, frozen=True):
     """A state from which a replay can start, loaded on demand."""
 
     index: int
@@ -50,13 +50,13 @@ class Start(Struct, frozen=True):
     digest: Callable[[], int]
 
 
-class Record(NamedTuple):
+class RecordedLog(NamedTuple):
     """Snapshots and the log of one cluster. `entries(index)` yields the entries after an index as
     (index, digest after it or None, entry). A digest mismatch is an error if `is_strict`, and is
     otherwise appended to `differs`."""
 
     where: str
-    starts: list[Start]  # oldest first, never empty
+    starts: list[StartingState]  # oldest first, never empty
     entries: Callable[[int], Iterator[tuple[int, int | None, bytes]]]
     is_strict: bool = True
     differs: list[int] | None = None
@@ -71,11 +71,11 @@ class Step(Struct, frozen=True):
 
 
 def replay(
-    record: Record,
-    start: Start,
+    record: RecordedLog,
+    start: StartingState,
     state: State,
     look: Callable[[Step], None] = lambda step: None,
-    following: Start | None = None,
+    following: StartingState | None = None,
 ) -> Iterator[Step]:
     """Applies the entries after `start` to `state`, up to `following` or the end, and yields each.
     Calls `look` before each entry. Raises BackupError if an entry is missing or, in strict mode, a
@@ -102,7 +102,7 @@ def replay(
         raise _differs(record, last, following.index, state, wanted)
 
 
-def _differs(record: Record, last: int, index: int, state: State, digest: int) -> BackupError:
+def _differs(record: RecordedLog, last: int, index: int, state: State, digest: int) -> BackupError:
     return BackupError(
         f"the log in {record.where} does not lead from entry {last} to {index}: the "
         f"replayed digest is {state.digest:08x}, but the cluster's was {digest:08x}. "
@@ -111,7 +111,7 @@ def _differs(record: Record, last: int, index: int, state: State, digest: int) -
     )
 
 
-def open_record(text: str, scratch: Path) -> Record:
+def open_record(text: str, scratch: Path) -> RecordedLog:
     """Opens a node's data folder, a log exported by a node, or backups in a folder or at a URL.
     Downloads go to `scratch`. Raises BackupError."""
     if not is_address(text) and is_log(Path(text)):
@@ -125,7 +125,7 @@ def open_record(text: str, scratch: Path) -> Record:
     return _of_backups(text, scratch)
 
 
-def _of_node(root: Path) -> Record:
+def _of_node(root: Path) -> RecordedLog:
     try:
         found = read_folder(root)
     except (ConsensusStartError, OSError) as error:
@@ -141,16 +141,16 @@ def _of_node(root: Path) -> Record:
             raise BackupError(str(error)) from error
 
     starts = [
-        Start(one.index, _read(one, snapshot.header_in).now_ms, *_readers(one))
+        StartingState(one.index, _read(one, snapshot.header_in).now_ms, *_readers(one))
         for one in found.snapshots
     ]
     if found.is_whole:
         first = next((entry for _, _, entry in entries(FIRST_INDEX)), None)
         at_ms = 0 if first is None else stamp_ms(first)
-        starts.insert(0, Start(FIRST_INDEX, at_ms, State, lambda: 0))
+        starts.insert(0, StartingState(FIRST_INDEX, at_ms, State, lambda: 0))
     if not starts:
         raise BackupError(f"{root} has no snapshot from which its journal can be replayed")
-    return Record(str(root), starts, entries)
+    return RecordedLog(str(root), starts, entries)
 
 
 def _readers(file: SnapshotFile) -> tuple[Callable[[], State], Callable[[], int]]:
@@ -178,7 +178,7 @@ def _read(file: SnapshotFile, how: Callable[[Iterator[bytes]], T]) -> T:
         raise BackupError(f"{file.path} cannot be loaded: {error}") from error
 
 
-def _of_backups(text: str, scratch: Path) -> Record:
+def _of_backups(text: str, scratch: Path) -> RecordedLog:
     found = listed(text) if is_address(text) or Path(text).exists() else []
     folders = sorted({one.folder for one in found})
     if len(folders) > 1:
@@ -195,18 +195,20 @@ def _of_backups(text: str, scratch: Path) -> Record:
         raise BackupError(f"{place} has no kept log (log-....kept), so there is nothing to replay")
     folder = fetched_log(place, scratch, found[0].index)
     starts = [_of_backup(one, scratch) for one in found]
-    return Record(place, starts, lambda after: kept_entries(folder, after))
+    return RecordedLog(place, starts, lambda after: kept_entries(folder, after))
 
 
-def leading_to(record: Record, file: str, scratch: Path) -> Record:
+def leading_to(record: RecordedLog, file: str, scratch: Path) -> RecordedLog:
     """Returns the record with this backup added to its snapshots. Raises BackupError."""
     starts = [*record.starts, *(_of_backup(one, scratch) for one in listed(file))]
     return record._replace(starts=sorted(starts, key=lambda start: start.index))
 
 
-def _of_backup(backup: Listed, scratch: Path) -> Start:
+def _of_backup(backup: Listed, scratch: Path) -> StartingState:
     load = partial(_load_backup, backup, scratch)
-    return Start(backup.index, backup.created_ms, load, partial(_digest_of_backup, backup, scratch))
+    return StartingState(
+        backup.index, backup.created_ms, load, partial(_digest_of_backup, backup, scratch)
+    )
 
 
 def _load_backup(backup: Listed, scratch: Path) -> State:

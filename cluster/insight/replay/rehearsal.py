@@ -20,7 +20,7 @@ from cluster.machine.commands import Batch, Unreadable, decode_batch, decode_com
 from cluster.machine.state import State
 
 from .differences import Difference, Place, differences, value
-from .recorded_log import Record, Start, Step, replay
+from .recorded_log import RecordedLog, StartingState, Step, replay
 
 COMMANDS_MAX = 10
 
@@ -28,7 +28,7 @@ COMMANDS_MAX = 10
 TIMER = "a timer"
 
 
-class Mark(Struct, frozen=True):
+class DigestMark(Struct, frozen=True):
     """The digest that `who` has after the entry at `index`."""
 
     who: str
@@ -52,7 +52,7 @@ class Field(Struct, frozen=True):
     first_command: str | None = None
 
 
-class Rehearsed(Struct):
+class RehearsalResult(Struct):
     """The result of a rehearsal.
 
     `differs` is the first mismatching digest, `commands` are that entry's commands, and `equal` is
@@ -69,7 +69,7 @@ class Rehearsed(Struct):
     equal: int = 0
     unread: int = 0
     bugs: list[str] = []
-    differs: Mark | None = None
+    differs: DigestMark | None = None
     commands: list[str] = []
     fields: list[Field] = []
     level: int = 0
@@ -82,10 +82,10 @@ class Rehearsed(Struct):
         return not is_bad and self.compared > 0
 
 
-class _Marks:
+class _DigestComparison:
     """Compares the cluster's digests with the replayed ones, in log order."""
 
-    def __init__(self, marks: Iterable[Mark], result: Rehearsed) -> None:
+    def __init__(self, marks: Iterable[DigestMark], result: RehearsalResult) -> None:
         self._left = sorted(marks, key=lambda mark: -mark.index)
         self._result = result
 
@@ -94,7 +94,7 @@ class _Marks:
         while self._left and self._left[-1].index < index:
             self.compare(self._left.pop(), digest)
 
-    def compare(self, mark: Mark, digest: int) -> None:
+    def compare(self, mark: DigestMark, digest: int) -> None:
         result = self._result
         result.compared += 1
         if mark.digest == digest and result.differs is None:
@@ -103,14 +103,16 @@ class _Marks:
             result.differs = result.differs or mark
 
 
-def rehearse(record: Record, reported: Iterable[Mark]) -> Rehearsed:
+def rehearse(record: RecordedLog, reported: Iterable[DigestMark]) -> RehearsalResult:
     """Replays from the oldest snapshot to the end, or to the first snapshot after a mismatch.
     Raises BackupError."""
     start, later = record.starts[0], record.starts[1:]
     reported = [*reported]
-    state, result = start.load(), Rehearsed(start.index, start.index)
-    snapshots = [Mark("a snapshot", each.index, each.digest()) for each in later]
-    marks = _Marks([*(each for each in reported if each.index >= start.index), *snapshots], result)
+    state, result = start.load(), RehearsalResult(start.index, start.index)
+    snapshots = [DigestMark("a snapshot", each.index, each.digest()) for each in later]
+    marks = _DigestComparison(
+        [*(each for each in reported if each.index >= start.index), *snapshots], result
+    )
     whole = _SnapshotComparison(later, result)
     bugs: list[str] = []
     Strictness.report = lambda bug: bugs.append(f"{type(bug).__name__}: {bug}")
@@ -131,7 +133,7 @@ def rehearse(record: Record, reported: Iterable[Mark]) -> Rehearsed:
         result.last = step.index
         result.unread += sum(isinstance(each, Unreadable) for each in step.batch.commands)
         if step.digest:
-            marks.compare(Mark("the kept log", step.index, step.digest), state.digest)
+            marks.compare(DigestMark("the kept log", step.index, step.digest), state.digest)
         if bugs or result.differs:
             result.commands = _commands(step)
     else:
@@ -150,7 +152,7 @@ class _SnapshotComparison:
     """Compares the full state with the cluster's last snapshot, or with the first one after a
     digest mismatch."""
 
-    def __init__(self, later: Sequence[Start], result: Rehearsed) -> None:
+    def __init__(self, later: Sequence[StartingState], result: RehearsalResult) -> None:
         self._later = [*later]
         self._result = result
         self.found: list[Difference] = []
@@ -174,7 +176,7 @@ def _commands(step: Step) -> list[str]:
 
 
 def _fields(
-    record: Record, start: Start, result: Rehearsed, found: Sequence[Difference]
+    record: RecordedLog, start: StartingState, result: RehearsalResult, found: Sequence[Difference]
 ) -> list[Field]:
     """Traces the differences to their commands, and sorts the most recently changed first."""
     last = result.differs.index if result.differs else result.last
@@ -194,7 +196,7 @@ class Origin(NamedTuple):
     first_command: str
 
 
-class _Watched(list[Any]):
+class _ObservedCommands(list[Any]):
     """An entry's commands. Iterating calls `look` with each command's name after it has been
     applied."""
 
@@ -219,7 +221,7 @@ def name_of(command: object) -> str:
 
 
 def origins(
-    record: Record, start: Start, last: int, places: Sequence[Place]
+    record: RecordedLog, start: StartingState, last: int, places: Sequence[Place]
 ) -> dict[Place, Origin]:
     """Finds the commands that changed fields whose replayed values differ from the cluster's. It
     replays from `start` through entry `last`, and omits places that did not change."""
@@ -229,7 +231,7 @@ def origins(
         if index > last:
             break
         batch = decode_batch(entry)
-        watched = _Watched(batch.commands, partial(_note, state, known, found, index))
+        watched = _ObservedCommands(batch.commands, partial(_note, state, known, found, index))
         apply(state, Batch(batch.epoch, batch.now_ms, watched, batch.setbacks))
     return found
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from itertools import chain, islice
 from typing import NamedTuple
 
-from cluster.actors.dispatch.queues.blocked_lanes import Line
+from cluster.actors.dispatch.queues.blocked_lanes import KeyQueue
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.machine.base.steps import Steps
@@ -24,7 +24,7 @@ LANES_MAX = 100_000  # further lanes belong to customers that their own limits b
 SAMPLE = 50  # entries sampled per lane to estimate its keys
 
 
-class Lot(NamedTuple):
+class DemandGroup(NamedTuple):
     """A group of similar jobs. A nonzero `due_ms` means that they are not due yet. `values` is the
     estimated number of key values that the group stands for, each with its own limits."""
 
@@ -34,9 +34,9 @@ class Lot(NamedTuple):
     values: float = 1.0
 
 
-def waiting(ready: ReadyQueues, state: State) -> Steps[list[Lot]]:
+def waiting(ready: ReadyQueues, state: State) -> Steps[list[DemandGroup]]:
     """Returns the jobs that are due and unassigned, in groups."""
-    found, tables = list[Lot](), state.tables
+    found, tables = list[DemandGroup](), state.tables
     for count, lane in enumerate(list(islice(ready.lanes(), LANES_MAX)), 1):
         if not count % PORTION:
             yield
@@ -45,16 +45,16 @@ def waiting(ready: ReadyQueues, state: State) -> Steps[list[Lot]]:
         jobs = min(len(lane), queue.ready if queue is not None else 0)
         if not jobs:
             continue
-        if isinstance(lane, Line):
-            found.append(Lot(Kind.of(lane.key, lane.row), jobs))
+        if isinstance(lane, KeyQueue):
+            found.append(DemandGroup(Kind.of(lane.key, lane.row), jobs))
         elif tables.job_keys.jobs:
             found += yield from _by_keys(lane, jobs, tables.job_keys.jobs)
         else:
-            found.append(Lot(Kind(*lane.key), jobs))
+            found.append(DemandGroup(Kind(*lane.key), jobs))
     return found
 
 
-def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[Lot]]:
+def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[DemandGroup]]:
     seen, weights = Counter[KeyRow | None](), Counter[KeyRow | None]()
     for entry in [*islice(chain.from_iterable(entries for _, entries in lane.levels), SAMPLE)]:
         if isinstance(entry, Job):
@@ -68,10 +68,10 @@ def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[L
             seen[row] += 1
             weights[row] += entry.live / len(ids)  # type: ignore[assignment]
         yield
-    lots, scale = list[Lot](), jobs / (sum(weights.values()) or 1)
+    lots, scale = list[DemandGroup](), jobs / (sum(weights.values()) or 1)
     for row, much in weights.items():
         share = much * scale
-        lots.append(Lot(Kind.of(lane.key, row), share, 0, share if seen[row] == 1 else 1.0))
+        lots.append(DemandGroup(Kind.of(lane.key, row), share, 0, share if seen[row] == 1 else 1.0))
         if not len(lots) % PORTION:
             yield
     yield
@@ -90,7 +90,7 @@ class Limits:
         self._slots: dict[Subject, float] = {}
         self._starts: dict[Subject, float] = {}  # per second
 
-    def let(self, lot: Lot, slots: float, run_s: float) -> tuple[float, str]:
+    def let(self, lot: DemandGroup, slots: float, run_s: float) -> tuple[float, str]:
         """Reserves up to `slots` for a group. Returns the slots that it can use and the gate that
         blocks the rest."""
         kind, tables = lot.kind, self._tables

@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 from cluster.history.retry_totals import DUE_STEP_MS
-from cluster.insight.scaling.demand import Limits, Lot
+from cluster.insight.scaling.demand import DemandGroup, Limits
 from cluster.insight.scaling.run_times import RunTimes
-from cluster.insight.scaling.worker_pools import Crews, Pool
+from cluster.insight.scaling.worker_pools import Pool, WorkerPools
 from cluster.machine.base.steps import Steps
 from cluster.machine.state import State
 from cluster.machine.time.upcoming import Kind
@@ -22,7 +22,7 @@ from cluster.machine.workers.pools import PoolKey
 PORTION = 100  # job kinds processed between yields to the event loop
 
 
-class Need:
+class SlotDemand:
     """One pool's demand for slots."""
 
     def __init__(self, pool: Pool, lead_ms: int) -> None:
@@ -59,14 +59,14 @@ def kept_part(run_s: float, target_s: float) -> float:
 
 def needs(
     state: State,
-    crews: Crews,
-    lots: Iterable[Lot],
+    crews: WorkerPools,
+    lots: Iterable[DemandGroup],
     times: RunTimes,
     target_s: float,
     now_ms: int,
     lead_ms: Callable[[PoolKey], int],
-) -> Steps[dict[PoolKey, Need]]:
-    found = {pool: Need(pool, lead_ms(key)) for key, pool in crews.pools.items()}
+) -> Steps[dict[PoolKey, SlotDemand]]:
+    found = {pool: SlotDemand(pool, lead_ms(key)) for key, pool in crews.pools.items()}
     held = yield from _keep(state, crews, found, times, target_s)
     limits = Limits(state, held)
     shared = Counter[tuple[Pool, Pool]]()  # the first pool's demand that the second could serve
@@ -80,7 +80,7 @@ def needs(
         pool = taker.pool
         need = found.get(pool)
         if need is None:
-            need = found[pool] = Need(pool, lead_ms(pool.key))
+            need = found[pool] = SlotDemand(pool, lead_ms(pool.key))
         if lot.due_ms > now_ms + need.lead_ms:
             continue
         run_s = times.usual_s(kind.queue, kind.name)
@@ -103,15 +103,15 @@ def needs(
 
 def expect(
     state: State,
-    crews: Crews,
-    found: Mapping[PoolKey, Need],
+    crews: WorkerPools,
+    found: Mapping[PoolKey, SlotDemand],
     expected: Mapping[tuple[str, str], Mapping[int, float]],
     times: RunTimes,
     now_ms: int,
 ) -> Steps[None]:
     """Sets each pool's `expected_slots`: enough to keep up with the busiest 10-minute step from now
     until a new worker would be ready. `expected` has the jobs by lane and step."""
-    slots = Counter[tuple[Need, int]]()
+    slots = Counter[tuple[SlotDemand, int]]()
     limits: dict[int, Limits] = {}
     for count, (lane, steps) in enumerate(expected.items(), 1):
         if not count % PORTION:
@@ -127,13 +127,13 @@ def expect(
                 if step not in limits:
                     limits[step] = Limits(state, {})
                 asked = jobs * min(run_s * 1000 / DUE_STEP_MS, 1)
-                let, _ = limits[step].let(Lot(kind, jobs), asked, run_s)
+                let, _ = limits[step].let(DemandGroup(kind, jobs), asked, run_s)
                 slots[need, step] += let  # type: ignore[assignment]
     for (need, _), much in slots.items():
         need.expected_slots = max(need.expected_slots, much)
 
 
-def _share(found: dict[Pool, Need], shared: Mapping[tuple[Pool, Pool], float]) -> None:
+def _share(found: dict[Pool, SlotDemand], shared: Mapping[tuple[Pool, Pool], float]) -> None:
     """Moves demand to other pools whose busy slots will soon be free, to avoid scaling up
     needlessly."""
     for (pool, other), slots in shared.items():
@@ -146,7 +146,11 @@ def _share(found: dict[Pool, Need], shared: Mapping[tuple[Pool, Pool], float]) -
 
 
 def _keep(
-    state: State, crews: Crews, found: dict[Pool, Need], times: RunTimes, target_s: float
+    state: State,
+    crews: WorkerPools,
+    found: dict[Pool, SlotDemand],
+    times: RunTimes,
+    target_s: float,
 ) -> Steps[dict[str, float]]:
     """Sets each pool's `kept` slots from the mix of running tasks. Returns `kept_part` by task."""
     held: dict[str, float] = {}

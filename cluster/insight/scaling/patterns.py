@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from cluster.history.record import HistoryError
 from cluster.history.retry_totals import DUE_STEP_MS as STEP_MS
-from cluster.history.totals import DAY_MS, HOUR_MS, Stored, stored
+from cluster.history.totals import DAY_MS, HOUR_MS, EncodedTotals, stored
 from cluster.machine.queues import MESSAGES
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def expected_jobs(arrivals: Counter[int], step: int) -> float:
     return max(daily, weekly)
 
 
-def read_buckets(store: Store, now_ms: int) -> list[Stored]:
+def read_buckets(store: Store, now_ms: int) -> list[EncodedTotals]:
     """Reads the hourly totals that contain the arrivals at this time of day on earlier days."""
     return [
         bucket
@@ -67,7 +67,7 @@ def read_buckets(store: Store, now_ms: int) -> list[Stored]:
     ]
 
 
-def predict(buckets: Iterable[Stored], now_ms: int) -> Expected:
+def predict(buckets: Iterable[EncodedTotals], now_ms: int) -> Expected:
     """Returns the expected arrivals of the current step and of the next ones."""
     arrivals = defaultdict[Lane, Counter[int]](Counter)
     for bucket in buckets:

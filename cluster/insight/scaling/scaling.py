@@ -12,11 +12,11 @@ from zlib import crc32
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
-from cluster.insight.scaling.demand import Lot, waiting
-from cluster.insight.scaling.needs import Need, expect, needs
+from cluster.insight.scaling.demand import DemandGroup, waiting
+from cluster.insight.scaling.needs import SlotDemand, expect, needs
 from cluster.insight.scaling.pool_identity import LabelledPools, SameCode
 from cluster.insight.scaling.run_times import Read, RunTimes
-from cluster.insight.scaling.worker_pools import crews
+from cluster.insight.scaling.worker_pools import build_pools
 from cluster.machine.time.upcoming import Kind, coming
 from cluster.machine.workers.placement import RESOURCE
 from cluster.machine.workers.pools import PoolKey, pool_of
@@ -44,10 +44,10 @@ TARGETS_MAX = 5  # target waits whose results are cached
 POOLS_SHOWN_MAX = 100  # in metrics
 
 Writer = Callable[[], Iterable["Metric"]]
-Needs = dict[PoolKey, Need]
+Needs = dict[PoolKey, SlotDemand]
 
 
-class Lead:
+class StartupTimes:
     """Measures by pool how long new workers take to start, which sets how far ahead scaling looks
     for work. The measurements exist only in the leader's memory, so a failover resets them."""
 
@@ -59,7 +59,7 @@ class Lead:
     def of(self, pool: PoolKey) -> int:
         return max(self._took_ms.get(pool, (ASSUMED_MS,)))
 
-    def see(self, found: dict[PoolKey, Need], now_ms: int) -> None:
+    def see(self, found: dict[PoolKey, SlotDemand], now_ms: int) -> None:
         """Records which pools want more workers, and measures the delay when one has registered."""
         for gone in self._asked_ms.keys() - found.keys():
             del self._asked_ms[gone]
@@ -122,7 +122,7 @@ class Scaling:
         raft.on_effects(self.times.learn, "jobs_finished")
         self._changes = 0  # of workers
         raft.on_effects(self._on_workers, "workers_changed")
-        self._lead = Lead()
+        self._lead = StartupTimes()
         self._cache: dict[float, _CachedNeeds] = {}  # by target
         self._computing = asyncio.Lock()
         self._releasing = asyncio.Lock()
@@ -163,8 +163,8 @@ class Scaling:
         state, now_ms = self._raft.state, self._raft.now_ms
         lots = await slices.run(waiting(self._ready, state))
         soon = await slices.run(coming(state, now_ms + MAX_MS))
-        lots += [Lot(kind, jobs, due_ms) for (kind, due_ms), jobs in soon.items()]
-        there = await slices.run(crews(state, _asked(lot.kind for lot in lots), now_ms))
+        lots += [DemandGroup(kind, jobs, due_ms) for (kind, due_ms), jobs in soon.items()]
+        there = await slices.run(build_pools(state, _asked(lot.kind for lot in lots), now_ms))
         self.times.running_s = there.running_s
         found = await slices.run(
             needs(state, there, lots, self.times, target_s, now_ms, self._lead.of)

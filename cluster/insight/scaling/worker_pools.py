@@ -57,7 +57,7 @@ class Offer(NamedTuple):
         return max(each / fits, 1.0) if fits else 1.0
 
 
-class Crews:
+class WorkerPools:
     """All worker pools. `running_s` is the longest current run time seen for each task."""
 
     def __init__(self) -> None:
@@ -125,9 +125,9 @@ class Crews:
         return pool
 
 
-def crews(state: State, asked: Set[str], now_ms: int) -> Steps[Crews]:
+def build_pools(state: State, asked: Set[str], now_ms: int) -> Steps[WorkerPools]:
     """Builds the pools from the state. `asked` are the labels that some job requires or avoids."""
-    found, same, jobs = Crews(), SameCode(), state.tables.jobs
+    found, same, jobs = WorkerPools(), SameCode(), state.tables.jobs
     rows = list(state.tables.workers.values())
     labelled = LabelledPools(state)
     for count, row in enumerate(rows, 1):

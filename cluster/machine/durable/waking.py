@@ -49,7 +49,7 @@ def end_wait(
         due_now(state, job, effects)
 
 
-def hear(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int]:
+def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int]:
     """Deliver an event to the functions that wait for it, and keep it for later waits. Return the
     number of functions that received it."""
     if state.level < RELAYS:

@@ -192,7 +192,7 @@ def _pause(state: State, row: Breaker, now_ns: int) -> None:
     state.tables.job_keys.freed.append(row.subject)
 
 
-def put_off_ms(state: State, job: Job) -> int:
+def deferred_until_ms(state: State, job: Job) -> int:
     """Return the time at which a job that an open breaker held back is due again."""
     opened = [state.tables.breakers.open.get(each) for each, _ in _watched(state.tables, job)]
     pauses = [row.probe_ms for row in opened if row is not None]

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 NOT_YET = frozenset((Rejected.IN_USE, Rejected.JOB_OVER, Rejected.FINISHED))
 
 
-class Beside(NamedTuple):
+class SideData(NamedTuple):
     """The working data for undoing one page: its side-table data, indexed by job id."""
 
     former: Former
@@ -48,7 +48,7 @@ class Beside(NamedTuple):
     cancelled: set[int]  # replayed jobs that another undo brings back
 
     @classmethod
-    def of(cls, state: State, page: UndoPage, former: Former, completed: list[int]) -> Beside:
+    def of(cls, state: State, page: UndoPage, former: Former, completed: list[int]) -> SideData:
         is_cancellation = page.kind == "cancelled" and state.level >= BILLS
         since_ms = state.tables.undo_log.entries[page.undo_id].at_ms if is_cancellation else None
         waits = {i: row for row in former.waits for i in range(row.first, row.first + row.count)}
@@ -83,12 +83,12 @@ def foreseen(state: State, page: UndoPage) -> dict[int, int]:
         page.former(),
         why_not_restorable if page.kind == "cancelled" else why_replay_not_revertible,
     )
-    beside = Beside.of(state, page, former, [])
+    beside = SideData.of(state, page, former, [])
     codes = {each.job.id: why(state, each, beside) for each in former.jobs()}
     return {job_id: code for job_id, code in codes.items() if code and code not in NOT_YET}
 
 
-def why_not_restorable(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
+def why_not_restorable(state: State, letter: DeadJob, beside: SideData) -> Rejected | None:
     """Return why a cancelled job cannot be restored, or None."""
     job, extra, tables = letter.job, letter.job.extra, state.tables
     if job.id in tables.jobs or job.id in tables.dead:
@@ -128,7 +128,7 @@ def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | 
     return holder == live_before(state, extra.unique_key, job_id)
 
 
-def _can_rejoin(state: State, job_id: int, beside: Beside) -> bool:
+def _can_rejoin(state: State, job_id: int, beside: SideData) -> bool:
     """Whether the job's workflow or durable function can continue if the job is restored."""
     if job_id in beside.callers:
         undos = state.tables.undo_log.undos_of(job_id)
@@ -145,14 +145,14 @@ def _can_rejoin(state: State, job_id: int, beside: Beside) -> bool:
     return False
 
 
-def _is_begun(state: State, undos: Sequence[int], beside: Beside) -> bool:
+def _is_begun(state: State, undos: Sequence[int], beside: SideData) -> bool:
     """Whether any of these compensation jobs has started. Those are added to `beside.begun`."""
     begun = have_begun(state, undos)
     beside.begun.extend(begun)
     return bool(begun)
 
 
-def why_replay_not_revertible(state: State, letter: DeadJob, beside: Beside) -> Rejected | None:
+def why_replay_not_revertible(state: State, letter: DeadJob, beside: SideData) -> Rejected | None:
     """Return why a replayed job cannot become a dead letter again, or None."""
     job_id, tables = letter.job.id, state.tables
     job = tables.jobs.row(job_id)

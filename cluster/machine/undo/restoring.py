@@ -30,7 +30,7 @@ from cluster.machine.undo.before_image import SKIPPED, due_again_ms
 from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog
 from cluster.machine.undo.refusals import (
     NOT_YET,
-    Beside,
+    SideData,
     why_not_restorable,
     why_replay_not_revertible,
 )
@@ -86,11 +86,11 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
         if ids := bulk.restore(state, former, effects):
             log.count_undone(page.undo_id, len(ids))
             return Undone(ids, [0] * len(ids))
-    beside = Beside.of(state, page, former, command.completed)
+    beside = SideData.of(state, page, former, command.completed)
     return (yield from _one_by_one(state, page, beside, effects))
 
 
-def _one_by_one(state: State, page: UndoPage, beside: Beside, effects: Effects) -> Steps[Result]:
+def _one_by_one(state: State, page: UndoPage, beside: SideData, effects: Effects) -> Steps[Result]:
     log, former, restorer = state.tables[UndoLog], beside.former, _RESTORERS[page.kind]
     codes, letters = dict[int, int](), sorted(former.jobs(), key=lambda letter: letter.job.id)
     if restorer is _revert_replay and state.level >= BILLS:
@@ -165,7 +165,7 @@ def _forget_callbacks(state: State, job_id: int) -> None:
 
 
 def _restore_cancelled(
-    state: State, letter: DeadJob, beside: Beside, effects: Effects
+    state: State, letter: DeadJob, beside: SideData, effects: Effects
 ) -> Rejected | None:
     job, tables = letter.job, state.tables
     wait = beside.wait_of(state, job)
@@ -267,7 +267,7 @@ def _records_before(function: Function, since_ms: int | None) -> int:
     return count
 
 
-def _restore_side_tables(state: State, job_id: int, beside: Beside) -> None:
+def _restore_side_tables(state: State, job_id: int, beside: SideData) -> None:
     """Restore a job's side-table data, which left the state with the job."""
     tables, former = state.tables, beside.former
     if (needs := former.needs.get(job_id)) is not None:
@@ -304,7 +304,7 @@ def _restore_side_tables(state: State, job_id: int, beside: Beside) -> None:
 
 
 def _restore_purged(
-    state: State, letter: DeadJob, beside: Beside, effects: Effects
+    state: State, letter: DeadJob, beside: SideData, effects: Effects
 ) -> Rejected | None:
     """Restore a purged dead letter."""
     job_id, tables = letter.job.id, state.tables
@@ -319,7 +319,7 @@ def _restore_purged(
 
 
 def _revert_replay(
-    state: State, letter: DeadJob, beside: Beside, effects: Effects
+    state: State, letter: DeadJob, beside: SideData, effects: Effects
 ) -> Rejected | None:
     """Turn a replayed job back into its dead letter, without triggering callbacks."""
     job_id, tables = letter.job.id, state.tables
@@ -368,7 +368,7 @@ def _report_dead_again(state: State, letter: DeadJob, effects: Effects) -> None:
     effects.jobs_dead_again.append((len(effects.jobs_finished), failure))
 
 
-_RESTORERS: dict[str, Callable[[State, DeadJob, Beside, Effects], Rejected | None]] = {
+_RESTORERS: dict[str, Callable[[State, DeadJob, SideData, Effects], Rejected | None]] = {
     "cancelled": _restore_cancelled,
     "purged": _restore_purged,
     "replayed": _revert_replay,

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
 from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.waking import hear
+from cluster.machine.durable.waking import deliver_event
 from cluster.machine.effects import Effects
 from cluster.machine.events import PREFIX as EVENT
 from cluster.machine.events import Event, MakeRoomForEvent, PublishEvent, SendEvent
@@ -113,7 +113,7 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Steps[Result
         # `Events` does not limit consumed events, so they must not fill the backlogs for their ttl
         # unless functions want them, too. They are still kept while there is room.
         kept = replace(row, expires_ms=state.now_ms)
-    heard = yield from hear(state, kept, command.ttl_ms, effects)
+    heard = yield from deliver_event(state, kept, command.ttl_ms, effects)
     return Delivered(len(waiting) + heard, row.expires_ms)
 
 

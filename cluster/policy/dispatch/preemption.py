@@ -44,7 +44,7 @@ def prefers_preemptible(height: float) -> bool | None:
     return None if height == SHORT_S else height < SHORT_S
 
 
-def patience_ms(seconds: float | None, priority: float) -> int:
+def overtake_window_ms(seconds: float | None, priority: float) -> int:
     """Return how long a job lets later jobs go first on preemptible workers, because a steady
     worker may soon be free."""
     if seconds is None or seconds <= SHORT_S or priority <= URGENT:

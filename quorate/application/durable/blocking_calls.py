@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...errors import NonRetryable
 from .step_threads import INSIST_SECONDS, StepStopped, run_in_thread
-from .unawaited_calls import Unawaited
+from .unawaited_calls import UnawaitedCalls
 
 if TYPE_CHECKING:
     from ...clients.sync import LoopThread
@@ -71,7 +71,7 @@ def _either(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., An
                 raise _wrong_call(error) from None
             context = getattr(owner, "_calls", owner)
             if context.unawaited is None:
-                context.unawaited = Unawaited()
+                context.unawaited = UnawaitedCalls()
             context.unawaited.add(made)
             return made
         context = getattr(owner, "_calls", owner)

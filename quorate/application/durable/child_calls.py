@@ -22,7 +22,7 @@ from .function_attempt import Function
 from .step_names import Name
 from .step_results import read_as
 from .step_retries import Options
-from .step_store import Said
+from .step_store import StepMove
 
 if TYPE_CHECKING:
     from ..tasks import Task
@@ -53,7 +53,7 @@ class Outcome(msgspec.Struct):
     output: Raw = Raw(b"null")
 
 
-class Called(NamedTuple):
+class PreparedCall(NamedTuple):
     """A prepared call: the job request, its undo, and how to decode its result."""
 
     request: JobRequest
@@ -63,7 +63,7 @@ class Called(NamedTuple):
     task: Task[Any] | None
 
 
-def called(task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Called:
+def called(task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PreparedCall:
     """Validates the arguments and prepares the call. Raises the same errors as `submit`."""
     if isinstance(task, str):
         if len(args) > 1:
@@ -71,7 +71,7 @@ def called(task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]
                 f"a call of {task!r} by its name takes one payload: pass a dict of its arguments"
             )
         request = job_request(task, args[0] if args else UNSET, kwargs)
-        return Called(request, None, Any, LargeOutputs(), None)
+        return PreparedCall(request, None, Any, LargeOutputs(), None)
     if not hasattr(task, "undo_request"):
         raise NonRetryable(
             f"ctx.call takes a task or its name, not {task!r}: decorate it with "
@@ -82,16 +82,16 @@ def called(task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]
             f"ctx.call cannot submit {task.name} with an outbox, because a job has no transaction"
         )
     outputs, returns = task.app.client.large_outputs, task.signature().returns
-    return Called(task.job(*args, **kwargs), task.undo_request(), returns, outputs, task)
+    return PreparedCall(task.job(*args, **kwargs), task.undo_request(), returns, outputs, task)
 
 
-async def call(function: Function, name: Name, asked: Called) -> Any:
+async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
     """Submits the job once across all attempts, and returns its result."""
     if function.store.is_alone:
         run = function.store.run_call or _run_here
         return await function.run(name, lambda: run(asked), asked.returns, Options(0))
     key = names.key_of(name)
-    found = await function.wait(name, Said("call"), partial(_text_of, asked))
+    found = await function.wait(name, StepMove("call"), partial(_text_of, asked))
     assert found is not None, "a call has no timeout"
     outcome = msgspec.json.decode(found.result, type=Outcome)
     if outcome.status != "completed":
@@ -105,7 +105,7 @@ async def call(function: Function, name: Name, asked: Called) -> Any:
     return read_as(decode, output, key)
 
 
-async def _text_of(asked: Called) -> Raw:
+async def _text_of(asked: PreparedCall) -> Raw:
     request = asked.request
     if asked.task is not None:
         (request,) = await asked.task.app.client._large_payloads.stored([request])
@@ -128,7 +128,7 @@ def _error_of(outcome: Outcome) -> QuorateError:
     )  # fmt: skip
 
 
-async def _run_here(asked: Called) -> Any:
+async def _run_here(asked: PreparedCall) -> Any:
     """Runs the task in this process, for tests without a cluster."""
     if asked.task is None:
         raise TypeError(

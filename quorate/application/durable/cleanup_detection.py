@@ -39,7 +39,7 @@ Names = Mapping[str, Any]
 
 
 @dataclass
-class Manager:
+class WithItem:
     """One item of a `with` statement. Its exit is inspected when a call is first made inside."""
 
     lines: range
@@ -54,7 +54,7 @@ class CleanUp(NamedTuple):
     lines: tuple[range, ...] = ()  # where, if known
     # Handlers of other errors that raise again. They are clean-up only while they run.
     compensations: tuple[range, ...] = ()
-    managers: tuple[Manager, ...] = ()
+    managers: tuple[WithItem, ...] = ()
 
 
 NONE = CleanUp()
@@ -111,10 +111,10 @@ def _inspect(code: CodeType, names: Names) -> CleanUp:
     if (source := _parse(code)) is None:  # Without the source, every handler may be clean-up.
         return CleanUp(any(each.opname == "PUSH_EXC_INFO" for each in dis.get_instructions(code)))
     scope = _scope(code, names)
-    lines, compensations, managers = list[range](), list[range](), list[Manager]()
+    lines, compensations, managers = list[range](), list[range](), list[WithItem]()
     for node in _own_nodes(source):
         if isinstance(node, ast.With | ast.AsyncWith):
-            managers += (Manager(_lines(node.body), item.context_expr) for item in node.items)
+            managers += (WithItem(_lines(node.body), item.context_expr) for item in node.items)
         elif isinstance(node, ast.Try | ast.TryStar):
             if _may_call(node.finalbody, code, scope):
                 lines.append(_lines(node.finalbody))
@@ -214,7 +214,7 @@ def _is_of_library(called: Any, scope: Names) -> bool:
     return file is None or file.startswith((*LIBRARIES, PACKAGE + os.sep))
 
 
-def _exit_has_clean_up(manager: Manager, frame: FrameType) -> bool:
+def _exit_has_clean_up(manager: WithItem, frame: FrameType) -> bool:
     if manager.has_clean_up is None:
         scope = ChainMap(dict(frame.f_locals), frame.f_globals, vars(builtins))
         manager.has_clean_up = _inspect_manager(manager.expression, scope)

@@ -42,12 +42,12 @@ from .recorded_decisions import (
     UNPROMPTED,
     Decision,
 )
-from .replay_order import TURNS, TURNS_MAX, Recall, turns
-from .step_journal import OLDER_MESSAGE, SLEPT, Past
+from .replay_order import TURNS, TURNS_MAX, ReplayQueue, turns
+from .step_journal import OLDER_MESSAGE, SLEPT, StepJournal
 from .step_names import Name, StepNameError
 from .step_results import StepRefused, decoder_of, read_as, text_of
-from .step_retries import NO_OPTIONS, Options, Tries
-from .step_store import ASKS, LOST, Said, Store, held
+from .step_retries import NO_OPTIONS, Options, StepRetries
+from .step_store import ASKS, LOST, StepMove, Store, held
 from .step_threads import INSIST_SECONDS, STEP, StepThreads
 from .waits import Waits
 
@@ -85,11 +85,11 @@ class Function:
         self._context = context
         self.store = store
         self.used: set[bytes] = set()
-        self._past = Past(store)
+        self._past = StepJournal(store)
         self._tasks: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
         self.timers = timers.Timers()
-        self._recall = Recall(self._past.saved, self._past.unprompted, self.timers.resume)
-        self._live = Recall({})  # Orders the new results of concurrent calls.
+        self._recall = ReplayQueue(self._past.saved, self._past.unprompted, self.timers.resume)
+        self._live = ReplayQueue({})  # Orders the new results of concurrent calls.
         self._knows_past = False
         self._began_at = time.monotonic()
         self._turns_left = 0  # Not 0: the code may still be reacting to its last call or result.
@@ -460,8 +460,8 @@ class Function:
         if self._past.has_outside_error or self.has_raised(error) or isinstance(error, BeginAgain):
             return
         if self._saving_error is None:
-            saved = raised.told(error, ERROR_OUTSIDE_STEPS)
-            said = Said("failed", names.key_of(ERROR_OUTSIDE_STEPS), saved, self.known)
+            saved = raised.encode_error(error, ERROR_OUTSIDE_STEPS)
+            said = StepMove("failed", names.key_of(ERROR_OUTSIDE_STEPS), saved, self.known)
             self._saving_error = self._spawn(self._say_apart(said))
             is_final = isinstance(error, (NonRetryable, *context.non_retryable))
             if not is_final and context.failures < context.max_retries:
@@ -474,7 +474,7 @@ class Function:
                 )
         await asyncio.wait((self._saving_error,))
 
-    async def _say_apart(self, said: Said) -> None:
+    async def _say_apart(self, said: StepMove) -> None:
         await self.say(said, is_result=False)
 
     @property
@@ -635,7 +635,7 @@ class Function:
         if call.is_cut_off_again:
             return False
         if number := call.wait or self._past.opened.pop(key, (0, 0.0))[0]:
-            self._linger(key, self._flush(Said("close", key, wait=number)))
+            self._linger(key, self._flush(StepMove("close", key, wait=number)))
         decision = self._decide(CUT_OFF, call)
         if call.is_unprompted:
             decision.seconds = self._age
@@ -730,7 +730,7 @@ class Function:
         self._lingering[key] = self._spawn(work)
         self._lingering[key].add_done_callback(forget)
 
-    def _flush(self, said: Said = ASKS) -> Coroutine[Any, Any, None]:
+    def _flush(self, said: StepMove = ASKS) -> Coroutine[Any, Any, None]:
         """Sends a move at once. Its response comes after those of all earlier moves."""
         answer = asyncio.ensure_future(self.store.say(said))
 
@@ -740,7 +740,7 @@ class Function:
         return wait()
 
     async def _save_late(
-        self, key: bytes, threads: StepThreads, tries: Tries, began: int, text: bytes | None
+        self, key: bytes, threads: StepThreads, tries: StepRetries, began: int, text: bytes | None
     ) -> None:
         """Saves the result of a step whose call was cancelled, as soon as there is one."""
         self._threads.add(threads)
@@ -754,7 +754,7 @@ class Function:
                 return
             text = text_of(returned[0], key)
         await sending.settled(self._context)
-        await self.say(Said("completed", key, Raw(text), began, tries.seconds), is_result=False)
+        await self.say(StepMove("completed", key, Raw(text), began, tries.seconds), is_result=False)
         self._past.saved[key] = _completed(text, began)
 
     @property
@@ -848,7 +848,7 @@ class Function:
         """Tells the cluster that the function has clean-up steps to run when its job is cancelled.
         A cluster below feature level 12 refuses this, and then cancels the job at once."""
         with suppress(StepRefused):
-            await self.say(Said("clean_up", CLEAN_UP_NAME, began=self.known), is_result=False)
+            await self.say(StepMove("clean_up", CLEAN_UP_NAME, began=self.known), is_result=False)
         self._past.has_clean_up = True
 
     @property
@@ -956,7 +956,7 @@ class Function:
         """Ends the attempt, and asks the cluster to restart the job with this payload
         (`BeginAgain`)."""
         value = Raw(given(secret.resolved_payload(payloads.encode(payload))))
-        return await self.store.say(Said("again", value=value))
+        return await self.store.say(StepMove("again", value=value))
 
     def fail_for_good(self, error: BaseException) -> NoReturn:
         """Raises an error that every later attempt would raise too, and marks it as final."""
@@ -969,7 +969,7 @@ class Function:
             return any(map(self.has_raised, error.exceptions))
         return any(error is each for each in self._failed)
 
-    async def say(self, said: Said, *, is_result: bool = True) -> MoveAnswer:
+    async def say(self, said: StepMove, *, is_result: bool = True) -> MoveAnswer:
         """Sends a move to the store, and retries while the cluster is full. Raises StepRefused if
         the refusal is permanent. `is_result=False` means that no code waits for the saved value."""
         while True:
@@ -1006,7 +1006,7 @@ class Function:
                 raise asyncio.CancelledError(answer.detail)
             raise StepRefused(f"{names.shown(said.name)!r}: {answer.detail}")
 
-    async def _pause_after_refusal(self, said: Said) -> None:
+    async def _pause_after_refusal(self, said: StepMove) -> None:
         """Pauses before a retry. The function frees its slot, as the jobs that fill the cluster may
         need it."""
         if said.kind == "call":
@@ -1018,7 +1018,7 @@ class Function:
         finally:
             self._context.waits(-1)
 
-    async def _save(self, said: Said) -> MoveAnswer:
+    async def _save(self, said: StepMove) -> MoveAnswer:
         saved = self._saving[said.name] = asyncio.get_running_loop().create_future()
         try:
             return await self.store.say(said)
@@ -1071,7 +1071,7 @@ class Function:
         key, past, task = step.key, self._past, step.runner
         assert task is not None
         began = past.seen + past.own
-        tries = Tries(self._context, key, options)
+        tries = StepRetries(self._context, key, options)
         if found is not None or key in past.first_names:
             await self._take_up(step, tries, found)
         while True:
@@ -1104,7 +1104,7 @@ class Function:
                     await pieces.taken()  # A replay of the step sends no chunks.
                 if self._unanswered:
                     self._unanswered.discard(key)
-                await self.say(Said("completed", key, Raw(text), began, tries.seconds))
+                await self.say(StepMove("completed", key, Raw(text), began, tries.seconds))
             except asyncio.CancelledError:
                 if text is not None and key in self._unanswered:
                     step.result = _completed(text, began)
@@ -1114,7 +1114,7 @@ class Function:
                 raise
             return read_as(decode, text, key)
 
-    async def _take_up(self, step: _Call, tries: Tries, found: StepView | None) -> None:
+    async def _take_up(self, step: _Call, tries: StepRetries, found: StepView | None) -> None:
         """Resumes a step that earlier attempts may have tried, perhaps under another name."""
         for earlier in self._past.earlier_names(step.key):  # Its stream chunks have these names.
             sending.void(self._context, earlier)
@@ -1176,7 +1176,7 @@ class Function:
             return False
         return key not in past.decisions and names.key_of(wait) not in past.decisions
 
-    def say_in_background(self, said: Said) -> None:
+    def say_in_background(self, said: StepMove) -> None:
         """Sends a move that may be repeated. The attempt does not end before the answer."""
         if not self._is_lost:
             self._linger(said.name, self._flush(said))
@@ -1190,10 +1190,10 @@ class Function:
         held = (saved[key].message_id for key in self._abandoned if key in saved)
         known, self._unclaimed = self._unclaimed, frozenset(int(each) for each in held if each)
         if not known <= self._unclaimed:  # A receive has taken one over: 0 withdraws all reports.
-            self.say_in_background(Said("give_back", wait=0))
+            self.say_in_background(StepMove("give_back", wait=0))
             known = frozenset()
         for message_id in sorted(self._unclaimed - known):
-            self.say_in_background(Said("give_back", wait=message_id))
+            self.say_in_background(StepMove("give_back", wait=message_id))
 
     async def _give_back(self, *, begins_again: bool) -> None:
         """Messages that reached only cancelled receives become unread again, and such events are
@@ -1207,17 +1207,17 @@ class Function:
         for key, call in receives.items():  # An open receive could take a message at any time.
             number = call.wait or self._past.opened.get(key, (0, 0.0))[0]
             if number and (key not in self._abandoned or key in self._past.opened):
-                await self.store.say(Said("close", key, wait=number))
+                await self.store.say(StepMove("close", key, wait=number))
         if receives:
             await self.look()
         for key in {**receives, **self._abandoned}:
             if (found := self._past.saved.get(key)) is None:
                 continue
             if found.message_id:
-                await self.store.say(Said("give_back", key, wait=int(found.message_id)))
+                await self.store.say(StepMove("give_back", key, wait=int(found.message_id)))
             elif begins_again and found.kind == "event" and found.status == "completed":
                 number = self._past.origins.get(found.number, found.number)
-                await self.store.say(Said("give_back", key, known=number))
+                await self.store.say(StepMove("give_back", key, known=number))
 
     async def patched(self, name: Name) -> bool:
         """See `Context.patched`. False is not saved: the records that show that the job had come
@@ -1270,7 +1270,7 @@ class Function:
             calls, began = self.calls, self.known
             if found is None:
                 self._sleeps[call] = self.store.time() + seconds, self._received
-                await self.say(Said("sleep", key, began=began, seconds=seconds))
+                await self.say(StepMove("sleep", key, began=began, seconds=seconds))
                 due = self.store.time() + seconds
             else:
                 due = self._past.due_of(found)
@@ -1278,17 +1278,17 @@ class Function:
             await self.waits.until(due)
             # With concurrent calls, the order of results matters.
             if was_concurrent or self.calls != calls:
-                await self.say(Said("slept", key, Raw(SLEPT), began))
+                await self.say(StepMove("slept", key, Raw(SLEPT), began))
 
     async def event(self, name: Name, events: tuple[str, ...], timeout: Duration) -> Event | None:
         """See `Context.event`."""
-        found = await self.wait(name, Said("wait", seconds=end_of(timeout), events=events))
+        found = await self.wait(name, StepMove("wait", seconds=end_of(timeout), events=events))
         if found is None:
             return None
         return Event(found.event or "", msgspec.json.decode(found.result))
 
     async def wait(
-        self, name: Name, wanted: Said, value: Callable[[], Awaitable[Raw]] | None = None
+        self, name: Name, wanted: StepMove, value: Callable[[], Awaitable[Raw]] | None = None
     ) -> StepView | None:
         """Opens or replays a wait, and returns the record that ends it, or None after its timeout.
 
@@ -1318,7 +1318,7 @@ class Function:
         return None if found is None or found.status == "missed" else found
 
     async def _wait_for(
-        self, call: _Call, wanted: Said, value: Callable[[], Awaitable[Raw]] | None
+        self, call: _Call, wanted: StepMove, value: Callable[[], Awaitable[Raw]] | None
     ) -> StepView | None:
         key = call.key
         call.wait, due = self._past.opened.pop(key, (0, math.inf))
@@ -1333,7 +1333,7 @@ class Function:
             due = self.store.time() + (wanted.seconds or math.inf)
         return await self._ended(call, due)
 
-    async def _take_over(self, call: _Call, wanted: Said) -> StepView | None:
+    async def _take_over(self, call: _Call, wanted: StepMove) -> StepView | None:
         """A cancelled wait consumes nothing. If the cluster has given it an event all the same, the
         next wait for that event gets it."""
         if not wanted.events:
@@ -1353,7 +1353,7 @@ class Function:
         await self.say(Decision(TOOK_OVER, of, source=source_name, after=self.known).said())
         return found
 
-    async def _left_for(self, wanted: Said) -> list[bytes]:
+    async def _left_for(self, wanted: StepMove) -> list[bytes]:
         """Returns the cancelled waits that hold an event or message which this wait accepts."""
         saved = self._past.saved
         if unknown := [key for key in self._abandoned if key not in saved and key not in self.used]:
@@ -1373,9 +1373,11 @@ class Function:
         key = names.key_of((OLDER_MESSAGE, number))
         self._abandoned[key] = None
         self.say_in_background(
-            Said("receive", key, began=self.known, seconds=SECONDS_MIN, events=topics, wait=number)
+            StepMove(
+                "receive", key, began=self.known, seconds=SECONDS_MIN, events=topics, wait=number
+            )
         )
-        self.say_in_background(Said("close", key, wait=number))
+        self.say_in_background(StepMove("close", key, wait=number))
 
     async def _ended(self, call: _Call, due: float) -> StepView | None:
         key = call.key
@@ -1383,7 +1385,7 @@ class Function:
             await self.waits.until(due, key)
             if key in self._past.saved or self.store.time() + EARLY_SECONDS < due:
                 continue
-            answer = await self.say(Said("missed", key, began=self.known, wait=call.wait))
+            answer = await self.say(StepMove("missed", key, began=self.known, wait=call.wait))
             if answer.code != "news":
                 return None
             await self.look()  # The result arrived at the last moment.
@@ -1472,7 +1474,7 @@ def _completed(text: bytes, began: int) -> StepView:
     return StepView(None, "step", "completed", began=began, result=Raw(text))
 
 
-def _satisfies(found: StepView, wanted: Said) -> bool:
+def _satisfies(found: StepView, wanted: StepMove) -> bool:
     """Whether the record that ended one wait also satisfies the wait `wanted`."""
     kind = "message" if wanted.kind == "receive" else "event"
     return found.kind == kind and found.status == "completed" and found.event in wanted.events

@@ -21,7 +21,7 @@ from ...wire.mailboxes import NAME_PATTERN, NAME_RULE, TOPICS_MAX, VALUE_BYTES_M
 from . import step_names as names
 from .function_attempt import SECONDS_MIN, end_of
 from .step_results import StepRefused, decoder_of, read_as, text_of
-from .step_store import Said
+from .step_store import StepMove
 
 if TYPE_CHECKING:
     from ...clients.durations import Duration
@@ -52,7 +52,9 @@ async def receive(
     decode, seconds = decoder_of(kind), end_of(timeout)
     parts, key = name if isinstance(name, tuple) else (name,), names.key_of(name)
     waits_as = function.next_receives.get(key, name)
-    while found := await function.wait(waits_as, Said("receive", seconds=seconds, events=topics)):
+    while found := await function.wait(
+        waits_as, StepMove("receive", seconds=seconds, events=topics)
+    ):
         message_id, text = found.message_id or "0", bytes(found.result)
         try:
             return Message(message_id, found.event or "", decode(text))
@@ -68,7 +70,7 @@ async def receive(
             await _answer(function, rejection, "reject", message_id, reason)
         except asyncio.CancelledError:  # The sender gets the rejection all the same.
             step, value = names.key_of(rejection), _text(reason, rejection)
-            said = Said("reject", step, value, wait=int(message_id), is_shown=True)
+            said = StepMove("reject", step, value, wait=int(message_id), is_shown=True)
             function.say_in_background(said)
             raise
         seconds = max(seconds - found.seconds, SECONDS_MIN)
@@ -91,19 +93,19 @@ async def publish(function: Function, name: str, value: Any) -> None:
     """See `Context.publish`."""
     _require_name(name, "The name of a state")
     step = function.numbered(("publish", name))
-    await _step(function, step, Said("publish", value=_text(value, step), events=(name,)))
+    await _step(function, step, StepMove("publish", value=_text(value, step), events=(name,)))
 
 
 async def close(function: Function) -> None:
     """See `Context.close_mailbox`."""
-    await _step(function, function.numbered("close mailbox"), Said("close_mailbox"))
+    await _step(function, function.numbered("close mailbox"), StepMove("close_mailbox"))
 
 
 async def _answer(function: Function, step: Name, kind: Kind, message_id: str, value: Any) -> None:
-    await _step(function, step, Said(kind, value=_text(value, step), wait=int(message_id)))
+    await _step(function, step, StepMove(kind, value=_text(value, step), wait=int(message_id)))
 
 
-async def _step(function: Function, name: Name, said: Said) -> None:
+async def _step(function: Function, name: Name, said: StepMove) -> None:
     """Sends a move as a step. The value is an argument, so that `survives_interruptions` compares
     it."""
     said = msgspec.structs.replace(said, name=names.key_of(name), is_shown=True)

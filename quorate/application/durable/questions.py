@@ -19,7 +19,7 @@ from . import step_names as names
 from .function_attempt import end_of
 from .step_names import Name
 from .step_results import StepRefused, read_as
-from .step_store import Said
+from .step_store import StepMove
 
 if TYPE_CHECKING:
     from .function_attempt import Function
@@ -61,7 +61,7 @@ async def ask(
             )
         reason = str(error).replace("`$.text`", "the question").replace("`$.note`", "`text`")
         raise StepRefused(f"{question!r:.100} cannot be asked: {reason}") from error
-    wanted = Said("wait", seconds=end_of(timeout), question=asked)
+    wanted = StepMove("wait", seconds=end_of(timeout), question=asked)
     found = await function.wait(wait_name, wanted)
     if found is None:
         return None

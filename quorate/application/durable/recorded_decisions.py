@@ -19,7 +19,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ...wire.durable import NAME_BYTES_MAX, StepView
-from .step_store import Said
+from .step_store import StepMove
 
 CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
@@ -66,13 +66,13 @@ class Decision(msgspec.Struct, omit_defaults=True):
         """How long a replay waits for the timer. It may have started just before the first call."""
         return self.seconds * 1.1 + 1.0 if self.seconds else 0.0
 
-    def said(self) -> Said:
+    def said(self) -> StepMove:
         parts = self.of if isinstance(self.of, list) else [self.of]
         name = msgspec.json.encode([*parts, self.kind])
         if len(name) > NAME_BYTES_MAX:
             name = msgspec.json.encode(["...", self.kind])
         value = msgspec.json.encode(replace(self, after=0, number=0))
-        return Said("completed", name, Raw(value), self.after)
+        return StepMove("completed", name, Raw(value), self.after)
 
 
 def decision_of(item: StepView) -> Decision | None:

@@ -24,7 +24,7 @@ TURNS = 3  # loop iterations that code needs to act on one result
 TURNS_MAX = 30  # for code that has changed, or does other things first
 
 
-class Recall:
+class ReplayQueue:
     """A queue that releases waiting calls in journal order. `saved` holds the records that the code
     has not asked for yet, and `unprompted` the calls that a timer has to cause, both by key."""
 

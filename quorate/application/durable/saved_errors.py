@@ -33,7 +33,7 @@ class StepFailed(QuorateError):
         self.error_type = error_type
 
 
-class Raised(msgspec.Struct, omit_defaults=True):
+class SavedError(msgspec.Struct, omit_defaults=True):
     """An exception as it is stored. Earlier releases wrote and read the fields up to `cause`."""
 
     type: str
@@ -42,9 +42,9 @@ class Raised(msgspec.Struct, omit_defaults=True):
     arguments: list[Any] | None = None  # `args`, if they are plain JSON.
     attributes: dict[str, Any] = {}  # The fields that are plain JSON.
     notes: list[str] = []
-    errors: list[Raised] = []  # The members of a group.
+    errors: list[SavedError] = []  # The members of a group.
     faults: list[dict[str, Any]] = []  # The findings of a pydantic model.
-    cause: Raised | None = None
+    cause: SavedError | None = None
     step: str = ""  # Only the outermost error has it.
     bases: list[str] = []  # The base classes, for a process that lacks the class itself.
     typed_arguments: list[Any] | None = None  # `args` as a `Saver` writes them.
@@ -56,11 +56,11 @@ class Raised(msgspec.Struct, omit_defaults=True):
 # -- saving ----------------------------------------------------------------------------------------
 
 
-def told(error: BaseException, step: str) -> msgspec.Raw:
+def encode_error(error: BaseException, step: str) -> msgspec.Raw:
     """Encodes the error of this step for storage."""
     left = ALL_ERRORS_MAX
 
-    def save(error: BaseException, saver: Saver, depth: int = 1) -> Raised:
+    def save(error: BaseException, saver: Saver, depth: int = 1) -> SavedError:
         nonlocal left
         left -= 1
         raised = _saved(error, saver)
@@ -80,10 +80,10 @@ def _encodable(text: str) -> str:
     return text[:MESSAGE_CHARS_MAX].encode(errors="backslashreplace").decode()
 
 
-def _saved(error: BaseException, saver: Saver) -> Raised:
+def _saved(error: BaseException, saver: Saver) -> SavedError:
     kind = type(error)
     message = error.message if isinstance(error, BaseExceptionGroup) else text_of(error)
-    raised = Raised(type_name(error), _encodable(message), place_of(kind))
+    raised = SavedError(type_name(error), _encodable(message), place_of(kind))
     raised.bases = [place_of(each) for each in kind.__mro__[1:] if _is_specific(each)]
     raised.notes = [_encodable(str(note)) for note in vars(error).get("__notes__", ())][:ERRORS_MAX]
     saver.room -= len(msgspec.json.encode(raised))
@@ -113,7 +113,7 @@ def _is_specific(base: type) -> bool:
     return issubclass(base, Exception) and base is not Exception
 
 
-def _save_arguments(raised: Raised, error: BaseException, saver: Saver) -> None:
+def _save_arguments(raised: SavedError, error: BaseException, saver: Saver) -> None:
     tagged, saved = saver.tagged, list[Any]()
     for position, value in enumerate(error.args[:ERRORS_MAX]):
         try:
@@ -178,11 +178,11 @@ def _is_of_pydantic(kind: type[BaseException]) -> bool:
 
 def made_again(told: msgspec.Raw | bytes) -> BaseException:
     """Restores a saved exception, with its class if that is loaded. Its `__init__` does not run."""
-    raised = msgspec.json.decode(told, type=Raised)
+    raised = msgspec.json.decode(told, type=SavedError)
     return _made(raised, Place(raised.step, raised.type))
 
 
-def _made(raised: Raised, at: Place) -> Exception:
+def _made(raised: SavedError, at: Place) -> Exception:
     error = _of_class(raised, _exception_class(raised.place), at)
     if raised.notes:
         error.__notes__ = [*raised.notes]
@@ -191,7 +191,7 @@ def _made(raised: Raised, at: Place) -> Exception:
     return error
 
 
-_restore = Restorer(lambda saved, at: _made(msgspec.convert(saved, Raised), at)).restore
+_restore = Restorer(lambda saved, at: _made(msgspec.convert(saved, SavedError), at)).restore
 
 
 def _exception_class(place: str) -> type[Exception] | None:
@@ -202,7 +202,7 @@ def _exception_class(place: str) -> type[Exception] | None:
 class _Parts:
     """The restored arguments and fields of one error."""
 
-    def __init__(self, raised: Raised, at: Place) -> None:
+    def __init__(self, raised: SavedError, at: Place) -> None:
         self._raised, self._at = raised, at
         self.unsaved = dict(raised.unsaved)
         self.attributes = raised.attributes | self._restored(raised.typed_attributes)
@@ -261,7 +261,7 @@ class _Parts:
         return error, read_only
 
 
-def _of_class(raised: Raised, kind: type[Exception] | None, at: Place) -> Exception:
+def _of_class(raised: SavedError, kind: type[Exception] | None, at: Place) -> Exception:
     """Builds the exception. `except` matches by class, so the class matters more than the
     arguments."""
     parts = _Parts(raised, at)
@@ -303,7 +303,7 @@ def _group(kind: Any, message: str, errors: list[Exception], parts: _Parts) -> E
     return group
 
 
-def _stand_in(raised: Raised, parts: _Parts) -> Exception:
+def _stand_in(raised: SavedError, parts: _Parts) -> Exception:
     """Returns a StepFailed that also inherits from the base classes of the missing class."""
     kind: type[Exception] = StepFailed
     for base in filter(None, map(_exception_class, raised.bases)):
@@ -317,7 +317,7 @@ def _stand_in(raised: Raised, parts: _Parts) -> Exception:
     return StepFailed(text, raised.type)
 
 
-def _of_pydantic(raised: Raised, kind: Any, at: Place) -> Exception:
+def _of_pydantic(raised: SavedError, kind: Any, at: Place) -> Exception:
     from pydantic_core import PydanticCustomError
 
     faults = []

@@ -25,7 +25,7 @@ SLEPT = b"true"  # The result of a sleep whose end was saved, because other call
 OLDER_MESSAGE = "(older message)"
 
 
-class Past:
+class StepJournal:
     """One attempt's view of the step journal. It reads all records once, and then only new ones. A
     result is kept until the code asks for it."""
 

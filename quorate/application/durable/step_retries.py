@@ -14,7 +14,7 @@ from ...errors import NonRetryable
 from ..attempts.failures import is_postponed, retry_after_ms, text_of, type_name
 from . import saved_errors as raised
 from . import step_names as names
-from .step_store import Said
+from .step_store import StepMove
 
 if TYPE_CHECKING:
     from ..context import Context
@@ -30,7 +30,7 @@ class Options(NamedTuple):
 NO_OPTIONS = Options()
 
 
-class Tried(msgspec.Struct):
+class RetryState(msgspec.Struct):
     """The saved state of a step that will be retried."""
 
     tries: int
@@ -38,7 +38,7 @@ class Tried(msgspec.Struct):
     message: str = ""
 
 
-class Tries(msgspec.Struct):
+class StepRetries(msgspec.Struct):
     """Counts the tries of one step, and applies the job's retry policy or the step's options."""
 
     _context: Context
@@ -50,7 +50,7 @@ class Tries(msgspec.Struct):
 
     def go_on_after(self, saved: Raw) -> None:
         """Restores the number of tries that earlier attempts have saved."""
-        self._count = msgspec.json.decode(saved, type=Tried).tries
+        self._count = msgspec.json.decode(saved, type=RetryState).tries
 
     @property
     def seconds(self) -> float:
@@ -64,7 +64,7 @@ class Tries(msgspec.Struct):
         seconds = self._options.timeout_seconds
         return call() if seconds is None else _within(seconds, call)
 
-    def failed(self, error: Exception, began: int) -> Said | None:
+    def failed(self, error: Exception, began: int) -> StepMove | None:
         """Returns the move that records a failed try. Returns None if the try was being cancelled,
         whatever it raised, and then the step runs again later."""
         if _cancellations() > self._cancellations:
@@ -78,18 +78,20 @@ class Tries(msgspec.Struct):
             most = self._context.max_retries
         is_final = isinstance(error, (NonRetryable, *self._context.non_retryable))
         if is_final or (is_counted and self._count > most):
-            saved = raised.told(error, names.shown(self._key))
-            return Said("failed", self._key, saved, began, self.seconds)
+            saved = raised.encode_error(error, names.shown(self._key))
+            return StepMove("failed", self._key, saved, began, self.seconds)
         message, kind = text_of(error), type_name(error)
         self._context.log(
             f"step {names.shown(self._key)} "
             + (f"failed, try {self._count}: {kind}: " if is_counted else "is postponed: ")
             + message
         )
-        told = Raw(msgspec.json.encode(Tried(self._count, kind, message)))
+        told = Raw(msgspec.json.encode(RetryState(self._count, kind, message)))
         after_ms = retry_after_ms(error)
         pause = None if after_ms is None else after_ms / 1000
-        return Said("tried", self._key, told, began, self.seconds, known=self._count, pause=pause)
+        return StepMove(
+            "tried", self._key, told, began, self.seconds, known=self._count, pause=pause
+        )
 
 
 def _cancellations() -> int:

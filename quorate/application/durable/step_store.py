@@ -16,7 +16,7 @@ from ...wire.questions import Asked
 LOST = ("stale_attempt", "unknown_job", "not_cancellable")  # The attempt no longer owns the job.
 
 
-class Said(Struct, frozen=True):
+class StepMove(Struct, frozen=True):
     """A move: one request of a function to its store. It mirrors `quorate.wire.durable.Move`."""
 
     kind: Kind
@@ -32,10 +32,10 @@ class Said(Struct, frozen=True):
     is_shown: bool = False  # People can see the value, so secrets in it are masked.
 
 
-ASKS = Said("close")  # A no-op that checks ownership of the job: no wait has number 0.
+ASKS = StepMove("close")  # A no-op that checks ownership of the job: no wait has number 0.
 
 
-class Patience(NamedTuple):
+class SuspendTimeouts(NamedTuple):
     """How long an idle function stays on its worker before it is suspended."""
 
     stay_seconds: float = 60.0
@@ -43,14 +43,14 @@ class Patience(NamedTuple):
     away_seconds_min: float = 2.0  # A shorter wait is not worth a suspension.
 
 
-IN_THREAD = Patience(stay_seconds=1.0)  # A plain function holds a thread while it waits.
+IN_THREAD = SuspendTimeouts(stay_seconds=1.0)  # A plain function holds a thread while it waits.
 
 
 class Store(Protocol):
     """The step storage of one attempt. `read` and `say` retry until they are answered or
     cancelled."""
 
-    patience: Patience = Patience()
+    patience: SuspendTimeouts = SuspendTimeouts()
     is_alone: bool = False  # There is no cluster that could run other jobs.
     # Without a cluster, this runs the job of a `ctx.call` instead of a direct call. `eager` sets
     # it.
@@ -91,12 +91,12 @@ class Store(Protocol):
         """Returns the output to report to the cluster: the output itself, or a reference to it."""
         return output
 
-    def say(self, said: Said) -> Awaitable[MoveAnswer]:
+    def say(self, said: StepMove) -> Awaitable[MoveAnswer]:
         """Sends a move. The result is done once the move is committed or refused. Order is
         preserved."""
 
 
-async def held(store: Store, say: Callable[[Said], Awaitable[MoveAnswer]]) -> MoveAnswer:
+async def held(store: Store, say: Callable[[StepMove], Awaitable[MoveAnswer]]) -> MoveAnswer:
     """Waits until the cluster confirms that this attempt owns the job, or returns its refusal.
     Otherwise another attempt may have run the next step already."""
     asked_at, answer = None, MoveAnswer()
@@ -114,7 +114,7 @@ class NoStore(Store):
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         return StepsAnswer([])
 
-    async def say(self, said: Said) -> MoveAnswer:
+    async def say(self, said: StepMove) -> MoveAnswer:
         if said.kind in ("wait", "receive"):
             message = (
                 "this wait can never end, because the task was called directly instead "

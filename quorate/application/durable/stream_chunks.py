@@ -74,11 +74,11 @@ class _Item(NamedTuple):
     end: int  # the total bytes sent, including this chunk
 
 
-class Sending:
+class ChunkBuffer:
     """The stream chunks of one attempt. Any thread may add chunks. The worker's loop does the
     rest."""
 
-    def __init__(self, attempt: int, tell: Callable[[Sending], None]) -> None:
+    def __init__(self, attempt: int, tell: Callable[[ChunkBuffer], None]) -> None:
         """`tell` is called, from any thread, when there are new chunks."""
         self.is_over = False
         self.said = 1  # the number of the next chunk to send

@@ -24,7 +24,7 @@ class NeverAwaited(NonRetryable):
     code = "never_awaited"
 
 
-class Unawaited:
+class UnawaitedCalls:
     """Tracks the durable calls of one attempt that may not have started."""
 
     __slots__ = ("_calls", "_prune_at")

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...errors import QuorateError
 from .idle_detection import BUSY, SEEN_SECONDS, TIMED, WAITING, state_of, tasks_of
-from .step_store import LOST, Said, Store
+from .step_store import LOST, StepMove, Store
 
 if TYPE_CHECKING:
     from ..context import Context
@@ -32,7 +32,7 @@ TURNS = 5
 Waited = asyncio.Future[None]
 
 
-class Ready(NamedTuple):
+class Suspension(NamedTuple):
     """A possible suspension: how long it lasts, and which asyncio tasks it ends."""
 
     away_seconds: float
@@ -144,7 +144,7 @@ class Waits:
         self._is_leaving = True
         self._task = asyncio.get_running_loop().create_task(self._leave(), context=Variables())
 
-    def _ready(self, since: float) -> Ready | None:
+    def _ready(self, since: float) -> Suspension | None:
         """Returns the possible suspension, or None if the function is busy or its wait is short.
 
         The tasks come from a snapshot taken after `since`. During a shutdown, a function that waits
@@ -165,7 +165,7 @@ class Waits:
             self._store.stays(tasks, away_seconds)
         if state == BUSY or (state == TIMED and not is_stopping):
             return None
-        return Ready(0.0 if state == TIMED else min(away_seconds, AWAY_SECONDS_MAX), tasks)
+        return Suspension(0.0 if state == TIMED else min(away_seconds, AWAY_SECONDS_MAX), tasks)
 
     async def _leave(self) -> None:
         """Suspends the function. No wait ends meanwhile, or the code after it would run twice."""
@@ -178,7 +178,7 @@ class Waits:
         ready = self._ready(considered_at)
         # The cluster would not know about waits that have ended meanwhile.
         if ready is not None and not self._late and not self._function.has_unsaved_decisions:
-            said = Said("leave", known=self._function.told, seconds=ready.away_seconds)
+            said = StepMove("leave", known=self._function.told, seconds=ready.away_seconds)
             try:
                 code = (await self._store.say(said)).code
             except QuorateError as error:

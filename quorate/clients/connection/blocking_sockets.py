@@ -91,7 +91,7 @@ class Connection:
         self.socket.settimeout(seconds)
 
 
-class Sockets:
+class SocketPool:
     """The connection pool of one client, for any number of threads and forked processes."""
 
     def __init__(self, credentials: Credentials, answer_bytes_max: int = sys.maxsize) -> None:

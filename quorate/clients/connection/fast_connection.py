@@ -117,7 +117,7 @@ class FastConnection(asyncio.Protocol):
             self.close()
 
 
-class FastLine:
+class FastConnectionPool:
     """One event loop's pool of fast connections to the node that receives submissions."""
 
     def __init__(self, credentials: Credentials) -> None:

@@ -8,27 +8,27 @@ from collections.abc import Mapping
 import aiohttp
 
 from .credentials import Credentials
-from .fast_connection import FastLine
+from .fast_connection import FastConnectionPool
 from .http1 import Answer, AnswerLostError, Timeout
-from .member_discovery import Following
+from .member_discovery import DiscoveryTask
 
 SUBMIT_PATH = "/v1/jobs/batch"
 
 _closing: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
 
 
-class Line:
+class LoopConnections:
     """Sends each request of one event loop over a fast connection or the aiohttp session."""
 
     def __init__(
         self,
         session: aiohttp.ClientSession,
         credentials: Credentials,
-        following: Following | None,
+        following: DiscoveryTask | None,
     ) -> None:
         """`session` must already have the middleware that adds the credentials."""
         self.session = session
-        self._fast = FastLine(credentials)
+        self._fast = FastConnectionPool(credentials)
         self._following = following
 
     async def ask(

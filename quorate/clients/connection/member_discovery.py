@@ -23,7 +23,7 @@ import msgspec
 from ...errors import ClientClosed
 from ...wire.cluster import MembersAnswer
 from .addresses import Addresses
-from .blocking_sockets import Sockets
+from .blocking_sockets import SocketPool
 from .credentials import Credentials
 from .http1 import NOT_SENT, Answer, Timeout, target_of
 
@@ -53,7 +53,7 @@ async def read_view(answer: aiohttp.ClientResponse) -> bytes:
     return bytes(view)
 
 
-class Following:
+class DiscoveryTask:
     """Runs member discovery in a task, until it is closed or its owner or loop goes away."""
 
     def __init__(self, owner: object, session: aiohttp.ClientSession, addresses: Addresses) -> None:
@@ -86,11 +86,11 @@ class Following:
         await asyncio.gather(self._task, return_exceptions=True)
 
 
-class FollowingThread:
+class DiscoveryThread:
     """Runs member discovery in a thread, until `end` is called or the owner is collected."""
 
     def __init__(self, owner: object, credentials: Credentials, addresses: Addresses) -> None:
-        sockets = Sockets(credentials, answer_bytes_max=VIEW_BYTES_MAX)
+        sockets = SocketPool(credentials, answer_bytes_max=VIEW_BYTES_MAX)
         ended = threading.Lock()  # Unlike an Event, it is safe to signal from a finalizer.
         ended.acquire()
 

@@ -83,14 +83,14 @@ async def follow(transport: Transport, job_id: str) -> AsyncIterator[JobEvent]:
             yield event
 
 
-class Seen:
+class EventCursor:
     """The id of the last event that a reader received, from which a reconnect resumes."""
 
     last_id = ""
 
 
 async def told_of(
-    transport: Transport, job_id: str, seen: Seen | None = None, query: str = ""
+    transport: Transport, job_id: str, seen: EventCursor | None = None, query: str = ""
 ) -> AsyncIterator[tuple[str, bytes]]:
     """Yields (kind, data) for each server-sent event of a job up to "end", and CONNECTED before
     each connection attempt. A connection resumes after `seen` if given, and otherwise replays all

@@ -10,7 +10,7 @@ import msgspec
 
 from ..current_job import waiting_for_others
 from ..views import JobView
-from .events import Seen, told_of
+from .events import EventCursor, told_of
 
 if TYPE_CHECKING:
     from ...wire.durable import Name
@@ -54,7 +54,7 @@ class Stream(Generic[R]):
         self._query = "?pieces=new" if only_new else ""
         self._only = None if step is None else msgspec.json.encode(step)
         self._steps: set[bytes] = set()  # The steps whose values the reader has received.
-        self._seen = Seen()
+        self._seen = EventCursor()
         self._ended: JobView | None = None
         self._result: list[R] = []
 

@@ -98,7 +98,7 @@ def execute(
                 on_return(outcome.value)
             except Exception as error:
                 outcome = Outcome(states.FAILURE, error, ExceptionInfo(error))
-        tell(task, request, outcome)
+        signal_outcome(task, request, outcome)
         value, info = outcome.value, outcome.info
         if outcome.state in (states.SUCCESS, states.FAILURE):
             _hook(request, task.after_return, outcome.state, value, task_id, args, kwargs, info)
@@ -151,7 +151,7 @@ def _plain_call() -> Any:
     return Task.__call__
 
 
-def tell(task: Task, request: Request, outcome: Outcome) -> None:
+def signal_outcome(task: Task, request: Request, outcome: Outcome) -> None:
     """Calls the hooks and sends the signals that belong to the outcome."""
     value, info, task_id = outcome.value, outcome.info, request.id or ""
     args, kwargs = request.args, request.kwargs
@@ -185,7 +185,7 @@ class Returned(msgspec.Struct, omit_defaults=True):
     chain: list[Any] | None = None
 
 
-class Kept(msgspec.Struct, omit_defaults=True):
+class RetryCheckpoint(msgspec.Struct, omit_defaults=True):
     """The checkpoint that a job leaves for its next attempt. It has only changed arguments."""
 
     retries: int = 0
@@ -204,7 +204,7 @@ def work(task: Task, message: Message) -> Any:
     if task.name in builtin.INTERNAL:
         return builtin.run(task.name, sender)
     left = context.last_checkpoint
-    kept = Kept() if left is None else msgspec.convert(left, Kept)
+    kept = RetryCheckpoint() if left is None else msgspec.convert(left, RetryCheckpoint)
     if kept.is_long and kept.until - time.time() > SOON_SECONDS:
         kept.attempt = context.attempt
         context.checkpoint(msgspec.to_builtins(kept))
@@ -232,7 +232,7 @@ def work(task: Task, message: Message) -> Any:
     return _run(task, sender, request, kept)
 
 
-def _run(task: Task, sender: WorkerSender, request: Request, kept: Kept) -> Any:
+def _run(task: Task, sender: WorkerSender, request: Request, kept: RetryCheckpoint) -> Any:
     """Calls the task, and translates its outcome into the job's output or exception."""
     message, context = sender.message, sender.context
     output = deferral = None
@@ -279,7 +279,7 @@ def _output(message: Message, request: Request, result: Any) -> Any:
     return result
 
 
-def _save_result(sender: WorkerSender, request: Request, value: Any, kept: Kept) -> bool:
+def _save_result(sender: WorkerSender, request: Request, value: Any, kept: RetryCheckpoint) -> bool:
     """Saves the result in the checkpoint. Returns False if it does not fit there."""
     canvas = sender.message.canvas
     try:
@@ -299,7 +299,7 @@ def _deferral(error: Exception) -> RetryLater:
     return RetryLater(getattr(error, "retry_after", REQUEUE_SECONDS), reason)
 
 
-def _resume(task: Task, sender: WorkerSender, request: Request, kept: Kept) -> Any:
+def _resume(task: Task, sender: WorkerSender, request: Request, kept: RetryCheckpoint) -> Any:
     """Sends the successors of a task that has returned in an earlier attempt."""
     returned, kept.returned = kept.returned, None
     assert returned is not None
@@ -338,7 +338,9 @@ def _why_revoked(sender: WorkerSender, request: Request) -> str | None:
     return None
 
 
-def request_of_job(task: Task, message: Message, context: Context, kept: Kept) -> Request:
+def request_of_job(
+    task: Task, message: Message, context: Context, kept: RetryCheckpoint
+) -> Request:
     args, kwargs = _arguments(task, message, kept)
     task_id, canvas, conf = ids.task_id_of(message, context.job_id), message.canvas, task.app.conf
     hard = message.time_limit or task.time_limit or conf.task_time_limit
@@ -384,7 +386,9 @@ def request_of_job(task: Task, message: Message, context: Context, kept: Kept) -
     )
 
 
-def _arguments(task: Task, message: Message, kept: Kept) -> tuple[list[Any], dict[str, Any]]:
+def _arguments(
+    task: Task, message: Message, kept: RetryCheckpoint
+) -> tuple[list[Any], dict[str, Any]]:
     if kept.args is not None:
         return decode(kept.args), decode(kept.kwargs or {})
     if message.event is not None:  # A webhook or an event rule has submitted the job.
@@ -399,14 +403,14 @@ def _arguments(task: Task, message: Message, kept: Kept) -> tuple[list[Any], dic
     return args, decode(message.kwargs)
 
 
-def _retry(sender: WorkerSender, request: Request, retry: Retry, kept: Kept) -> None:
+def _retry(sender: WorkerSender, request: Request, retry: Retry, kept: RetryCheckpoint) -> None:
     """Prepares the next attempt of this job, or sends a new job if the retry needs one."""
     context, when = sender.context, retry.when or 0
     if isinstance(when, datetime):
         when = sender.app.seconds_until(when)
     seconds = when.total_seconds() if isinstance(when, timedelta) else float(when)
     retry.retry_after_seconds = max(seconds, 0)
-    after = Kept(request.retries + 1, time.time() + seconds, kept.args, kept.kwargs)
+    after = RetryCheckpoint(request.retries + 1, time.time() + seconds, kept.args, kept.kwargs)
     after.attempt, after.is_long = context.attempt, seconds > RETRY_LATER_SECONDS_MAX
     if (sig := retry.sig) is not None:
         if (list(sig.args), sig.kwargs) != (list(request.args), request.kwargs):

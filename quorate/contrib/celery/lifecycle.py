@@ -27,7 +27,7 @@ from ...extend import Watcher, watch
 from . import beat, signals, states
 from . import rate_limits as limits
 from .exceptions import LOST, TIMEOUT, exception_of
-from .execution import ExceptionInfo, Kept, Outcome, request_of_job, tell
+from .execution import ExceptionInfo, Outcome, RetryCheckpoint, request_of_job, signal_outcome
 from .request import Message, running
 
 if TYPE_CHECKING:
@@ -203,9 +203,11 @@ class LostTaskReporter(Watcher):
         try:
             client, thread = self._app.scheduler.sync_parts()
             payload: Any = thread.call(client.jobs.get(context.job_id)).payload
-            request = request_of_job(task, msgspec.convert(payload, Message), context, Kept())
+            request = request_of_job(
+                task, msgspec.convert(payload, Message), context, RetryCheckpoint()
+            )
             with running(task, request):
-                tell(task, request, Outcome(states.FAILURE, error, ExceptionInfo(error)))
+                signal_outcome(task, request, Outcome(states.FAILURE, error, ExceptionInfo(error)))
         except Exception:
             logger.exception(
                 "%s: on_failure and task_failure could not be called for job %s",

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("quorate.celery")
 
 
-def tell(sender: WorkerSender, state: str, meta: Any) -> None:
+def report_state(sender: WorkerSender, state: str, meta: Any) -> None:
     """Reports a state. A state that is too large for the progress is stored in a record."""
     fields = state_of(state, meta)
     text = msgspec.json.encode(fields).decode()

@@ -17,7 +17,7 @@ from .exceptions import ChordError, TimeoutError
 
 if TYPE_CHECKING:
     from .app import Celery
-    from .state_lookup import Seen
+    from .state_lookup import ObservedState
 
 logger = logging.getLogger("quorate.celery")
 
@@ -108,8 +108,8 @@ class AsyncResult(ResultBase):
 
         return Lookup(self.app, self.id, self._job_id)
 
-    def _seen(self) -> Seen:
-        found: Seen = self._lookup.now()
+    def _seen(self) -> ObservedState:
+        found: ObservedState = self._lookup.now()
         return found
 
     @property
@@ -171,7 +171,7 @@ class AsyncResult(ResultBase):
         """
         if self.ignored:
             return None
-        seen: Seen | None = self._lookup.end(timeout)
+        seen: ObservedState | None = self._lookup.end(timeout)
         if seen is None:
             raise TimeoutError("The operation timed out.")
         value = seen.value()
@@ -281,9 +281,9 @@ class ResultSet(ResultBase):
         **more: Any,
     ) -> list[Any]:
         """Waits for all tasks and returns their results, in the order of the set."""
-        from .state_lookup import Patience, wait_for_all
+        from .state_lookup import Countdown, wait_for_all
 
-        patience, values = Patience(timeout), []
+        patience, values = Countdown(timeout), []
         if propagate:
             wait_for_all([each._lookup for each in self._single()], patience)
         try:

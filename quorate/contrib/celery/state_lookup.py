@@ -32,7 +32,7 @@ FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.02, 1.0
 SEARCHES_MAX = 16  # The most results of a group that are polled by tag at a time.
 
 
-class Patience:
+class Countdown:
     """The remaining time of a timeout."""
 
     def __init__(self, seconds: float | None) -> None:
@@ -45,7 +45,7 @@ class Patience:
         return self.left() == 0.0
 
 
-class Seen(msgspec.Struct):
+class ObservedState(msgspec.Struct):
     """The state of a task at one time."""
 
     state: str = states.PENDING
@@ -74,19 +74,19 @@ class Lookup:
         self._app = app
         self._id = task_id
         self._job_id = job_id
-        self._ended: Seen | None = None
+        self._ended: ObservedState | None = None
 
     @property
     def _store(self) -> Store:
         return Store(self._app)
 
-    def _own_state(self) -> Seen | None:
+    def _own_state(self) -> ObservedState | None:
         """Celery stores a task's state before it calls the hooks. Here the state is stored when the
         job ends, so the hooks get it from memory."""
         if (request := ending(self._id)) is None:
             return None
         outcome = request.outcome
-        seen = Seen(outcome.state, name=request.task, worker=request.hostname)
+        seen = ObservedState(outcome.state, name=request.task, worker=request.hostname)
         seen.queue = (request.delivery_info or {}).get("routing_key")
         if outcome.state == states.SUCCESS:
             seen.output = decode(request.stored_result)
@@ -97,7 +97,7 @@ class Lookup:
             seen.finished_at = datetime.now(UTC)
         return seen
 
-    def now(self) -> Seen:
+    def now(self) -> ObservedState:
         if (own := self._own_state()) is not None:
             return own
         if self._ended is None:
@@ -107,21 +107,21 @@ class Lookup:
             self._ended = seen
         return self._ended
 
-    def end(self, timeout: float | None) -> Seen | None:
+    def end(self, timeout: float | None) -> ObservedState | None:
         """Waits for a final state. Returns None after the timeout."""
         if (own := self._own_state()) is not None and own.state != states.RETRY:
             return own
         if self._ended is None:
-            self._ended = self._store.run(self._wait(Patience(timeout)))
+            self._ended = self._store.run(self._wait(Countdown(timeout)))
         return self._ended
 
     def traceback(self) -> str | None:
         return self.now().traceback
 
-    async def _look(self) -> Seen:
+    async def _look(self) -> ObservedState:
         return await self._seen(await self._find())
 
-    async def _wait(self, patience: Patience) -> Seen | None:
+    async def _wait(self, patience: Countdown) -> ObservedState | None:
         pause, client = FIRST_PAUSE_SECONDS, self._store.client
         job = None
         if self._job_id is not None:
@@ -182,8 +182,8 @@ class Lookup:
             return (await self._store.message_in(job)).is_continuation
         return (records.state_in_output(job.output) or {}).get("state") == MOVED
 
-    async def _seen(self, job: JobView | None) -> Seen:
-        store, seen = self._store, Seen()
+    async def _seen(self, job: JobView | None) -> ObservedState:
+        store, seen = self._store, ObservedState()
         if job is None:
             return seen
         if job.name == STATE:
@@ -199,7 +199,7 @@ class Lookup:
             seen.take(state)
         return seen
 
-    async def _read_output(self, job: JobView, seen: Seen) -> None:
+    async def _read_output(self, job: JobView, seen: ObservedState) -> None:
         client = self._store.client
         if job.output is None:
             try:
@@ -271,14 +271,14 @@ class Lookup:
             self._ended = self._job_id = None
 
 
-def wait_for_all(lookups: Sequence[Lookup], patience: Patience) -> None:
+def wait_for_all(lookups: Sequence[Lookup], patience: Countdown) -> None:
     """Waits until all tasks have ended, one of them has failed, or the time is up."""
 
     async def follow() -> None:
         await blocking.on_loop()
         searches = asyncio.Semaphore(SEARCHES_MAX)
 
-        async def wait_for(lookup: Lookup) -> Seen | None:
+        async def wait_for(lookup: Lookup) -> ObservedState | None:
             if lookup._job_id is not None:
                 return await lookup._wait(patience)
             async with searches:

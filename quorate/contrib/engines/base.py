@@ -30,7 +30,7 @@ import msgspec
 
 from ...application.context import Context
 from ...errors import NonRetryable, RetryLater
-from .external_runs import Begun, Life, Outcome
+from .external_runs import Incarnation, Outcome, StartRecord
 from .output_parser import Transcript, place_of
 from .stdout_protocol import INPUT_BYTES_MAX, variables_of
 
@@ -141,7 +141,7 @@ async def run(
 
     The program receives `payload`. After SIGTERM it has `grace_seconds` (at most 20) to exit.
     `needs_result` is for programs that always report a result, so that its absence is a failure."""
-    life = await Life.of(context)
+    life = await Incarnation.of(context)
     outcome = life.outcome
     if outcome is None:
         if life.begun is not None and life.begun.where != engine.where:
@@ -175,7 +175,7 @@ def _missed(context: Context, there: str, here: str) -> Outcome:
 async def _watch(
     context: Context,
     engine: Engine,
-    begun: Begun,
+    begun: StartRecord,
     transcript: Transcript,
     payload: Any,
     grace_seconds: float,

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Raw
 
 from ...application.context import Context
-from ...application.durable.step_store import Said
+from ...application.durable.step_store import StepMove
 from ...clients import payloads
 from ...wire.durable import StepView
 
@@ -27,7 +27,7 @@ RUN = "run"  # The first part of the step names.
 _NAME = re.compile(r"quorate-(\d+)-([0-9a-f]{8})-(\d+)-[0-9a-f]{6}", re.ASCII)
 
 
-class Begun(msgspec.Struct):
+class StartRecord(msgspec.Struct):
     """`name` identifies the work, `mark` prefixes the program's messages, and `where` identifies
     the engine."""
 
@@ -79,7 +79,7 @@ class Name(NamedTuple):
         return _key(self.number, part)
 
 
-class Life:
+class Incarnation:
     """A job's current life, or the life that is about to start."""
 
     def __init__(self, context: Context) -> None:
@@ -91,15 +91,15 @@ class Life:
         self._created_at: datetime | None = None
         self.logged: list[int] = []  # Finished attempts whose log the cluster has stored.
         self.number = 1
-        self.begun: Begun | None = None
+        self.begun: StartRecord | None = None
         self.outcome: Outcome | None = None  # Saved, but not yet reported as the job's end.
 
     @classmethod
-    async def of(cls, context: Context) -> Life:
+    async def of(cls, context: Context) -> Incarnation:
         life = cls(context)
         saved = await life._read()
         while (found := saved.get(_key(life.number))) is not None:
-            life.begun = msgspec.json.decode(found.result, type=Begun)
+            life.begun = msgspec.json.decode(found.result, type=StartRecord)
             ended = saved.get(_key(life.number, "end"))
             if ended is None:
                 break
@@ -124,14 +124,14 @@ class Life:
         told = outcome.failures, outcome.restarts
         return not outcome.postpones and told == (self._context.failures, self._restarts)
 
-    async def begin(self, where: str) -> Begun:
+    async def begin(self, where: str) -> StartRecord:
         """Saves the name before the engine hears it. An adopting attempt saves a step too, which
         counts as progress."""
         context = self._context
         if self.begun is None:
             mark = job_mark(context.job_number, self._created_at)
             name = Name.make(context.job_number, mark, self.number)
-            self.begun = Begun(name.text, f"quorate:{secrets.token_hex(12)}:", where)
+            self.begun = StartRecord(name.text, f"quorate:{secrets.token_hex(12)}:", where)
             await self._save(_key(self.number), self.begun)
         else:
             await self._save(_key(self.number, f"attempt {context.attempt}"), where)
@@ -149,7 +149,7 @@ class Life:
 
     async def _save(self, key: bytes, value: Any, *, is_shown: bool = False) -> None:
         text = Raw(payloads.encode_result(value))
-        said = Said("completed", key, text, self._count, is_shown=is_shown)
+        said = StepMove("completed", key, text, self._count, is_shown=is_shown)
         await self._function.say(said)
         self._count += 1
 

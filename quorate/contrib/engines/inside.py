@@ -72,16 +72,16 @@ class WorkerHere:
         )  # fmt: skip
 
     def _hear(self, message: Any) -> None:
-        if isinstance(message, wire.Line | wire.Where):
+        if isinstance(message, wire.LogLine | wire.TimeoutStack):
             self._job.log(message.text)
         elif isinstance(message, wire.ProgressReport):
             self._job.progress(message.fraction, message.message)
         elif isinstance(message, wire.Checkpoint):
             self._job.checkpoint(message.state.decode())
-        elif isinstance(message, wire.Used):
+        elif isinstance(message, wire.CostReport):
             self._job.say("used", [message.key, message.amount])
-        elif isinstance(message, wire.Ask):
-            self.send(wire.Told(message.number, b"", NO_STEPS))
+        elif isinstance(message, wire.StoreRequest):
+            self.send(wire.StoreResponse(message.number, b"", NO_STEPS))
 
     def _end(self, ended: wire.Ended) -> None:
         if isinstance(ended, wire.Done):
@@ -95,7 +95,7 @@ class WorkerHere:
             if retry and ended.retry_after_ms is not None:
                 retry = ended.retry_after_ms / 1000
             self._fail(ended.error_type, ended.message, retry=retry, postpones=ended.postpones)
-        elif isinstance(ended, wire.Again):
+        elif isinstance(ended, wire.Restarted):
             self._fail("BeginAgain", NO_STEPS, retry=False)
         else:
             self.exit_code = STOPPED

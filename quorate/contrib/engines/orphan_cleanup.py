@@ -24,7 +24,7 @@ from ...wire.durable import StepsAnswer
 from ...wire.jobs import FINISHED
 from .base import EngineAway
 from .executors.delegated import Delegated
-from .external_runs import Begun, Name, job_mark
+from .external_runs import Name, StartRecord, job_mark
 
 logger = logging.getLogger("quorate.worker")
 
@@ -41,7 +41,7 @@ async def end_leftovers(
     if not delegated:
         return
     transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
-    cleaners = [Leftovers(executor, transport) for executor in delegated]
+    cleaners = [OrphanCleaner(executor, transport) for executor in delegated]
     try:
         for look in count(1):
             await asyncio.sleep(EVERY_SECONDS)
@@ -56,7 +56,7 @@ async def end_leftovers(
         await transport.close()
 
 
-class Leftovers:
+class OrphanCleaner:
     """Finds and removes the orphaned work on one engine."""
 
     def __init__(self, executor: Delegated, transport: Transport) -> None:
@@ -120,4 +120,4 @@ class Leftovers:
         begun = saved.get(name.key())
         if name.key("end") in saved or begun is None:
             return True
-        return msgspec.json.decode(begun.result, type=Begun).name != name.text
+        return msgspec.json.decode(begun.result, type=StartRecord).name != name.text

@@ -17,7 +17,7 @@ import msgspec
 from ...application.attempts.checkpoints import CheckpointTooLarge
 from ...application.context import Context
 from .external_runs import Outcome
-from .stdout_protocol import Spoken
+from .stdout_protocol import MessageParser
 
 TAIL_CHARS = 8 * 1024  # How much of each stream the job's output contains.
 AGAIN_CHARS = 2 * TAIL_CHARS  # How much a later attempt reads again.
@@ -113,7 +113,7 @@ class Transcript:
         self._again: deque[_Kept] = deque()
         self._again_chars = 0
         self._uncounted = 0
-        self._spoken = Spoken(mark)
+        self._spoken = MessageParser(mark)
         self._said: dict[str, Any] = {}  # The result or the failure.
         self._out, self._err = Tail(), Tail()
         self._lines: list[str] = []  # Not yet sent to the cluster.
@@ -140,7 +140,7 @@ class Transcript:
 
     def _restart(self) -> None:
         """Forgets the output of a program that the engine has interrupted and started again."""
-        self._spoken, self._said = Spoken(self._mark), {}
+        self._spoken, self._said = MessageParser(self._mark), {}
         self._out, self._err = Tail(), Tail()
         self._closing_sum = None
         self._at.has_result = False

@@ -44,7 +44,7 @@ def variables_of(name: str, value: Any) -> Mapping[str, str]:
     return {f"{name}_{n}": text[at : at + PART_BYTES] for n, at in enumerate(starts)}
 
 
-class Spoken:
+class MessageParser:
     """Extracts the program's messages from its log lines."""
 
     def __init__(self, mark: str) -> None:

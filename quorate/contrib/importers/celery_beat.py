@@ -211,7 +211,7 @@ def _add_options(body: dict[str, Any], options: Mapping[str, Any], told: list[st
 def _timing(
     schedule: Any, timezone: str, fired_at: datetime | None = None, *, is_relative: bool = False
 ) -> dict[str, Any]:
-    is_pickled = isinstance(schedule, pickled.Made)
+    is_pickled = isinstance(schedule, pickled.UnbuiltObject)
     if isinstance(schedule, Mapping):
         return _timing_of_model(schedule, timezone, fired_at)
     if kind(schedule) == "crontab":
@@ -288,9 +288,9 @@ def _text(value: Any) -> str:
 def _field(place: int, value: Any) -> Field:
     if text := _text(value):
         return Field(text, expand(place, text, wraps=True))
-    if isinstance(value, pickled.Made) and kind(value) in ("range", "xrange"):
+    if isinstance(value, pickled.UnbuiltObject) and kind(value) in ("range", "xrange"):
         value = range(*value.args)[:100]  # No field has more values than this.
-    elif isinstance(value, pickled.Made) and kind(value) in ("set", "frozenset"):
+    elif isinstance(value, pickled.UnbuiltObject) and kind(value) in ("set", "frozenset"):
         (value,) = value.args
     if not isinstance(value, list | tuple | set | frozenset | range):
         raise CannotCarry(f"a crontab field is a {kind(value)}: write it as a string or a list")

@@ -11,7 +11,7 @@ from typing import Any
 from ...wire.parsing.cron.zones import zone
 from . import safe_pickle as pickled
 from .import_plan import CannotCarry
-from .safe_pickle import Made
+from .safe_pickle import UnbuiltObject
 
 CLASS, STATE, PICKLE = "__apscheduler_class__", "__apscheduler_state__", "__apscheduler_pickle__"
 
@@ -25,23 +25,23 @@ def of_json(value: Mapping[str, Any]) -> Any:
     return value
 
 
-def made(reference: str, state: Any) -> Made:
+def made(reference: str, state: Any) -> UnbuiltObject:
     """An object of the class at `module:name`."""
-    found = Made(pickled.Named(reference.replace(":", ".")), ())
+    found = UnbuiltObject(pickled.GlobalName(reference.replace(":", ".")), ())
     found.state = state
     return found
 
 
 def kind(value: Any) -> str:
     """The name of the value's class, without the module."""
-    if isinstance(value, Made):
+    if isinstance(value, UnbuiltObject):
         return value.kind.rpartition(".")[2]
     return type(value).__name__
 
 
 def fields(value: Any) -> dict[str, Any]:
     """The attributes that the value is pickled with."""
-    if isinstance(value, Made):
+    if isinstance(value, UnbuiltObject):
         return value.fields()
     state = value.__getstate__() if hasattr(value, "__getstate__") else None
     if isinstance(state, tuple):
@@ -55,7 +55,7 @@ def zone_name(value: Any) -> str | None:
     """The IANA name of a tzinfo, or None if it has none."""
     if value is None or isinstance(value, str):
         return value
-    if isinstance(value, Made):
+    if isinstance(value, UnbuiltObject):
         if value.kind in ("pytz._UTC", "datetime.timezone"):
             is_utc = not value.args or moment_span(value.args[0]) == timedelta()
             return "UTC" if is_utc else None
@@ -75,7 +75,7 @@ def required_zone(value: Any) -> str:
 
 def moment_span(value: Any) -> timedelta | None:
     """A timedelta or a number of seconds as a timedelta, and None for other values."""
-    if isinstance(value, Made) and value.kind == "datetime.timedelta":
+    if isinstance(value, UnbuiltObject) and value.kind == "datetime.timedelta":
         return timedelta(*value.args)
     if isinstance(value, (int, float)) and not isinstance(value, bool):
         return timedelta(seconds=value)
@@ -89,7 +89,7 @@ def moment(value: Any) -> datetime | None:
 
 
 def _datetime(value: Any) -> datetime | None:
-    if isinstance(value, Made) and value.kind == "datetime.datetime":
+    if isinstance(value, UnbuiltObject) and value.kind == "datetime.datetime":
         raw, *rest = value.args
         return _of_bytes(raw).replace(tzinfo=_tzinfo(rest[0]) if rest else None)
     return value if isinstance(value, datetime) else None
@@ -97,7 +97,7 @@ def _datetime(value: Any) -> datetime | None:
 
 def _tzinfo(value: Any) -> tzinfo:
     """A pickled time zone. pytz stores the offset that applies to this particular datetime."""
-    maker, args = (value.kind, value.args) if isinstance(value, Made) else ("", ())
+    maker, args = (value.kind, value.args) if isinstance(value, UnbuiltObject) else ("", ())
     if maker == "datetime.timezone":
         return timezone(moment_span(args[0]) or timedelta())
     if maker == "pytz._p" and len(args) > 1:

@@ -1,6 +1,7 @@
 """Reads a pickle as plain data. Loading a pickle would execute code; this module never does.
 
-Each call in the pickle becomes a `Made`, which records the callable's name, arguments and state.
+Each call in the pickle becomes a `UnbuiltObject`, which records the callable's name, arguments and
+state.
 """
 
 from __future__ import annotations
@@ -11,18 +12,18 @@ from typing import Any
 BYTES_MAX = 16 << 20
 
 
-class Named:
+class GlobalName:
     """A class or function, by its name only."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
 
-class Made:
+class UnbuiltObject:
     """The object that calling `kind` with `args` would create. `state` is its pickled state."""
 
     def __init__(self, kind: Any, args: tuple[Any, ...]) -> None:
-        self.kind = kind.name if isinstance(kind, Named) else ""
+        self.kind = kind.name if isinstance(kind, GlobalName) else ""
         self.maker = kind
         self.args = args
         self.state: Any = None
@@ -146,14 +147,14 @@ class _Reader:
             into.update(zip(found[::2], found[1::2], strict=True))
 
     def _global(self, name: str) -> None:
-        self._stack.append(Named(name.replace(" ", ".")))
+        self._stack.append(GlobalName(name.replace(" ", ".")))
 
     def _stack_global(self, _: Any) -> None:
         module, name = self._last(2)
-        self._stack.append(Named(f"{module}.{name}"))
+        self._stack.append(GlobalName(f"{module}.{name}"))
 
     def _reduce(self, _: Any) -> None:
-        made = Made(*self._last(2))
+        made = UnbuiltObject(*self._last(2))
         is_bytes = made.kind == "_codecs.encode"  # Old protocols write bytes in this way.
         self._stack.append(made.args[0].encode("latin-1") if is_bytes else made)
 
@@ -161,9 +162,9 @@ class _Reader:
 
     def _newobj_ex(self, _: Any) -> None:
         kind, args, _named = self._last(3)
-        self._stack.append(Made(kind, args))
+        self._stack.append(UnbuiltObject(kind, args))
 
     def _build(self, _: Any) -> None:
         state = self._stack.pop()
-        if isinstance(self._stack[-1], Made):
+        if isinstance(self._stack[-1], UnbuiltObject):
             self._stack[-1].state = state

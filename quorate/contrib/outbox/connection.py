@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from math import ceil, inf
 from typing import TYPE_CHECKING, Any
 
-from .table import MYSQL, POSTGRESQL, SQLITE, DatabaseError, told
+from .table import MYSQL, POSTGRESQL, SQLITE, DatabaseError, convert_error
 
 if TYPE_CHECKING:
     from .databases import Database
@@ -148,7 +148,7 @@ class Connection:
                 ) from error
             if _is_lock_timeout(error):
                 raise Locked(f"another transaction has locked the outbox: {error}") from error
-            raise told(error) from error
+            raise convert_error(error) from error
         finally:
             self._limit(inf)
             # A cursor that an error still refers to would keep the lock of a closed connection.

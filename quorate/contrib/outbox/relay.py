@@ -161,7 +161,7 @@ class Relay:
     async def _serve(self, client: Client, call: Callable[..., Any]) -> None:
         loop = asyncio.get_running_loop()
         outcome: Outcome | None = None
-        rows_max, trouble = 1, Trouble(self)  # One row, until batches are known to be atomic.
+        rows_max, trouble = 1, OutageLog(self)  # One row, until batches are known to be atomic.
         busy_at = loop.time()
         while not self._is_stopped.is_set() or outcome is not None:
             claim: Claim | None = None
@@ -222,7 +222,7 @@ class Relay:
             self._check_at = 0.0  # there may be more of them
         return claim
 
-    async def _hand_over(self, client: Client, claim: Claim, trouble: Trouble) -> Outcome:
+    async def _hand_over(self, client: Client, claim: Claim, trouble: OutageLog) -> Outcome:
         """Submits a batch, retrying until the cluster gives an outcome."""
         while True:
             try:
@@ -273,7 +273,7 @@ class Relay:
                     await asyncio.sleep(PAUSE_MAX_SECONDS)
 
 
-class Trouble:
+class OutageLog:
     """Logs the start and the end of an outage once each, and computes the retry backoff."""
 
     def __init__(self, relay: Relay) -> None:

@@ -161,7 +161,7 @@ def lacks_table(error: BaseException) -> bool:
     )
 
 
-def told(error: Exception) -> QuorateError:
+def convert_error(error: Exception) -> QuorateError:
     """Converts a driver's exception to a QuorateError."""
     if isinstance(error, QuorateError):
         return error

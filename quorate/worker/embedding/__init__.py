@@ -21,7 +21,7 @@ from ...clients.durations import Duration
 from ...clients.sync import LoopThread
 from ...errors import QuorateError
 from .. import DEFAULT_GRACE_SECONDS, ResultsUndelivered, Worker
-from .data_folder import Home
+from .data_folder import DataFolder
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -54,7 +54,7 @@ class Embedded:
         self._work = work
         self._wants_thread = thread
         self._thread: LoopThread | None = None
-        self._home: Home | None = None
+        self._home: DataFolder | None = None
         self._working: asyncio.Task[None] | None = None
         self._watching: list[asyncio.Task[None]] = []
         self._replaced: list[Client] = []
@@ -131,7 +131,7 @@ class Embedded:
         """Starts or joins the node, and starts the worker. Raises NodeStartError or
         SettingsError."""
         self._end, self.failure = concurrent.futures.Future(), None
-        home = self._home = Home(self._given)
+        home = self._home = DataFolder(self._given)
         if home.take():
             await self._host_node(home)
         else:
@@ -139,7 +139,7 @@ class Embedded:
             self._watch(self._follow(home))
         self._start_worker()
 
-    async def _address_in(self, home: Home) -> str:
+    async def _address_in(self, home: DataFolder) -> str:
         for _ in range(round(ADDRESS_WAIT_SECONDS / POLL_SECONDS)):
             if (url := home.url()) is not None:
                 return url
@@ -149,7 +149,7 @@ class Embedded:
             "is: that process is stuck or about to exit"
         )
 
-    async def _host_node(self, home: Home) -> None:
+    async def _host_node(self, home: DataFolder) -> None:
         """Starts the node in this process."""
         from ...node import Node
 
@@ -170,7 +170,7 @@ class Embedded:
         if why is not None:
             self._fail(f"the node stopped: {why}")
 
-    async def _follow(self, home: Home) -> None:
+    async def _follow(self, home: DataFolder) -> None:
         """Follows the node's address until the hosting process exits, and then takes the node
         over."""
         while not home.take():

@@ -69,7 +69,7 @@ def _from_here(address: str) -> str:
     return f"{WILDCARDS.get(host, host)}:{port}"
 
 
-class Home:
+class DataFolder:
     """One process's access to the data folder. It hosts the node between `take` and `release`."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:

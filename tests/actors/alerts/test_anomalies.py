@@ -14,7 +14,7 @@ from cluster.actors.alerts.measures import NOTIFY, Measures
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total, spread_of
-from cluster.history.totals_writer import book
+from cluster.history.totals_writer import write_totals
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command, RegisterWorker, RemoveWorker
@@ -66,7 +66,7 @@ def test_the_baseline_counts_each_hour_once_and_omits_the_anomaly(tmp_path: Path
         total = Total(1, 1, each_ms, 0, each_ms, spread_of([each_ms]))
         for status in ("completed", "failed", "cancelled"):
             sums[40 * DAY_MS - hours * HOUR_MS, Key("task", "red.q", "t", status)] = total
-    book(store.db, 0, 1, sums, [])
+    write_totals(store.db, 0, 1, sums, [])
     found = baselines_of(read_buckets(store, now_ms))
     assert found["task", "t"][:3] == (14 * 24 - 1, 14 * 24 - 1, 1_000)
     assert found["task", "t"] == found[TENANT_TASK, "red.t"] == found["queue", "red.q"]

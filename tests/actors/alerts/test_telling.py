@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cluster.actors.alerts.incident_commands import Turn, ends, moves
+from cluster.actors.alerts.incident_commands import PlannedTransition, ends, moves
 from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, Move, SetAlert
 from cluster.machine.apply import apply
@@ -37,7 +37,10 @@ def _book(state: State, *commands: Command) -> None:
 def turn(state: State, to: Move, *subjects: str) -> list[str]:
     """Who is told of it then: the channel, and the name that the incident has there."""
     find, before = state.tables.incidents.find, set(state.tables.jobs)
-    _book(state, *moves(state, ALERT, [Turn(s, find("full", s), to, "text") for s in subjects]))
+    _book(
+        state,
+        *moves(state, ALERT, [PlannedTransition(s, find("full", s), to, "text") for s in subjects]),
+    )
     return _new(state, before)
 
 

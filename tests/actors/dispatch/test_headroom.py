@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.jobs.keys.table import Asks, JobKey, KeyJobs, KeySet
@@ -42,7 +42,7 @@ class View:
         commands: list[c.Command] = [*limits, jobs, KeyJobs([*SETS], places)]
         apply(self.state, c.Batch(1, NOW_MS, [c.RaiseLevel(HIGHEST_LEVEL)]))
         apply(self.state, c.Batch(1, NOW_MS, commands))
-        self.room = Room(lambda: self.state, lambda: NOW_MS)
+        self.room = Headroom(lambda: self.state, lambda: NOW_MS)
 
     def rows(self, ids: list[int]) -> list[Job]:
         return [self.state.tables.jobs[job_id] for job_id in ids]

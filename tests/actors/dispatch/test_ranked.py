@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
@@ -23,7 +23,7 @@ MINUTE_MS = 60_000
 class Node:
     def __init__(self) -> None:
         self.state, self.ready, self.now_ms = State(), ReadyQueues(), MINUTE_MS
-        self.ready.watch(self.state, Room(lambda: self.state, lambda: self.now_ms))
+        self.ready.watch(self.state, Headroom(lambda: self.state, lambda: self.now_ms))
         self.tell(c.RaiseLevel(HIGHEST_LEVEL))
         self.tell(c.RegisterWorker(WorkerSpec("host", 4, ("*",), ("mail",))))
 

@@ -12,7 +12,7 @@ from cluster.actors.dispatch.queues.arrivals import (
     PLAIN_AT_ONCE,
     Arrivals,
 )
-from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.lane_heaps import LaneHeaps
 from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN
 from cluster.actors.dispatch.queues.ready import KEPT_MIN, Entry, Lane, ReadyQueues
@@ -449,7 +449,7 @@ def test_what_a_busy_worker_leaves_finds_its_lane_in_portions() -> None:
 
 def submit_placed(node: Node, zones: int) -> None:
     """One job for each zone, and all of them in one block."""
-    node.ready.watch(node.state, Room(lambda: node.state, lambda: node.now_ms))
+    node.ready.watch(node.state, Headroom(lambda: node.state, lambda: node.now_ms))
     wants = [KeySet((), Wants(requires=(("zone", f"z{n}"),))) for n in range(zones)]
     keys = KeyJobs(wants, [*range(1, zones + 1)])
     jobs = c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b""] * zones)])

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine import invariants
@@ -35,7 +35,7 @@ class Node:
 
     def __init__(self, *settings: c.Command, level: int = HIGHEST_LEVEL) -> None:
         self.state, self.ready, self.now_ms = State(), ReadyQueues(), 1_000
-        self.ready.watch(self.state, Room(lambda: self.state, lambda: self.now_ms))
+        self.ready.watch(self.state, Headroom(lambda: self.state, lambda: self.now_ms))
         self.tell(c.RaiseLevel(level))
         self.tell(c.RegisterWorker(WorkerSpec("host", 10_000, ("*",), ("mail",))), *settings)
 

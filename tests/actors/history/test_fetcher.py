@@ -11,13 +11,13 @@ from typing import Any, cast
 from actor_rig import virtual
 
 from cluster.actors.history import fetcher as fetching
-from cluster.actors.history.fetcher import AskError, AskLaterError, Fetcher, Held
+from cluster.actors.history.fetcher import AskError, AskLaterError, Fetcher, MemberHistory
 from cluster.actors.supervisor import Supervisor
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
-from cluster.history.transfer.exchange import Taken
+from cluster.history.transfer.exchange import StoreResult
 from cluster.history.transfer.gaps import Gap, LogPlace, subtract
-from cluster.history.transfer.piece import PieceError, Seal
+from cluster.history.transfer.piece import PieceCodec, PieceError
 
 PIECE_BYTES = 1_000
 HOUR_S = 3_600
@@ -57,7 +57,7 @@ class FakeHistory:
     async def forget_expired(self, since_ms: int) -> None:
         self.lacks = [gap for gap in self.lacks if gap.until_ms >= since_ms]
 
-    async def take(self, seal: Seal, start: LogPlace, sealed: bytes) -> Taken:
+    async def take(self, seal: PieceCodec, start: LogPlace, sealed: bytes) -> StoreResult:
         if sealed.startswith(b"damaged"):
             raise PieceError("a piece of history arrived damaged")
         for gap in self.lacks:
@@ -68,7 +68,7 @@ class FakeHistory:
                 self.taken.append((start, sealed))
                 self.times.append(asyncio.get_running_loop().time())
                 self.lacks.sort()
-                return Taken(end, 1, 0, self.lacks)
+                return StoreResult(end, 1, 0, self.lacks)
         raise HistoryError("nothing is lacking there")
 
 
@@ -109,12 +109,12 @@ class Members:
             raise step
         return step
 
-    async def held(self, base_url: str) -> Held:
+    async def held(self, base_url: str) -> MemberHistory:
         name = base_url.removeprefix("http://")
         self.asked.append((name, "held", 0))
         if name not in self.lacking:
             raise AskError("nobody there")
-        return Held(self.cluster_id, 1_000, self.lacking[name])
+        return MemberHistory(self.cluster_id, 1_000, self.lacking[name])
 
     async def piece(self, base_url: str, start: LogPlace, last_index: int, since_ms: int) -> bytes:
         name = base_url.removeprefix("http://")

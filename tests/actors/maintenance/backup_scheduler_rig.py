@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
 
-from cluster.actors.maintenance.backup_scheduler import BackupScheduler, Habits
+from cluster.actors.maintenance.backup_scheduler import BackupPolicy, BackupScheduler
 from cluster.backup.folder import BackupFolder
 from cluster.backup.kept_log import kept_files, read_entries
 from cluster.backup.ownership import MARK, FolderOwner, decode_life
@@ -107,7 +107,7 @@ class Rig:
         self.backup_folder = BackupFolder(root / "shelf", CLUSTER.hex())
         source = Source(cast(Any, self.raft.consensus), cast(Any, history), "a", "1", root)
         has_history = history is not None
-        habits = Habits(root / "shelf", 3_600.0, keep, has_history, True, store, 3_600.0)
+        habits = BackupPolicy(root / "shelf", 3_600.0, keep, has_history, True, store, 3_600.0)
         clock = SimClock(asyncio.get_running_loop())
         self.backup_scheduler = BackupScheduler(cast(Any, self.raft), source, habits, clock)
 

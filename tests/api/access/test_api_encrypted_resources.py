@@ -11,7 +11,7 @@ import pytest
 from api_fakes import serving
 from tenants_rig import Tenants
 
-from cluster.actors.alerts.measures import told_of
+from cluster.actors.alerts.measures import describe_checkin
 from cluster.machine import snapshot
 from cluster.machine.checkins import checkins
 from cluster.machine.levels import BILLS, ISOLATION
@@ -119,7 +119,7 @@ async def test_a_check_in_keeps_its_address_and_its_longest_message(cluster: Enc
         assert text.encode() not in cluster.stored()
     state = cluster.api.node.raft.state
     (row,) = checkins(state).rows()
-    assert told_of(row, state.now_ms).endswith("`quorate checkins show` has its message")
+    assert describe_checkin(row, state.now_ms).endswith("`quorate checkins show` has its message")
     cluster.reload()
 
 

@@ -10,7 +10,7 @@ from cluster.actors.services import AttemptError
 from cluster.actors.time_slicing import SLICE_MS
 from cluster.api.jobs.dead_letters.groups import OLD_MS, Scans, cleaned
 from cluster.api.jobs.many import payload_merge
-from cluster.api.jobs.many.payload_merge import mended, merged
+from cluster.api.jobs.many.payload_merge import merged, merged_payload
 from cluster.clock.system import ManualClock
 from cluster.machine.state import State
 from quorate.wire.parsing.payload_flags import ALONE, NAMED
@@ -174,7 +174,7 @@ def test_fields_are_merged_as_the_standard_says(payload, changes, expected):
 
 def test_a_merged_payload_is_read_as_before():
     for mark in (ALONE, NAMED):
-        text = mended(7, mark + b'"a":1}', {"b": msgspec.Raw(b"2")})
+        text = merged_payload(7, mark + b'"a":1}', {"b": msgspec.Raw(b"2")})
         assert text == mark + b'"a":1,"b":2}'
 
 

@@ -13,7 +13,7 @@ from tenants_rig import Tenants
 
 from cluster.api.forecast import _queue
 from cluster.history import maintenance as upkeep
-from cluster.insight.forecast.simulation_results import QueueTold
+from cluster.insight.forecast.simulation_results import QueueResult
 from cluster.insight.forecast.uncertainties import COMING, WORKERS
 from quorate import Client, Scheduler, Worker
 from quorate.cli.cluster.forecast import lines
@@ -64,7 +64,7 @@ def test_a_run_has_a_likely_end_and_one_for_nine_of_ten_cases() -> None:
 
 
 def test_on_the_first_day_it_tells_when_what_waits_is_done() -> None:
-    told = QueueTold("mail", 400, 1_764_597_600_000, 400, 0, [], 0, "", unknown=[COMING])
+    told = QueueResult("mail", 400, 1_764_597_600_000, 400, 0, [], 0, "", unknown=[COMING])
     found = _queue(told)
     assert (found.empty_at, found.unsure) == ("2025-12-01T14:00:00.000Z", [COMING])
     assert _queue(replace(told, unknown=[COMING, WORKERS])).empty_at is None

@@ -15,7 +15,7 @@ from cluster.api.nodes.peer_history import HISTORY_PATH, PIECE_PATH, PeerHistory
 from cluster.api.routing import HISTORY_HEADER
 from cluster.consensus import PeerStatus
 from cluster.history.transfer.gaps import LogPlace
-from cluster.history.transfer.piece import Seal
+from cluster.history.transfer.piece import PieceCodec
 
 STALE = "/v1/jobs?consistency=stale"
 
@@ -158,7 +158,7 @@ async def test_a_piece_is_refused_by_a_node_that_lacks_it(
 
 async def test_a_piece_is_sealed_for_its_cluster(api: Api, source: PeerHistoryClient) -> None:
     index = await finish(api, 3)
-    piece = Seal("c1", None).open(await source.piece(api.url, LogPlace(1), index, 0))
+    piece = PieceCodec("c1", None).open(await source.piece(api.url, LogPlace(1), index, 0))
     assert (piece.rows, piece.start, piece.end) == (3, LogPlace(1), LogPlace(index + 1))
 
 

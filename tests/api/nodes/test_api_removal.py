@@ -11,7 +11,7 @@ from api_fakes import Api
 from test_api_history import fetched, finish, knows
 
 from cluster.actors.history.fetcher import Fetcher
-from cluster.actors.history.removal_check import Holders
+from cluster.actors.history.removal_check import RemovalCheck
 from cluster.api.nodes.peer_history import PeerHistoryClient
 
 MEMBERS = "/v1/cluster/members"
@@ -44,7 +44,7 @@ def asks(api: Api, source: PeerHistoryClient) -> None:
     """Gives a node the means to ask the others."""
     node, services = api.node, api.node.services
     services.fetcher = Fetcher(services.raft, node.history, source, None, 0)
-    services.holders = Holders(services.raft, node.history, services.fetcher)
+    services.holders = RemovalCheck(services.raft, node.history, services.fetcher)
 
 
 async def test_a_member_that_alone_has_finished_jobs_stays(heir: tuple[Api, Api]) -> None:

@@ -12,7 +12,7 @@ from api_fakes import Api
 from cluster.history import totals
 from cluster.history.store import Store, transaction
 from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total
-from cluster.history.totals_writer import book
+from cluster.history.totals_writer import write_totals
 from cluster.insight.scaling.patterns import DAY, STEP_MS, expected_jobs
 
 NOW = 100 * DAY
@@ -50,7 +50,7 @@ def arrive(api: Api, peak_ms: int, days_ago: tuple[int, ...], jobs: int, queue: 
         sums[at_ms - at_ms % HOUR_MS, Key("task", queue, "t", "completed")] = total
     store = api.node.history._writer_store
     with store.lock, transaction(store.db):
-        book(store.db, 0, 0, sums, [])
+        write_totals(store.db, 0, 0, sums, [])
 
 
 async def pools_at(api: Api, at_ms: int, query: str = "") -> list[dict[str, Any]]:
@@ -86,7 +86,7 @@ def test_hourly_totals_of_tasks_outlive_those_of_tags(tmp_path: Path) -> None:
     db = Store(tmp_path / "history.sqlite").db
     for hour in range(16 * 24):
         keys = (Key(kind, "", "t", "completed") for kind in ("task", "tag"))
-        book(db, 0, 0, {(hour * HOUR_MS, key): Total(1) for key in keys}, [])
+        write_totals(db, 0, 0, {(hour * HOUR_MS, key): Total(1) for key in keys}, [])
     assert [len(totals.stored(db, HOUR_MS, 0, kind)) for kind in ("task", "tag")] == [360, 49]
     totals.prune(db, 16 * DAY_MS)
     assert len(totals.stored(db, HOUR_MS, 0, "task")) == 49

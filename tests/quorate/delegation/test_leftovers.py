@@ -15,7 +15,7 @@ from quorate.application.context import GetContext
 from quorate.clients.connection.credentials import Credentials
 from quorate.contrib.engines import orphan_cleanup as leftovers
 from quorate.contrib.engines.executors.delegated import Delegated
-from quorate.contrib.engines.external_runs import Begun, Name, job_mark
+from quorate.contrib.engines.external_runs import Name, StartRecord, job_mark
 from quorate.errors import NotFound
 from quorate.executors import Tools
 
@@ -52,9 +52,9 @@ class Cluster:
             "/v1/jobs/2/steps": {
                 "created_at": CREATED_AT,
                 "items": [
-                    {"name": ["run", 1], "result": Begun(OURS["an earlier run"], "")},
+                    {"name": ["run", 1], "result": StartRecord(OURS["an earlier run"], "")},
                     {"name": ["run", 1, "end"], "result": {}},
-                    {"name": ["run", 2], "result": Begun(LATEST, "")},
+                    {"name": ["run", 2], "result": StartRecord(LATEST, "")},
                 ],
             },
         }

@@ -15,7 +15,7 @@ from quorate.wire.frames.from_node import Assignment
 from quorate.worker.frames import Key
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
-from quorate.worker.running_attempt import Running
+from quorate.worker.running_attempt import RunningAttempt
 
 
 class Ends(ReportQueue):
@@ -70,7 +70,7 @@ class Attempts:
         return self.store
 
     @property
-    def run(self) -> Running:
+    def run(self) -> RunningAttempt:
         """The attempt that runs."""
         (run,) = self.runner.running.values()
         return run

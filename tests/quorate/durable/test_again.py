@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from quorate import Client, Context, NonRetryable, QuorateError, Scheduler, Worker
-from quorate.application.durable.step_store import Patience, Store
+from quorate.application.durable.step_store import Store, SuspendTimeouts
 from quorate.cli import main
 from quorate.testing import local_node
 
@@ -63,7 +63,7 @@ def named(steps: Any) -> list[tuple[Any, str]]:
 async def test_a_function_that_waits_is_shown_and_goes_on_from_a_step(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(Store, "patience", Patience(stay_seconds=0.01))
+    monkeypatch.setattr(Store, "patience", SuspendTimeouts(stay_seconds=0.01))
     async with shop() as (at, client, url):
 
         async def cli(*argv: str) -> tuple[int, str, str]:

@@ -10,10 +10,10 @@ import pytest
 from msgspec import Struct
 
 from quorate import Client, Context, EndedJob, JobFailed, Scheduler, SyncContext, Worker
-from quorate.application.durable.step_store import Patience, Store
+from quorate.application.durable.step_store import Store, SuspendTimeouts
 from quorate.testing import local_node
 
-LEAVES = Patience(0.01, 0.01, 0.0)
+LEAVES = SuspendTimeouts(0.01, 0.01, 0.0)
 
 
 class Booking(Struct):
@@ -194,9 +194,9 @@ async def test_calls_of_a_tenant_stay_there_whoever_runs_them() -> None:
         await app.close()
 
 
-@pytest.mark.parametrize("patience", [Patience(), LEAVES], ids=["stays", "leaves"])
+@pytest.mark.parametrize("patience", [SuspendTimeouts(), LEAVES], ids=["stays", "leaves"])
 async def test_calls_wait_for_room_without_the_slot_that_would_make_it(
-    app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: Patience
+    app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: SuspendTimeouts
 ) -> None:
     monkeypatch.setattr("quorate.application.durable.function_attempt.FULL_PAUSE_SECONDS", 0.1)
     monkeypatch.setattr(Store, "patience", patience)

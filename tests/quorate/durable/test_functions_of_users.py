@@ -9,7 +9,7 @@ from attempts import Attempts
 from functions_of_users import MAY_REPEAT, RETURNS, Function, Steps
 
 from quorate import Context
-from quorate.application.durable.step_store import Said
+from quorate.application.durable.step_store import StepMove
 from quorate.testing.memory_store import MemoryStore
 from quorate.wire.durable import MoveAnswer
 
@@ -27,7 +27,7 @@ class Interrupting(MemoryStore):
         self.attempts: Attempts | None = None
         self.saved: set[bytes] = set()  # results, by then
 
-    async def say(self, said: Said) -> MoveAnswer:
+    async def say(self, said: StepMove) -> MoveAnswer:
         answer = await super().say(said)
         if len(self.said) == self.after:
             assert self.attempts is not None

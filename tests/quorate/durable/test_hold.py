@@ -11,7 +11,7 @@ from attempts import Attempts
 from test_step_frames import Stream
 
 from quorate import Context
-from quorate.application.durable.step_store import Said, held
+from quorate.application.durable.step_store import StepMove, held
 from quorate.executors.process_steps import PipeStore, ProcessSteps
 from quorate.testing.memory_store import MemoryStore
 from quorate.wire.durable import MoveAnswer
@@ -49,7 +49,7 @@ async def test_the_cluster_is_asked_for_each_job_while_there_is_no_link() -> Non
 
 @pytest.mark.parametrize("code", ["", "stale_attempt"])
 async def test_no_step_begins_that_another_attempt_may_have_done(code: str) -> None:
-    asked: list[Said] = []
+    asked: list[StepMove] = []
 
     class Doubtful(MemoryStore):
         """Has been away."""
@@ -57,7 +57,7 @@ async def test_no_step_begins_that_another_attempt_may_have_done(code: str) -> N
         def is_held(self, asked_at: float | None = None) -> bool:
             return asked_at is not None
 
-        async def say(self, said: Said) -> MoveAnswer:
+        async def say(self, said: StepMove) -> MoveAnswer:
             if said.kind != "close":
                 return await super().say(said)
             asked.append(said)

@@ -11,15 +11,15 @@ import pytest
 from attempts import Attempts
 
 from quorate import Context
-from quorate.application.durable.step_store import Patience, Said
+from quorate.application.durable.step_store import StepMove, SuspendTimeouts
 from quorate.testing.memory_store import MemoryStore
 from quorate.wire.durable import MoveAnswer
 
 Function = Callable[[Context], Awaitable[Any]]
-SOON = Patience(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=0.0)
+SOON = SuspendTimeouts(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=0.0)
 
 
-def leaving(function: Function, *, patience: Patience = SOON, **options: Any) -> Attempts:
+def leaving(function: Function, *, patience: SuspendTimeouts = SOON, **options: Any) -> Attempts:
     store = MemoryStore(idle="leave")
     store.patience = patience
     return Attempts(function, store, **options)
@@ -105,7 +105,7 @@ async def test_it_leaves_when_its_worker_stops_and_is_handed_on_if_it_has_timers
         await ctx.sleep("nap", "1d")
 
     for function, away in ((waits, 86_400), (lambda ctx: with_wait_for(ctx, asyncio.Event()), 0)):
-        job = leaving(function, patience=Patience())
+        job = leaving(function, patience=SuspendTimeouts())
         job.begin()
         await until(lambda job=job: job.store.names)
         await asyncio.sleep(0.01)
@@ -119,7 +119,7 @@ async def test_it_leaves_before_half_of_its_time_is_over_and_when_others_need_wh
     async def function(ctx: Context) -> None:
         await ctx.sleep("nap", "1d")
 
-    patience = Patience(60.0, 0.001)
+    patience = SuspendTimeouts(60.0, 0.001)
     job = leaving(function, patience=patience)
     job.begin(timeout_ms=1_000)
     assert await job.end() is None
@@ -181,7 +181,7 @@ class Slow(MemoryStore):
         self.is_asked = asyncio.Event()
         self.code = ""
 
-    async def say(self, said: Said) -> MoveAnswer:
+    async def say(self, said: StepMove) -> MoveAnswer:
         if said.kind != "leave":
             return await super().say(said)
         self.is_asked.set()

@@ -31,7 +31,7 @@ from quorate import (
     SyncContext,
     Worker,
 )
-from quorate.application.durable.step_store import Patience, Store
+from quorate.application.durable.step_store import Store, SuspendTimeouts
 from quorate.cli.command_line import run
 from quorate.testing import ContextStub, eager, local_node, run_task, survives_interruptions
 
@@ -359,7 +359,7 @@ async def test_a_cancelled_job_reports_the_message_of_a_cancelled_receive(
     live: Scheduler, monkeypatch: pytest.MonkeyPatch, receives: str | None, stays: bool
 ) -> None:
     if not stays:
-        monkeypatch.setattr(Store, "patience", Patience(0.01, 0.01, 0.0))
+        monkeypatch.setattr(Store, "patience", SuspendTimeouts(0.01, 0.01, 0.0))
 
     @live.task()
     async def racing(ctx: Context) -> None:

@@ -10,7 +10,7 @@ import pytest
 from attempts import Attempts
 
 from quorate import Context
-from quorate.application.durable.step_store import Said
+from quorate.application.durable.step_store import StepMove
 from quorate.testing.memory_store import MemoryStore
 from quorate.wire.durable import MoveAnswer, StepsAnswer
 
@@ -50,7 +50,7 @@ class Together(MemoryStore):
         super().__init__(idle="stay")
         self.turn = asyncio.Event()
 
-    async def say(self, said: Said) -> MoveAnswer:
+    async def say(self, said: StepMove) -> MoveAnswer:
         answer = await super().say(said)
         if said.kind == "completed" and len(self.ended) < 3:
             await self.turn.wait()
@@ -74,7 +74,7 @@ class Late(MemoryStore):
         self.event_is = event_is
         self.is_waited = asyncio.Event()
 
-    async def say(self, said: Said) -> MoveAnswer:
+    async def say(self, said: StepMove) -> MoveAnswer:
         if said.kind == "wait":
             self.is_waited.set()
         if said.kind != "completed" or self.ended:
@@ -116,7 +116,7 @@ class Slow(MemoryStore):
         super().__init__(idle="stay")
         self.is_waited, self.is_read, self.looks = (asyncio.Event() for _ in range(3))
 
-    async def say(self, said: Said) -> MoveAnswer:
+    async def say(self, said: StepMove) -> MoveAnswer:
         if said.kind == "wait":
             self.is_waited.set()
         if said.kind != "completed" or self.ended:

@@ -17,7 +17,7 @@ from cluster import scratch, step_store
 from cluster.backup.__main__ import main
 from cluster.history import maintenance as upkeep
 from quorate import Client, Context, NotFound, QuorateError, Scheduler, Worker
-from quorate.application.durable.step_store import Patience, Store
+from quorate.application.durable.step_store import Store, SuspendTimeouts
 from quorate.testing import free_port, local_node
 
 SECRET = "their-own-business " * 100
@@ -27,7 +27,7 @@ KEY = {"encryption_key": f"red={'ab' * 32}"}
 @pytest.fixture(autouse=True)
 def spills_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(step_store, "RESIDENT_BYTES", 1)
-    monkeypatch.setattr(Store, "patience", Patience(0.01, 0.01, 0.0))
+    monkeypatch.setattr(Store, "patience", SuspendTimeouts(0.01, 0.01, 0.0))
 
 
 class Talks:

@@ -273,7 +273,7 @@ def test_except_finds_the_base_class_of_a_class_that_is_not_imported() -> None:
     try:
         kind = type("Late", (ConnectionError,), {"__module__": module.__name__})
         vars(module)["Late"] = kind
-        stored = raised.told(kind(111, "refused"), "charge")
+        stored = raised.encode_error(kind(111, "refused"), "charge")
     finally:
         del sys.modules[module.__name__]
     error = raised.made_again(stored)

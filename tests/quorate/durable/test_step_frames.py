@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from test_step_link import Cluster
 
-from quorate.application.durable.step_store import Said
+from quorate.application.durable.step_store import StepMove
 from quorate.clients.connection.credentials import Credentials
 from quorate.wire.frames.from_node import Begun, Saved
 from quorate.worker import step_frames
@@ -40,8 +40,8 @@ class Stream(Cluster):
         return sent
 
 
-def said(name: str, kind: Any = "completed", size: int = 1) -> Said:
-    return Said(kind, json.dumps(name).encode(), msgspec.Raw(b"1" * size))
+def said(name: str, kind: Any = "completed", size: int = 1) -> StepMove:
+    return StepMove(kind, json.dumps(name).encode(), msgspec.Raw(b"1" * size))
 
 
 async def test_all_that_has_ended_shares_a_frame_and_each_function_has_one_at_a_time() -> None:

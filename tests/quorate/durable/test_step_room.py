@@ -14,10 +14,10 @@ from cluster.actors import step_backpressure as step_room
 from cluster.actors.maintenance import dead_step_pruner
 from cluster.machine.durable import table
 from quorate import Context, JobFailed, Scheduler, Worker
-from quorate.application.durable.step_store import Patience, Store
+from quorate.application.durable.step_store import Store, SuspendTimeouts
 from quorate.testing import local_node
 
-LEAVES = Patience(0.01, 0.01, 0.0)
+LEAVES = SuspendTimeouts(0.01, 0.01, 0.0)
 LIMIT_BYTES = 40_000
 TEXT = "x" * 200  # With its record it takes a hundredth of the limit.
 
@@ -55,9 +55,9 @@ async def metric(app: Scheduler, name: str) -> float:
     return float(re.findall(rf"^{name} (\S+)", await get(app, "/metrics"), re.MULTILINE)[0])
 
 
-@pytest.mark.parametrize("patience", [Patience(), LEAVES], ids=["stays", "leaves"])
+@pytest.mark.parametrize("patience", [SuspendTimeouts(), LEAVES], ids=["stays", "leaves"])
 async def test_new_functions_wait_while_other_jobs_and_woken_functions_go_on(
-    app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: Patience
+    app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: SuspendTimeouts
 ) -> None:
     monkeypatch.setattr(Store, "patience", patience)
     paid: list[str] = []

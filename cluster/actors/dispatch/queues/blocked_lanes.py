@@ -1,7 +1,7 @@
 """Parks jobs whose keys are at a limit.
 
-Jobs with the same keys form a `Line`. A blocked line is parked under the limit that blocks it. When
-that limit has capacity again, its first line is unparked. So blocked jobs cost nothing.
+Jobs with the same keys form a `KeyQueue`. A blocked line is parked under the limit that blocks it.
+When that limit has capacity again, its first line is unparked. So blocked jobs cost nothing.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import TYPE_CHECKING
 
-from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.lanes import HeadKey, Lane
 from cluster.actors.dispatch.queues.ranked import Order
 from cluster.machine.jobs.keys.table import Asks, KeyRow, KeyUsage
@@ -25,7 +25,7 @@ LOOKED_AT_ONCE = 10_000  # The most jobs that one round sorts into lines.
 turns = count(1)
 
 
-class Line(Lane):
+class KeyQueue(Lane):
     """A FIFO of jobs with the same keys.
 
     Only the heap entry with the line's current `turn` is valid, and 0 means that there is none.
@@ -44,15 +44,17 @@ class Line(Lane):
         self.urgency = 0.0  # The priority of the first job when the line was last queued.
 
 
-Standing = tuple[HeadKey, int, Line]
+Standing = tuple[HeadKey, int, KeyQueue]
 
 
 class BlockedLanes:
     """The parked lines of all lanes, by the limit that blocks them, the most urgent first."""
 
     def __init__(self) -> None:
-        self.room: Room | None = None  # The dispatcher's view of the limits.
-        self.limits: Room | None = None  # Equal to `room` while any limit exists, otherwise None.
+        self.room: Headroom | None = None  # The dispatcher's view of the limits.
+        self.limits: Headroom | None = (
+            None  # Equal to `room` while any limit exists, otherwise None.
+        )
         self._waiting: dict[Subject, list[Standing]] = {}
         # A heap of times at which rate limits reopen.
         self._opening: list[tuple[int, Subject]] = []
@@ -64,7 +66,7 @@ class BlockedLanes:
         # Lanes with requirements that have received a job. None disables tracking.
         self.placed_news: dict[KeyedLane, None] | None = None
 
-    def park(self, subject: Subject, opens_ms: int, head: HeadKey, line: Line) -> None:
+    def park(self, subject: Subject, opens_ms: int, head: HeadKey, line: KeyQueue) -> None:
         line.turn = next(turns)
         heappush(self._waiting.setdefault(subject, []), (head, line.turn, line))
         for place in line.row.places if line.row is not None else ():

@@ -11,7 +11,7 @@ from heapq import heapify, heappop, heapreplace
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.lanes import HeadKey
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.storage.spans import ids_of, joined
@@ -39,10 +39,10 @@ def _ran_ms(ended: Finished) -> int:
     return min(ended.finished_ms - job.started_ms, job.kind.spec.timeout_ms)
 
 
-class Turns:
+class FairShare:
     """Decides which tenant and queue is served next. Exists only with tenants or queue weights."""
 
-    def __init__(self, room: Room) -> None:
+    def __init__(self, room: Headroom) -> None:
         self._room = room
         self._tenants, self._queues = Shares(), Shares()
 

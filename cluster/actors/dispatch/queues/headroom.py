@@ -24,7 +24,7 @@ LaneKey = tuple[str, str]
 NO_TENANT = "default"  # The name under which queues without a tenant are weighted.
 
 
-class Room:
+class Headroom:
     """The leader's view of the free capacity under each limit.
 
     Two fields describe the jobs that were blocked since the last `look`. `opens_ms` is when a rate

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappop, heappush, heapreplace
 from itertools import chain
 
-from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes, Line, Standing, turns
-from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes, KeyQueue, Standing, turns
+from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, due_ms
 from cluster.actors.dispatch.queues.position import jobs_before, stands_in
 from cluster.actors.dispatch.queues.ranked import Order, new_lane, ordered_anew
@@ -38,7 +38,7 @@ class KeyedLane:
         self.wants = wants  # The worker requirements that all jobs of this lane share.
         self._order = held.order(queue) if wants is None else Order()
         self._new = new_lane(queue, name, self._order, held)  # Jobs whose keys are not checked yet.
-        self._lines: dict[KeyRow | None, Line] = {}
+        self._lines: dict[KeyRow | None, KeyQueue] = {}
         self._open: list[Standing] = []
         self._counted = 0  # The sum of `counted` over the lines in `_open`.
         self._may = COUNT_MAX  # How many jobs of the first line can start.
@@ -46,7 +46,7 @@ class KeyedLane:
         self._stale_max = STALE_MIN
         self._shared = held.sharing(queue)
         # In a fair-share queue, lines by their oldest job.
-        self._ages: list[tuple[int, int, Line]] = []
+        self._ages: list[tuple[int, int, KeyQueue]] = []
 
     def share_anew(self) -> None:
         """Reorder the lane after its queue's fair-share key or order has changed."""
@@ -62,11 +62,11 @@ class KeyedLane:
             if turn == line.turn:
                 self.queue_up(line)
 
-    def _share_value(self, line: Line) -> str:
+    def _share_value(self, line: KeyQueue) -> str:
         name = self._shared[0] if self._shared is not None else ""
         return next((subject.value for subject, _ in line.asks if subject.name == name), "")
 
-    def _rank(self, line: Line, head: HeadKey) -> HeadKey:
+    def _rank(self, line: KeyQueue, head: HeadKey) -> HeadKey:
         """Return the line's sort key within this lane."""
         if self._shared is None:
             return head
@@ -129,7 +129,7 @@ class KeyedLane:
         """Like `Lane.insert`. A job goes into its line if that holds a later job. Otherwise it goes
         into the FIFO, which preserves the order."""
         self._notify_placement()
-        row_of, new, lined_up = self._held.keyed.get, list[Entry](), dict[Line, list[Entry]]()
+        row_of, new, lined_up = self._held.keyed.get, list[Entry](), dict[KeyQueue, list[Entry]]()
         for entry in returning:
             parts: Iterable[tuple[KeyRow | None, Entry]] = [(None, entry)]
             if self._lines:
@@ -152,13 +152,13 @@ class KeyedLane:
     def _join(self, row: KeyRow | None, entry: Job | Span) -> None:
         line = self._lines.get(row)
         if line is None:
-            line = self._lines[row] = Line(self, row)
+            line = self._lines[row] = KeyQueue(self, row)
         is_first = not line.turn or entry_priority(entry) < line.urgency
         line.add(entry)
         if is_first:
             self.queue_up(line)
 
-    def queue_up(self, line: Line) -> bool:
+    def queue_up(self, line: KeyQueue) -> bool:
         """Put the line among the unblocked lines, by its first job. Return False if it is empty."""
         head = line.head()
         self._count(line, 0)
@@ -178,11 +178,11 @@ class KeyedLane:
         heappush(self._open, (self._rank(line, head), line.turn, line))
         return True
 
-    def _count(self, line: Line, jobs: int) -> None:
+    def _count(self, line: KeyQueue, jobs: int) -> None:
         self._counted += jobs - line.counted
         line.counted = jobs
 
-    def _forget(self, line: Line) -> None:
+    def _forget(self, line: KeyQueue) -> None:
         line.turn = 0
         self._lines.pop(line.row, None)
 
@@ -213,13 +213,13 @@ class KeyedLane:
                 self._hold(row, entry, head, room)
         return None
 
-    def _hold(self, row: KeyRow, entry: Job | Span, head: HeadKey, room: Room) -> None:
+    def _hold(self, row: KeyRow, entry: Job | Span, head: HeadKey, room: Headroom) -> None:
         """Start a line with this entry, and park it under the limit that blocks it."""
         _, subject, opens_ms = room.under(row.asks)
         if subject is None:
             self._join(row, entry)
             return
-        line = self._lines[row] = Line(self, row)
+        line = self._lines[row] = KeyQueue(self, row)
         line.add(entry)
         line.urgency = head[0]
         self._held.park(subject, opens_ms, head, line)
@@ -313,12 +313,12 @@ class KeyedLane:
         self._stale -= len(some)
         return some
 
-    def _weight(self, line: Line) -> int:
+    def _weight(self, line: KeyQueue) -> int:
         assert self._shared is not None
         share_value, room = self._share_value(line), self._held.room
         return room.weight(self._shared[0], share_value) if room is not None and share_value else 1
 
-    def _until(self, line: Line, following: Standing | None) -> int:
+    def _until(self, line: KeyQueue, following: Standing | None) -> int:
         """Return how many jobs the line can start before it is another line's turn."""
         assert self._shared is not None
         if following is None or following[0][0] != self._open[0][0][0]:
@@ -335,7 +335,7 @@ class KeyedLane:
             self._new.put_back(priority, jobs)
             return
         if line is None:
-            line = self._lines[row] = Line(self, row)
+            line = self._lines[row] = KeyQueue(self, row)
         line.put_back(priority, jobs)
         self.queue_up(line)
 

@@ -21,13 +21,13 @@ from cluster.machine.jobs.storage.spans import joined
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.queues.headroom import Room
+    from cluster.actors.dispatch.queues.headroom import Headroom
     from cluster.actors.dispatch.queues.ready import ReadyQueues
 
 AnyLane = Lane | KeyedLane
 Place = tuple[HeadKey, int, AnyLane]
 # Maps a lane and a priority to a delay in milliseconds.
-Patience = Callable[[tuple[str, str], float], int]
+OvertakeWindow = Callable[[tuple[str, str], float], int]
 
 ALL: Group = ("", "")
 
@@ -42,7 +42,7 @@ def is_empty(lane: AnyLane) -> bool:
     return lane.is_empty if isinstance(lane, KeyedLane) else not lane
 
 
-def room_of(room: Room, lane: AnyLane) -> int:
+def room_of(room: Headroom, lane: AnyLane) -> int:
     """Return how many of the lane's jobs its queue and task limits allow now."""
     return room.of(lane.key, is_entered=type(lane) is Lane and lane.is_entered)
 
@@ -56,7 +56,7 @@ class LaneHeaps:
         ready: ReadyQueues,
         lanes: Iterable[AnyLane],
         offers: Callable[[AnyLane], bool] = lambda lane: True,
-        patience_ms: Patience | None = None,
+        patience_ms: OvertakeWindow | None = None,
     ) -> None:
         """`patience_ms` ranks a lane as if its jobs were due that much later."""
         self._ready = ready

@@ -60,7 +60,7 @@ def _jobs(entries: deque[Entry], before: int, most: int) -> int:
     return seen * before // looked_at if looked_at else 0
 
 
-class Pace:
+class StartRate:
     """The exponentially decaying rate at which a lane's jobs start.
 
     If jobs had to wait, only those jobs and their waiting time count, because idle hours say
@@ -118,13 +118,13 @@ class Pace:
         return round(times[0] * mean_ms), round(times[1] * mean_ms)
 
 
-class Paces(dict[tuple[str, str], Pace]):
+class StartRates(dict[tuple[str, str], StartRate]):
     """The start rate of each lane."""
 
-    def of(self, lane: tuple[str, str]) -> Pace:
+    def of(self, lane: tuple[str, str]) -> StartRate:
         pace = self.get(lane)
         if pace is None:
             if len(self) >= PACES_MAX:
                 self.clear()
-            pace = self[lane] = Pace()
+            pace = self[lane] = StartRate()
         return pace

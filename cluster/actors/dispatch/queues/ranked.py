@@ -37,7 +37,7 @@ def deadline_ms(entry: Entry) -> int:
     return min(extra.expires_at_ms or extra.deadline_ms, extra.deadline_ms or extra.expires_at_ms)
 
 
-class Dated:
+class DeadlineQueue:
     """Entries sorted by deadline, with those methods of a deque that a lane uses."""
 
     def __init__(self) -> None:
@@ -87,7 +87,7 @@ class RankedLane(Lane):
 
     def level(self, priority: float) -> deque[Entry]:
         for known, entries in self.levels:
-            if known == priority and not isinstance(entries, Dated):
+            if known == priority and not isinstance(entries, DeadlineQueue):
                 return entries
         return self._new_level(priority, deque())
 
@@ -103,9 +103,9 @@ class RankedLane(Lane):
         if not self.order.by_deadline or not deadline_ms(entry):
             return self.level(priority)
         for known, entries in self.levels:
-            if known == priority and isinstance(entries, Dated):
+            if known == priority and isinstance(entries, DeadlineQueue):
                 return entries
-        return self._new_level(priority, cast("deque[Entry]", Dated()))
+        return self._new_level(priority, cast("deque[Entry]", DeadlineQueue()))
 
     def add(self, entry: JobEntry | Span) -> None:
         some = entry if isinstance(entry, Job) else Span.of(entry)

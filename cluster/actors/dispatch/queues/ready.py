@@ -18,18 +18,18 @@ from weakref import ref
 
 from cluster.actors.dispatch.queues.arrivals import Arrival, Arrivals, has_left, have_none, kind_of
 from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes
-from cluster.actors.dispatch.queues.fair_share import Turns, correct
-from cluster.actors.dispatch.queues.headroom import Room
+from cluster.actors.dispatch.queues.fair_share import FairShare, correct
+from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.keyed import KeyedLane, oldest_by_queue
 from cluster.actors.dispatch.queues.lane_heaps import (
     AnyLane,
     LaneHeaps,
-    Patience,
+    OvertakeWindow,
     is_empty,
     room_of,
 )
 from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Entry, HeadKey, Lane
-from cluster.actors.dispatch.queues.position import Paces, jobs_before
+from cluster.actors.dispatch.queues.position import StartRates, jobs_before
 from cluster.actors.dispatch.queues.ranked import Order, new_lane, ordered_anew
 from cluster.machine.access.tenant_task_names import OF_TENANT
 from cluster.machine.durable.table import Functions
@@ -204,18 +204,18 @@ class ReadyQueues:
         self._keys = JobKeys()  # The state's own table.
         self._functions = Functions()  # The state's own table.
         self._held = BlockedLanes()
-        self._paces = Paces()
-        self.room: Room | None = None  # The free capacity under limits, or None if none apply.
+        self._paces = StartRates()
+        self.room: Headroom | None = None  # The free capacity under limits, or None if none apply.
         self._groups: tuple[bool, frozenset[str]] | None = None  # The inputs of `turns`.
-        self.turns: Turns | None = None  # Set while there are tenants or queue weights.
-        self.sticky: dict[str, str] = {}  # See `Room.sticky`.
+        self.turns: FairShare | None = None  # Set while there are tenants or queue weights.
+        self.sticky: dict[str, str] = {}  # See `Headroom.sticky`.
         # In an overload, jobs with this priority number or a higher one wait.
         self.held_from: int | None = None
         self.version = 0
         self._news: list[AnyLane] = []  # Lanes whose first job may have changed.
         self._served = LaneListeners()
 
-    def watch(self, state: State, room: Room) -> None:
+    def watch(self, state: State, room: Headroom) -> None:
         """Start enforcing limits. `state` is the state whose effects will be fed in."""
         self._keys, self._held.room = state.tables.job_keys, room
         self._functions = state.tables.functions
@@ -233,7 +233,7 @@ class ReadyQueues:
         if room is None or not (room.has_weights or room.tenants):
             self.turns = None
         elif self.turns is None:
-            self.turns = Turns(room)
+            self.turns = FairShare(room)
 
     def look(self, now_ms: int) -> None:
         """Start a round: add the next batch of new jobs, and unpark jobs whose rate limit
@@ -513,7 +513,9 @@ class ReadyQueues:
         every = chain[AnyLane](self._lanes.values(), self._keyed.values())
         return [*filter(self._offers(queues, tasks), every)]
 
-    def serve(self, queues: Names, tasks: Names, patience_ms: Patience | None = None) -> LaneHeaps:
+    def serve(
+        self, queues: Names, tasks: Names, patience_ms: OvertakeWindow | None = None
+    ) -> LaneHeaps:
         """Return the lanes of `lanes_of` as heaps, which stay up to date until `version`
         changes."""
         every = chain[AnyLane](self._lanes.values(), self._keyed.values())

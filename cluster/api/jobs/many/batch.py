@@ -31,9 +31,9 @@ from cluster.api.jobs.submission import (
     PREFER,
     AtomicBatchKey,
     answered_before,
+    earlier_result,
     ids_of,
     propose,
-    recall,
     request_key,
     submit_admitted,
     unique_conflict,
@@ -120,7 +120,7 @@ async def submit_batch(call: Call[None, Query]) -> web.Response:
             warnings = _unmet(services, result, keys)
             break
     else:
-        answered = await recall(services, key)
+        answered = await earlier_result(services, key)
         if answered is None and full and len(full) == len(items):
             raise full[0]
         result = answered or Submitted(0, 0)

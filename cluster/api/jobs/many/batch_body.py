@@ -64,7 +64,7 @@ class _RawBatch(Struct, forbid_unknown_fields=True):
     jobs: list[Raw]
 
 
-class _Alike(Struct, forbid_unknown_fields=True):
+class _HomogeneousBody(Struct, forbid_unknown_fields=True):
     like: Raw
     payloads: Annotated[list[Raw], Meta(max_length=BATCH_JOBS_MAX)]
 
@@ -116,7 +116,7 @@ _decode_job = msgspec.json.Decoder(JobRequest).decode
 _decode_raw_list = msgspec.json.Decoder(list[Raw]).decode
 _decode_line = msgspec.json.Decoder(_Line).decode
 _decode_raw_object = msgspec.json.Decoder(_RawBatch).decode
-_decode_alike = msgspec.json.Decoder(_Alike).decode
+_decode_alike = msgspec.json.Decoder(_HomogeneousBody).decode
 _USUAL_OBJECT = re.compile(rb'\s*+\{\s*+"jobs"')
 _JOB = re.compile(rb'\{(?:(?!"jobs").)*?"(?:name|command)"', re.DOTALL)
 _LIST = re.compile(rb"\s*+\[\s*+")
@@ -141,7 +141,7 @@ def decode_batch(
         raw = as_utf8(raw, content_type)
         yield
         if raw.startswith(SENT_ALIKE):
-            return _sent_alike(raw), ""
+            return _decode_homogeneous(raw), ""
         if _are_lines(raw, media, job_bytes_max):
             return (yield from _lines(raw, job_bytes_max)), ""
         yield
@@ -155,7 +155,7 @@ def decode_batch(
         raise ProblemError("validation", "the body is nested too deeply", pointer="") from None
 
 
-def _sent_alike(raw: bytes) -> CompactBatch:
+def _decode_homogeneous(raw: bytes) -> CompactBatch:
     message = "these jobs cannot be sent in the compact batch format, so send them as a plain list"
     if len(raw) > ALIKE_BYTES_MAX:
         raise ProblemError("validation", f"{message}: they have {len(raw)} bytes")

@@ -31,7 +31,7 @@ GROWTH_BYTES_MAX = 64 << 20  # the most that one request may add to all payloads
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
-def mended(job_id: int, payload: bytes, changes: Fields) -> bytes:
+def merged_payload(job_id: int, payload: bytes, changes: Fields) -> bytes:
     """Returns the job's payload with `changes` merged in. Raises ProblemError if the payload is not
     an object, because merging would discard it."""
     text = payload.strip()
@@ -77,7 +77,7 @@ async def replay_merged(
         is_dead = view is not None and view.state == lifecycle.FAILED
         # The state machine rejects a job that is no longer a dead letter, whatever its payload.
         text = (
-            mended(job_id, plain(services, view.payload), changes)
+            merged_payload(job_id, plain(services, view.payload), changes)
             if view is not None and is_dead
             else b""
         )

@@ -71,7 +71,7 @@ def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Ste
             continue
         error = failure.error_type, failure.error_message, failure.log
         record_attempt(state, job, "postponed", *error)
-        _end_without_failure(state, job, breakers.put_off_ms(state, job), effects)
+        _end_without_failure(state, job, breakers.deferred_until_ms(state, job), effects)
     return Settled(refused) if refused else NONE_REFUSED
 
 

@@ -126,7 +126,7 @@ def on_revival(kind: str) -> Callable[[RevivalHandler], RevivalHandler]:
     return register
 
 
-def tell(state: State, finished: Finished, effects: Effects) -> Steps[None]:
+def notify_watchers(state: State, finished: Finished, effects: Effects) -> Steps[None]:
     """Notify a finished job's watchers, yielding because there may be a hundred thousand. If its
     attempt is still stopping, only watchers that start no new work are notified now."""
     stopping = state.tables.stopping.by_job.get(finished.job.id)
@@ -140,7 +140,7 @@ def tell(state: State, finished: Finished, effects: Effects) -> Steps[None]:
             yield
 
 
-def tell_stopped(
+def notify_stopped(
     state: State, stopped: Stopping, finished: Finished, effects: Effects
 ) -> Steps[None]:
     """Notify the remaining watchers of a cancelled job after its attempt has stopped."""

@@ -258,7 +258,7 @@ class Task:
         self, task_id: str | None = None, state: str | None = None, meta: Any = None, **more: Any
     ) -> None:
         """Sets what `result.state` and `result.info` show while the task runs."""
-        from ..progress import tell
+        from ..progress import report_state
 
         request = self.request
         if task_id not in (None, request.id):
@@ -268,7 +268,7 @@ class Task:
             )
         request.said_state = state or "PROGRESS", meta
         if request.sender is not None:
-            tell(request.sender, state or "PROGRESS", meta)
+            report_state(request.sender, state or "PROGRESS", meta)
 
     def replace(self, sig: Signature) -> Any:
         """Ends this task. The signature takes over its id, callbacks and place in a canvas."""

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from ..http_api import HttpApi, Query, Reply, lines_of, reply_of, wait_as_asked
-from .credentials import Access, Renewing
+from .credentials import Access, RenewingToken
 
 WATCH_SECONDS = 300
 WATCH_PAUSE_SECONDS = 1.0  # After a watch that delivered nothing.
@@ -32,14 +32,14 @@ class KubernetesApi(HttpApi):
 
     def connection_options(self) -> dict[str, Any]:
         access = self._access
-        renewed = access.token.tls if isinstance(access.token, Renewing) else None
+        renewed = access.token.tls if isinstance(access.token, RenewingToken) else None
         options = {"proxy": access.proxy, "ssl": renewed}
         if access.tls is not None:
             options["server_hostname"] = access.server_name
         return {name: value for name, value in options.items() if value is not None}
 
     def unauthorized(self) -> None:
-        if isinstance(self._access.token, Renewing):
+        if isinstance(self._access.token, RenewingToken):
             self._access.token.expire()
 
     async def watch(self, path: str, query: Query) -> AsyncGenerator[Any]:

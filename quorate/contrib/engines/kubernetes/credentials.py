@@ -49,7 +49,7 @@ class Access(NamedTuple):
     proxy: str | None = None
 
 
-class Renewing:
+class RenewingToken:
     """A token that is cached until it expires or the server rejects it. Calling it may block."""
 
     tls: ssl.SSLContext | None = None
@@ -73,7 +73,7 @@ class Renewing:
         raise NotImplementedError
 
 
-class _TokenFile(Renewing):
+class _TokenFile(RenewingToken):
     def __init__(self, path: Path) -> None:
         super().__init__()
         self._path = path
@@ -82,7 +82,7 @@ class _TokenFile(Renewing):
         return self._path.read_text().strip(), time.time() + TOKEN_SECONDS
 
 
-class _Plugin(Renewing):
+class _Plugin(RenewingToken):
     """A program that prints an ExecCredential, as the cloud providers use."""
 
     def __init__(self, plugin: Mapping[str, Any], cluster: Mapping[str, Any]) -> None:

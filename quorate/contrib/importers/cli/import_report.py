@@ -115,7 +115,7 @@ def _show_remarks(plan: Plan, rows: Iterable[Row]) -> None:
         print(f"* {shown}: {text}")
 
 
-def tell(args: Namespace, plan: Plan, is_pruned: bool, undone: Collection[str]) -> None:
+def print_report(args: Namespace, plan: Plan, is_pruned: bool, undone: Collection[str]) -> None:
     """Prints what an import did, with the notes about new and changed schedules."""
     done = [
         (row, "failed" if row.step.id in undone else DONE[_becomes(row, is_pruned)])

@@ -129,7 +129,7 @@ async def _import_all(
     is_whole = not refused
     for plan in plans:
         undone = await _carry_out(client, plan, is_pruning)
-        report.tell(args, plan, is_pruning, undone)
+        report.print_report(args, plan, is_pruning, undone)
         is_whole = is_whole and not undone
         if args.notify and not await _alert(client, plan, args.notify, undone):
             is_whole = False
