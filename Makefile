@@ -44,7 +44,7 @@ check: style  ## ruff, mypy --strict, import-linter and the other rules of tests
 IN_MEMORY = PYTEST_DEBUG_TEMPROOT=$$($(BIN)/python -c "import shutil; print('/dev/shm' if shutil.disk_usage('/dev/shm').free > 4 << 30 else '')" 2>/dev/null)
 
 # The profile "ci" makes Hypothesis try the same examples in every run, without deadlines.
-PYTEST = $(IN_MEMORY) $(BIN)/python -m pytest -n 2 --hypothesis-profile=ci
+PYTEST = $(IN_MEMORY) $(BIN)/python -m pytest --hypothesis-profile=ci
 
 # These files are named, because collecting all tests to find them would take half a minute.
 WITH_PROCESSES = $(shell grep -rl --include='test_*.py' 'mark\.e2e' tests)
@@ -54,19 +54,20 @@ test: style  ## make check, and all tests except those of make nightly
 	@echo "Running the checks and the tests. This takes about ten minutes on two cores."
 	@$(MAKE) --no-print-directory --keep-going --jobs=3 $(if $(filter output-sync,$(.FEATURES)),--output-sync) check test-in-process test-e2e
 
+# A third worker keeps both cores busy while a test waits for a timeout.
 test-in-process: setup
-	@$(PYTEST) -m "not e2e and not nightly" --ignore tests/test_tidy.py
+	@$(PYTEST) -n 3 -m "not e2e and not nightly" --ignore tests/test_tidy.py
 
 test-e2e: setup
-	@$(PYTEST) -m "e2e and not nightly" $(WITH_PROCESSES)
+	@$(PYTEST) -n 2 -m "e2e and not nightly" $(WITH_PROCESSES)
 
 QUICK = tests/machine tests/actors tests/api tests/consensus tests/history
 
 quick: style  ## ruff, and the tests of the main parts, in under three minutes
-	@$(PYTEST) -m "not e2e and not nightly" $(QUICK)
+	@$(PYTEST) -n 2 -m "not e2e and not nightly" $(QUICK)
 
 room: setup  ## the tests of one subject in every layer, in one process each: make room ROOM=queues
-	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(PYTEST) -m "not e2e and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))
+	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(PYTEST) -n 2 -m "not e2e and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))
 
 nightly: setup  ## what takes too long for every day: longer searches, two releases rolled up and down
 	@$(BIN)/python -m pytest -m nightly

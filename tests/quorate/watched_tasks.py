@@ -57,6 +57,7 @@ sentry_sdk.init(
     "http://key@127.0.0.1/1",
     transport=ToFile,
     traces_sample_rate=1.0,
+    auto_enabling_integrations=False,  # They would import every installed framework.
     integrations=[QuorateIntegration()],
 )
 provider = TracerProvider()
