@@ -86,6 +86,7 @@ nav:
       - use/functions.md
       - use/mailboxes.md
       - use/workflows.md
+      - use/pipelines.md
       - use/sensors.md
       - use/events.md
       - use/locks.md

@@ -189,6 +189,8 @@ ROWS: Rows = {
     ),
     "POST /v1/schedules/{schedule_id}/rerun": _bodies(Body("seven years", BACK)),
     "GET /v1/schedules/{schedule_id}/backfills": PLAIN,
+    "GET /v1/schedules/{schedule_id}/backfills/{backfill_id}": PLAIN,
+    "GET /v1/schedules/{schedule_id}/dates": _gets("limit=1000&steps=true"),
     "DELETE /v1/schedules/{schedule_id}/backfills/{backfill_id}": PLAIN,
     "GET /v1/schedules/{schedule_id}/runs": _gets("limit=500"),
     "GET /v1/schedules/{schedule_id}/timeline": _gets("limit=500"),

@@ -98,6 +98,9 @@ Time windows of a schedule | | wire.parsing.schedule_fields.WINDOWS_MAX
 Blackout periods of a schedule | | wire.parsing.schedule_fields.BLACKOUTS_MAX
 Calendars of a schedule | | wire.parsing.schedule_fields.CALENDARS_MAX
 Highest value of `catchup_max_runs` | | wire.parsing.schedule_fields.CATCHUP_RUNS_MAX
+Highest value of `keep_runs` | | wire.parsing.schedule_fields.KEEP_RUNS_MAX
+Remembered runs of all schedules together | | machine.schedules.run_index.RECORDS_MAX
+Highest `max_parallel` of a backfill | | wire.schedules.PARALLEL_MAX
 Runs in one backfill | | api.schedules.manual_runs.BACKFILL_RUNS_MAX
 Unfinished backfills of a schedule | | machine.schedules.backfills.OPEN_MAX
 Days in a calendar | | wire.calendars.DAYS_MAX

@@ -328,7 +328,9 @@ EXAMPLES: dict[str, Example] = {
     "POST /v1/workflows/{workflow_id}/rerun": Example(failed_workflow, {"steps": ["a"]}),
     "POST /v1/workflows/{workflow_id}/mark": Example(failed_workflow, {"step": "a", "output": 1}),
     "POST /v1/schedules": Example(body=JOB | FAR),
-    "PUT /v1/schedules/{schedule_id}": Example(body=JOB | FAR, variants=(JOB | FAR | LINKED,)),
+    "PUT /v1/schedules/{schedule_id}": Example(
+        body=JOB | FAR, variants=(JOB | FAR | LINKED, *({"workflow": w} | FAR for w in FLOWS))
+    ),
     "POST /v1/schedules/{schedule_id}/trigger": Example(body={"overlap": "allow_all"}),
     "POST /v1/schedules/{schedule_id}/rerun": Example(
         triggered_workflow, {"from": "2000-01-01", "to": "2200-01-01"}

@@ -207,6 +207,24 @@ async def a_schedule_with_a_follow_up(caller: Caller) -> AsyncIterator[None]:
 
 
 @kind
+async def a_backfill_of_workflows(caller: Caller) -> AsyncIterator[None]:
+    tell = {"name": "tell", "queue": QUEUE, "payload": {"of": "{{ quorate.interval_start_date }}"}}
+    steps = [
+        {"id": "wait", "queue": QUEUE, "wait_for": {"event": "arrived"}},
+        {"id": "tell", "after": ["wait"], **tell},
+    ]
+    nightly = {"schedule": "0 0 29 2 *", "workflow": {"name": "etl", "steps": steps}}
+    await caller.must("PUT", "/v1/schedules/etl", nightly)
+    leap_days = {"from": "2020-01-01", "to": "2024-12-31", "max_parallel": 1}
+    await caller.must("POST", "/v1/schedules/etl/backfill", leap_days)
+    yield
+    await caller.must("POST", "/v1/events/arrived", {})
+    await told("2016-02-29")
+    await told("2020-02-29")
+    assert len((await caller.must("GET", "/v1/schedules/etl/dates"))["items"]) == 2
+
+
+@kind
 async def a_rule_a_hook_and_a_template(caller: Caller) -> AsyncIterator[None]:
     job = {"name": "tell", "queue": QUEUE}
     await caller.must("PUT", "/v1/rules/r", {"event": "ruled", "job": job})

@@ -107,6 +107,8 @@ NOT_FILLED: dict[str, str] = {
     **dict.fromkeys(("access", "calendars", "payload_keys", "sign_ons", "tenants"), OF_ADMINS),
     **dict.fromkeys(("cell_identity", "cells", "placements"), OF_ADMINS),
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
+    "schedule_workflows": "It has no limit of its own: a row belongs to a schedule.",
+    "schedule_runs": "A row belongs to a schedule, and a full index shortens the longest rows.",
     "schedule_omissions": "It has no limit of its own: a row belongs to a schedule.",
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
     "workers": "It has no limit, and a row goes when its worker's lease ends.",

@@ -222,3 +222,20 @@ async def test_the_twin_without_a_loop_does_the_same(fake: FakeCluster) -> None:
             return client.schedules.change("x", note="n").outcome, len(forecast.next), listed
 
     assert await asyncio.to_thread(use) == ("changed", 1, ["x"])
+
+
+def test_a_declared_workflow_has_the_steps_that_are_added_later() -> None:
+    app = Scheduler()
+    flow = app.workflow("etl")
+    app.every("1h", timeout="30m", tags=["a"])(flow)
+
+    @flow.task()
+    async def extract() -> None: ...
+
+    body = app.schedules[0].body()
+    assert (body["every_seconds"], body["tags"], "name" in body) == (3600, ["a"], False)
+    workflow = body["workflow"]
+    assert (workflow["name"], workflow["timeout_seconds"]) == ("etl", 1800)
+    assert [step["id"] for step in workflow["steps"]] == ["extract"]
+    with pytest.raises(TaskDefinitionError, match="has no queue: set that option on its steps"):
+        app.cron("@daily", id="other", queue="q")(flow)

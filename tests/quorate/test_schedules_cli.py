@@ -224,3 +224,18 @@ def test_cells() -> None:
     assert when({"at": ["a", "b", "c"]}) == "a +2"
     assert when({"any_of": [], "explanation": "now and then"}) == "now and then"
     assert strip({"recent": [], "running": 0}) is None
+
+
+async def test_a_workflow_comes_from_a_template_or_a_file(
+    fake: FakeCluster, cli: Cli, tmp_path: Path
+) -> None:
+    nightly = ("apply", "etl", "--cron", "@daily")
+    await cli(*nightly, "--template", "t", "--param", "n=3", "--param", "d={{ quorate.run_date }}")
+    parameters = {"n": 3, "d": "{{ quorate.run_date }}"}
+    assert sent(fake)[2] == {"schedule": "@daily", "template": "t", "parameters": parameters}
+    workflow = {"name": "etl", "steps": [{"id": "a", "name": "t"}]}
+    (path := tmp_path / "etl.json").write_text(json.dumps(workflow))
+    await cli(*nightly, "--workflow", str(path), "--keep-runs", "5")
+    assert sent(fake)[2] == {"schedule": "@daily", "workflow": workflow, "keep_runs": 5}
+    code, out = await cli(*nightly)
+    assert (code, "--template or --workflow" in out) == (2, True)

@@ -33,7 +33,6 @@ from cluster.machine.schedules.commands import (
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
-from cluster.machine.tables import BackfillRuns
 from cluster.machine.views import BackfillView, ScheduleView
 from quorate.wire import schedules as wire
 from quorate.wire.parsing.secret_references import respelled
@@ -238,7 +237,7 @@ async def get_backfill(call: Call[None, ReadQuery]) -> wire.BackfillProgress:
 
 
 def _progress(view: BackfillView) -> wire.BackfillProgress:
-    runs = view.runs or BackfillRuns(0, 0, {})
+    runs = view.runs
     status = "finished" if view.finished_ms else "running"
     return wire.BackfillProgress(
         backfill_id=view.id,

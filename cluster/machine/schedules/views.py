@@ -98,7 +98,7 @@ class BackfillView(Struct, gc=False):
     waiting: int
     finished_ms: int
     next_ms: int
-    runs: BackfillRuns | None = None
+    runs: BackfillRuns  # without counts if the backfill began at an older feature level
 
 
 def schedule(state: State, schedule_id: str) -> ScheduleView | None:
@@ -169,7 +169,8 @@ def backfills(state: State, schedule_id: str) -> list[BackfillView] | None:
 def _backfill(row: Backfill) -> BackfillView:
     return BackfillView(
         row.id, row.overlap, row.per_minute, row.note, row.created_ms, row.total, row.launched,
-        row.skipped, len(row.waiting) + len(row.buffer), row.finished_ms, row.next_ms, row.runs,
+        row.skipped, len(row.waiting) + len(row.buffer), row.finished_ms, row.next_ms,
+        row.runs or BackfillRuns(0, 0, {}),
     )  # fmt: skip
 
 

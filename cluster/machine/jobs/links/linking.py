@@ -66,8 +66,6 @@ SKIP = lifecycle.transitions("skip")
 HEAR_AT_ONCE.add(DEPENDENTS)  # dependents of a cancelled job are skipped at once
 
 
-@reduces(SubmitDated)
-@reduces(SubmitLinked)
 def submit_linked(
     state: State, command: SubmitLinked | SubmitDated, effects: Effects
 ) -> Steps[Result]:
@@ -107,6 +105,10 @@ def submit_linked(
                 hurried += hurry(state, waited_for, urgency, effects, left)
                 yield
     return result
+
+
+reduces(SubmitLinked)(submit_linked)
+reduces(SubmitDated)(submit_linked)
 
 
 def _is_unknown(state: State, group: LinkedGroup) -> bool:
