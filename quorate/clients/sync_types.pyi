@@ -668,7 +668,7 @@ class SyncWorkflows:
     def get(self, workflow_id: str, *, wait: float | None=None, consistency: Consistency | None=None) -> WorkflowView:
         """Returns a workflow. With `wait`, first waits up to that many seconds for it to finish."""
         ...
-    def list(self, *, status: str | None=None, name: str | None=None, search: str | None=None, template: str | None=None, since: datetime | None=None, until: datetime | None=None, limit: int | None=None, cursor: str | None=None, consistency: Consistency | None=None) -> Page[WorkflowSummary]:
+    def list(self, *, status: str | None=None, name: str | None=None, search: str | None=None, template: str | None=None, since: datetime | None=None, until: datetime | None=None, schedule: str | None=None, limit: int | None=None, cursor: str | None=None, consistency: Consistency | None=None) -> Page[WorkflowSummary]:
         """Returns one page of workflows, newest first."""
         ...
     def iterate(self, **filters: Any) -> Iterator[WorkflowSummary]:

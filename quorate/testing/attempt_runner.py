@@ -208,6 +208,7 @@ class Run:
             max_retries=job.max_retries,
             after=self._context,
         )
+        context.logical_time = job.logical
         context.stop_at = time.monotonic() + job.timeout_ms / 1000 if job.timeout_ms else 0.0
         context.recorder.non_retryable = self._task.non_retryable
         self._store.mailbox = self._mailbox

@@ -31,7 +31,8 @@ async def test_every_job_of_a_backfill_knows_its_day(cluster: LocalCluster, clie
         return progress.status == "finished"
 
     await cluster.until(has_finished, "the backfill to finish")
-    assert [run.reason for run in (await client.workflows.list()).items] == [None] * 3
+    runs = await client.workflows.list(schedule="sales")
+    assert [run.reason for run in runs.items] == [None] * 3
     (rest,) = await schedules(
         cluster, "backfill", "sales", "2026-03-28", "2026-03-31", "--skip-succeeded", "--wait"
     )

@@ -118,6 +118,8 @@ class Parts:
         for row in tables.schedules.values():
             if ("schedule", row.id) in without or ("queue", row.spec.queue) in without:
                 continue
+            if row.id in tables.schedule_workflows.by_id:
+                continue  # A workflow enters the forecast when it has started.
             self._kinds.learn_priority(row.spec.queue, row.spec.name, row.spec.priority)
             if len(self.all) >= PARTS_MAX:
                 self.is_cut = True

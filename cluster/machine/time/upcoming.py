@@ -68,14 +68,18 @@ def _jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[Kind
 
 def _runs(state: State, schedule_id: str, until_ms: int) -> Iterator[tuple[Kind, int]]:
     """Estimate a schedule's runs until `until_ms` from the interval between its last and next
-    run."""
+    run. Of a workflow, only the first steps count."""
     row = state.tables.schedules.get(schedule_id)
     if row is None:
         return
-    needs = state.tables.schedule_links.find(schedule_id).needs
-    keys = needs.keys if needs is not None else None
     every_ms = row.next_fire_ms - row.last_fire_ms if row.last_fire_ms else 0
     more = (until_ms - row.next_fire_ms) // every_ms if every_ms > 0 else 0
-    lane = row.spec.queue, row.spec.name
-    asks, wants = (asks_of(keys.keys), keys.wants) if keys is not None else ((), None)
-    yield Kind(*lane, asks, wants), 1 + max(more, 0)
+    jobs = [(row.spec, state.tables.schedule_links.find(schedule_id).needs)]
+    if (workflow := state.tables.schedule_workflows.find(schedule_id)) is not None:
+        jobs = [
+            (each.spec, each.needs) for each in workflow.steps if each.has_job and not each.after
+        ]
+    for spec, needs in jobs:
+        keys = needs.keys if needs is not None else None
+        asks, wants = (asks_of(keys.keys), keys.wants) if keys is not None else ((), None)
+        yield Kind(spec.queue, spec.name, asks, wants), 1 + max(more, 0)

@@ -234,9 +234,19 @@ def interval_start(
 
     The plan's start and end are ignored, so that the first run has a whole interval too. If nothing
     comes before, as for the first of a list of times, the interval is empty. `guess_ms` is an
-    earlier occurrence, if the caller knows one. Plans can only be walked forwards, so this looks
-    ever further back until it finds an occurrence, and then bisects.
+    earlier occurrence, if the caller knows one.
     """
+    try:
+        return (yield from _previous(plan, schedule_id, nominal_ms, calendars, guess_ms))
+    except GaveUp:
+        return nominal_ms  # The plan omits too many instants in a row. The run still starts.
+
+
+def _previous(
+    plan: Plan, schedule_id: str, nominal_ms: int, calendars: Calendars, guess_ms: int
+) -> Steps[int]:
+    """Plans can only be walked forwards, so this looks ever further back until it finds an
+    occurrence, and then bisects."""
     unbounded = structs.replace(plan, start_ms=0, end_ms=0, jitter_ms=0)
 
     def first_after(after_ms: int) -> Steps[int]:

@@ -164,6 +164,7 @@ class Workflows(Resource[WorkflowView]):
         template: str | None = None,
         since: datetime | None = None,
         until: datetime | None = None,
+        schedule: str | None = None,
         limit: int | None = None,
         cursor: str | None = None,
         consistency: Consistency | None = None,
@@ -175,9 +176,11 @@ class Workflows(Resource[WorkflowView]):
             template: The name of the template that it was made from, or `name@version`.
             since: Only workflows that started at or after this time.
             until: Only workflows that started before this time.
+            schedule: Only the runs of the schedule with this id.
         """
         filters = {"status": status, "name": name, "limit": limit, "cursor": cursor}
         params = {**filters, "search": search, "template": template, "consistency": consistency}
+        params["schedule"] = schedule
         for bound, time in (("since", since), ("until", until)):
             params[bound] = time.astimezone().isoformat() if time else None
         return await self._ask(Page[WorkflowSummary], "GET", "/v1/workflows", params=params)

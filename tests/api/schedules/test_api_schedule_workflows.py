@@ -11,6 +11,8 @@ from cluster.machine import snapshot
 from cluster.machine.base.steps import at_once
 from cluster.machine.commands import CompleteJobs
 from cluster.machine.invariants import check
+from cluster.machine.time import upcoming
+from quorate.cli.schedules.definition_file import ANSWERED
 
 X = "/v1/schedules/x"
 STEPS = [
@@ -149,7 +151,7 @@ async def test_runs_that_wait_keep_their_intervals_through_a_snapshot(api):
     for _ in range(3):
         (job,) = await take(worker)
         times.append(job.logical)
-        await finish(api, worker, job) if len(times) == 3 else await fail(api, worker, job)
+        await fail(api, worker, job)
     assert [each.nominal_ms - each.start_ms for each in times] == [86_400_000] * 3
     assert [each.start_ms for each in times[1:]] == [each.nominal_ms for each in times[:-1]]
 
@@ -303,8 +305,6 @@ async def test_a_bad_definition_is_not_stored(api, fields, pointer):
 
 
 async def test_a_definition_can_be_read_sent_back_and_changed(api):
-    from quorate.cli.schedules.definition_file import ANSWERED
-
     await store(api, tags=["a"])
     shown = {name: value for name, value in (await api.get(X)).items() if name not in ANSWERED}
     assert (shown["name"], shown["workflow"]) == ("etl", NIGHTLY["workflow"])
@@ -387,3 +387,10 @@ async def test_an_encrypted_workflow_is_stored_once_and_its_placeholders_are_fil
             "path": "in/2026-03-30.csv"
         }
         assert b".csv" not in b"".join(api.node.raft.snapshot())
+
+
+async def test_scaling_expects_the_first_steps_and_not_a_job_named_like_the_workflow(api):
+    await store(api)
+    state = api.node.raft.state
+    expected = upcoming._runs(state, "x", state.tables.schedules["x"].next_fire_ms)
+    assert [(kind[:2], count) for kind, count in expected] == [(("default", "t"), 1)]
