@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
@@ -11,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from quorate.application.app import MADE
 from quorate.application.worker_defaults import WorkerFlags
 from quorate.celery import Celery, chain, signals
 from quorate.celery.schedules import BaseSchedule, crontab, is_custom, schedule
@@ -21,6 +21,15 @@ from quorate.contrib.celery.serialization import decode, encode
 from quorate.contrib.celery.utils.time import remaining
 from quorate.contrib.celery.worker import equip
 from quorate.testing import SubmittedJobs, eager
+
+
+@pytest.fixture(autouse=True)
+def only_own_applications() -> Iterator[None]:
+    """The fixtures under test apply to all applications, including those of other test modules."""
+    others = list(MADE)
+    MADE.clear()
+    yield
+    MADE.update(others)
 
 
 @pytest.fixture
@@ -82,7 +91,6 @@ def test_the_worker_fixture_runs_both_kinds_of_tasks(
         def native(number: int) -> int:
             return number + 1
 
-    gc.collect()  # the applications of earlier tests would get workers too
     request.getfixturevalue("quorate_worker")
     assert mail.delay("a").get(60) == "A"
     if is_used_before:
