@@ -117,6 +117,7 @@ nav:
       - run/alerts.md
       - run/operate.md
       - run/backup.md
+      - run/regions.md
       - run/upgrade.md
       - run/runbooks.md
   - Reference:

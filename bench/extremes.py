@@ -345,6 +345,9 @@ ROWS: Rows = {
        for verb, rows in (("GET", PLAIN), ("POST", EMPTY)) for ending in ("", "/{ending}")},
     "GET /v1/cluster": PLAIN,
     "POST /v1/cluster/transfer": _bodies(Body("to nobody", {"to": "nobody"})),
+    **{f"POST /v1/cluster/{verb}": _bodies(Body("to nowhere", {"to": "nowhere"}))
+       for verb in ("switchover", "failover")},
+    "POST /v1/cluster/lease": _bodies(Body("off", {"seconds": 0})),
     "POST /v1/cluster/upgrade": _bodies(Body("tried", {"dry_run": True})),
     **dict.fromkeys(("GET /v1/cluster/clock", "GET /v1/cluster/overload"), PLAIN),
     "POST /v1/cluster/overload": _bodies(Body("a stage", {"stage": 0})),

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
+from cluster.consensus.members.generations import generation_of
+from cluster.consensus.regions.placement import PREFERRED, REGION
 from cluster.machine.levels import Support
 from cluster.settings import Settings
 from cluster.vitals import memory
@@ -54,6 +56,20 @@ def members_of(
     return [own, *others]
 
 
+def backup_name(consensus: Consensus) -> str:
+    """Return the name of this cluster's folder of backups. Each generation has its own, because the
+    previous one may have archived other entries under the same log indexes."""
+    generation = generation_of(consensus.term)
+    return f"{consensus.cluster_id}-g{generation}" if generation else consensus.cluster_id
+
+
+def _region_meta(settings: Settings) -> dict[str, str]:
+    if not settings.region:
+        return {}
+    is_preferred = settings.region == settings.preferred_region
+    return {REGION: settings.region, **({PREFERRED: "1"} if is_preferred else {})}
+
+
 def consensus_config(
     settings: Settings, support: Support, on_fatal: Callable[[str], None]
 ) -> ConsensusConfig:
@@ -72,6 +88,7 @@ def consensus_config(
             "name": settings.name,
             **({"tls": "1"} if settings.http_tls_cert is not None else {}),
             **support.meta(),
+            **_region_meta(settings),
         },
         fsync=settings.fsync,
         fast_paths=settings.fast_paths,

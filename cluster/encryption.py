@@ -6,6 +6,7 @@ operator rotates keys by putting a new key before the old ones.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import secrets
 from collections.abc import Sequence
@@ -58,6 +59,9 @@ class Encryption:
         """Return whether `box` was encrypted with the current (first) key."""
         return box[:MARK_BYTES] == next(iter(self._keys), None)
 
+    def has_key_for(self, box: bytes) -> bool:
+        return box[:MARK_BYTES] in self._keys
+
     def open(self, box: bytes, place: str) -> bytes:
         """Decrypt `box`. Raises CannotEncrypt if this node lacks its key."""
         key = self._keys.get(box[:MARK_BYTES])
@@ -95,6 +99,16 @@ class TenantKeys:
             return Encryption([bytes.fromhex(word.removeprefix(prefix)) for word in found])
         except ValueError:
             return Encryption(())
+
+    def fingerprints(self) -> set[tuple[str, bytes]]:
+        """Return (tenant, fingerprint) for every tenant key. A box starts with its key's
+        fingerprint."""
+        self._reload_if_changed()
+        found = set()
+        for tenant, _, key in (word.rpartition("=") for word in self._text.split()):
+            with contextlib.suppress(ValueError):
+                found.add((tenant, hashlib.sha256(bytes.fromhex(key)).digest()[:MARK_BYTES]))
+        return found
 
     def _reload_if_changed(self) -> None:
         if self._file is None:

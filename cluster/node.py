@@ -29,6 +29,7 @@ from cluster.actors.maintenance.backup_destination_check import require_places
 from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
 from cluster.actors.maintenance.dead_step_pruner import DeadStepPruner
 from cluster.actors.maintenance.leader_watch import LeaderWatch
+from cluster.actors.maintenance.region_watch import RegionWatch
 from cluster.actors.maintenance.upgrader import Upgrader
 from cluster.actors.payloads.sealing import Sealer
 from cluster.actors.proposals.proposer import Proposer
@@ -180,6 +181,9 @@ class Node:
         if backup_scheduler is not None:
             watches.append(backup_scheduler)
             self.metrics.add_gauges(backup_scheduler.gauges)
+        sealer = Sealer(self.raft, settings)
+        self.proposer = Proposer(self.raft, settings.overload_wait_seconds, sealer)
+        region_watch = self._watch_regions(watches)
         self.watches = Supervisor(
             watches,
             lambda actor: log.critical(
@@ -196,8 +200,6 @@ class Node:
             self.clocks.skews_s,
         )
         self.archivist = Archivist(self.raft, self.history)
-        sealer = Sealer(self.raft, settings)
-        self.proposer = Proposer(self.raft, settings.overload_wait_seconds, sealer)
         self.live = LiveJobOutput(self.raft)
         self.waiters = Waiters(self.raft)
         grace_ms = round(settings.worker_reconnect_grace_seconds * 1000)
@@ -217,8 +219,20 @@ class Node:
             Submissions(self.proposer, self.immediate), source, self.upgrades, self.vitals,
             self.fetcher, RemovalCheck(self.raft, self.history, self.fetcher), self.corrector,
             self.ready_queues, self.series, self.closures, backup_scheduler=backup_scheduler,
+            region_watch=region_watch,
         )  # fmt: skip
         self.serving = Serving(self.services)
+
+    def _watch_regions(self, watches: list[Actor]) -> RegionWatch:
+        watch = RegionWatch(self.raft, self.proposer, self.settings)
+        if self.settings.region:
+            watches.append(watch)
+        self.metrics.add_gauges(watch.gauges)
+        text = "Age of the oldest committed log entry that a member has not acknowledged"
+        self.metrics.add_gauge("quorate_replica_lag_seconds", text, "member", watch.lags_s)
+        text = "Lag of the slowest member that a standby region needs for its majority"
+        self.metrics.add_gauge("quorate_standby_lag_seconds", text, "region", watch.standby_lags_s)
+        return watch
 
     def _feed(self, projection: ReadyQueues | Metrics | Leading) -> None:
         feed, kinds = projection.feed, projection.feeds_on

@@ -17,8 +17,9 @@ import msgspec
 
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
+from cluster.consensus.members.generations import generation_of
 from cluster.consensus.members.members import Standing
-from cluster.consensus.observe import Health, applied_members, health_of
+from cluster.consensus.observe import Health, applied_members, health_of, regions_of
 from cluster.consensus_settings import api_url, members_of
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine.apply import Strictness, apply_in_steps
@@ -26,9 +27,9 @@ from cluster.machine.base.large_entries import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.steps import Steps, at_once
 from cluster.machine.commands import decode_batch, encode_entry
 from cluster.machine.effects import Asked, Concern, Effects, EffectsListener, Listeners
-from cluster.machine.incarnation.numbers import opening
-from cluster.machine.levels import BASE_LEVEL, OWN, MemberLevels, Support, refusal
-from cluster.machine.results import Rejected
+from cluster.machine.incarnation.numbers import after_failover, opening
+from cluster.machine.levels import BASE_LEVEL, ISOLATION, OWN, MemberLevels, Support, refusal
+from cluster.machine.results import DONE, Rejected
 from cluster.machine.state import State
 from cluster.step_store import StepStore
 
@@ -91,6 +92,7 @@ class RaftState:
         self.is_leader = False
         self.hands_over = False  # True while a requested leadership transfer is in progress.
         self.epoch = 0
+        self._skipped_in = 0  # The term in which this node skipped numbers after a failover.
         self.listener_errors_total = 0
         self._clock = clock
         self.own_url = api_url({**config.meta, "http": own_http})
@@ -264,6 +266,9 @@ class RaftState:
             self._is_refused = True
             self._on_fatal(too_new)
 
+    def allows_regions(self) -> bool:
+        return self.feature_level >= ISOLATION
+
     def has_state_on_disk(self) -> bool:
         return self.state.tables.functions.large.total > LARGE_STATE_BYTES
 
@@ -324,9 +329,14 @@ class RaftState:
         """Propose the first batch of a new term, which is usually empty. Once it is applied, this
         replica has all acknowledged writes. A restored cluster first waits for its incarnation id,
         because its job ids depend on it."""
-        awaits_incarnation = self.state.awaits_life and not self.consensus.is_leader_ready
+        is_founding = generation_of(term) > generation_of(self.state.epoch)
+        needs_state = self.state.awaits_life or is_founding
+        awaits_incarnation = needs_state and not self.consensus.is_leader_ready
         if awaits_incarnation or not all(gate() for gate in self._epoch_gates):
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
+            return
+        if is_founding and self._skipped_in != term:
+            self._skip_lost_numbers(term)
             return
 
         def opened(outcome: ProposalOutcome, results: object) -> None:
@@ -347,6 +357,20 @@ class RaftState:
         life = self.consensus.members().life
         commands = opening(self.state, life, self.levels(), self._clock.now_ms())
         self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], opened)
+
+    def _skip_lost_numbers(self, term: int) -> None:
+        """Propose the first batch after a failover. It keeps the previous epoch and time, so that
+        no timer fires and creates a job before the ids have been skipped."""
+
+        def skipped(outcome: ProposalOutcome, results: object) -> None:
+            if outcome is ProposalOutcome.APPLIED and results == [DONE]:
+                self._skipped_in = term
+            asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
+
+        state = self.state
+        command = after_failover(state, self._clock.now_ms())
+        entry = encode_entry(state.epoch, state.now_ms, [command], state.setbacks)
+        self.consensus.propose(entry, skipped)
 
     def _reopen_epoch(self, term: int) -> None:
         if self.epoch == term and self.consensus.role is Role.LEADER:
@@ -391,11 +415,18 @@ class RaftState:
         if leader_id is None:
             return None
         if leader_id == self.node_id:
-            return self.own_url
+            # Workers must look elsewhere, because another region may have taken over.
+            return None if not self.is_leader and self.lacks_lease else self.own_url
         for peer in self.consensus.peers():
             if peer.id == leader_id and "http" in peer.meta:
                 return api_url(peer.meta)
         return None
+
+    @property
+    def lacks_lease(self) -> bool:
+        """True if this node was elected, and cannot lead because the standby lease has expired."""
+        regions = regions_of(self.consensus) if self.consensus.role is Role.LEADER else None
+        return regions is not None and regions.lease.is_missing
 
     def addresses(self) -> list[tuple[str, str | None]]:
         """Return each member's id and the base URL of its API (None if unknown)."""

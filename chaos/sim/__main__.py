@@ -18,6 +18,7 @@ from itertools import count, islice
 
 from chaos.sim import mutations
 from chaos.sim.fast_paths import PATHS
+from chaos.sim.raft.regions import run_seed as run_regions
 from chaos.sim.raft.world import Shape
 from chaos.sim.raft.world import run_seed as run_raft
 from chaos.sim.timetable import few, many
@@ -26,6 +27,9 @@ from chaos.sim.world import run_seed as run_jobs
 WORLDS = {  # what each asks
     "raft": "consensus with its journal, snapshots, reads and members, on disks and networks that"
     " fail: is anything acknowledged lost, or different between nodes? Does the cluster recover?",
+    "regions": "consensus in two regions, with switchovers, failovers and partitions: does only one"
+    " generation acknowledge writes under a lease, do fencing tokens only grow, and is every lost"
+    " write reported?",
     "jobs": "all that the leader does, on an ideal log: does each job run as promised, whatever"
     " becomes of leaders and workers?",
     "times": "jobs with a thousand schedules and no workers: is every occurrence launched once, or"
@@ -83,6 +87,10 @@ def _run(world: str, seed: int, options: argparse.Namespace, echo: bool, fast_pa
             f" {raft.acknowledged} acknowledged, {raft.reads} reads"
         )
         return Told(world, seed, raft.failures, summary, raft.tail)
+    if world == "regions":
+        run = run_regions(seed, options.seconds / 4, echo)
+        summary = f"trace {run.digest}, {run.acknowledged} acknowledged, {run.counters}"
+        return Told(world, seed, run.failures, summary, run.tail)
     minutes = options.minutes * (TIMES_FACTOR if world == "times" else 1)
     stage = many if world == "times" else few
     rolls = world == "rollout"
@@ -213,7 +221,7 @@ def _describe(told: Told, options: argparse.Namespace) -> None:
     for line in told.tail[-options.tail :] if options.tail else ():
         print(f"    {line}")
     print(f"{told.world} seed {told.seed} FAILED: {'; '.join(told.failures[:3])}")
-    if told.world == "raft":
+    if told.world in ("raft", "regions"):
         more = f"--seconds {options.seconds}"
         more += "".join(f" --disable {guard}" for guard in options.disable)
     else:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from cluster.actors.history.fetcher import Fetcher
     from cluster.actors.history.removal_check import RemovalCheck
     from cluster.actors.maintenance.backup_scheduler import BackupScheduler
+    from cluster.actors.maintenance.region_watch import RegionWatch
     from cluster.actors.maintenance.upgrader import Upgrader
     from cluster.actors.payloads.data_keys import DataKeys
     from cluster.actors.proposals.proposer import Proposer
@@ -189,6 +190,7 @@ class Services:
     draining: bool = False
     log_readers: int = 0  # The number of log replays in progress.
     backup_scheduler: BackupScheduler | None = None  # None if no backup destination is configured.
+    region_watch: RegionWatch | None = None
 
     def __post_init__(self) -> None:
         self.step_room = StepRoom(lambda: self.raft.state, self.settings)

@@ -107,6 +107,8 @@ KINDS: dict[str, Kind] = {
     "already_member": Kind(409, "The node is a member already"),
     "change_pending": Kind(409, "Another change of members is under way", 1),
     "membership_refused": Kind(409, "The membership change was refused"),
+    "region_refused": Kind(409, "The change of regions would be unsafe"),
+    "failover_unfinished": Kind(409, "The failover was started and must be repeated"),
     "history_at_risk": Kind(409, "Finished jobs would be lost with this member"),
     "feature_level": Kind(409, "Not all nodes of the cluster can do that yet"),
     "upgrade_refused": Kind(409, "The feature level was not raised"),

@@ -11,6 +11,7 @@ import functools
 import logging
 from collections.abc import Callable
 from concurrent.futures import Future
+from typing import TYPE_CHECKING
 
 from cluster.scratch import Scratch, ScratchError
 
@@ -23,6 +24,7 @@ from .interface import (
     ConsensusError,
     ConsensusStartError,
     FatalError,
+    KnowsRegions,
     MembershipError,
     PeerStatus,
     ProposalCallback,
@@ -52,6 +54,9 @@ from .snapshots.install import Installer, align, choose_snapshot, restore_in_bac
 from .snapshots.receive import Arrived, SnapshotReceiver
 from .snapshots.snapshotter import Snapshotter
 from .snapshots.store import SnapshotStore
+
+if TYPE_CHECKING:
+    from .regions.failover import FailedOver
 
 # The longest idle sleep. A longer one could look like a stall (see `Core._note_stall`), and one
 # shorter than the heartbeat interval would wake an idle node needlessly.
@@ -279,6 +284,10 @@ class Consensus:
             later=call_after_delay,
         )
         core.on_diverged = folder.part
+        core.regions.fencing.mark_folder = folder.fence
+        core.regions.placement.meta_of = self._mesh.meta
+        if isinstance(self._machine, KnowsRegions):
+            core.regions.is_allowed = self._machine.allows_regions
         self._mesh.vet, self._mesh.note, self._mesh.arrived = core.vet, core.note, self._arrived
         self._note_members(core.roster)
         self._receiver = SnapshotReceiver(store, self._verify, core.snapshot_arrived, guards)
@@ -457,10 +466,13 @@ class Consensus:
         """Add a node and wait until the change is committed. Only the leader can do this.
 
         A `joining` member becomes a voter automatically once it has caught up. On MembershipError
-        nothing has changed, unless its code is "unknown".
+        nothing has changed, unless its code is "unknown". Adding a learner as `joining` promotes
+        it.
         """
         split_address(node_id)
         core = self._leading()
+        if standing == "joining" and (why := core.regions.obstacle_of(node_id)):
+            raise MembershipError("unsafe", f"{node_id} is a learner that {why}")
         add = functools.partial(core.membership.add, node_id, standing)
         return await change_members(core, self.wake, add, timeout_ms)
 
@@ -473,6 +485,27 @@ class Consensus:
         core = self._leading()
         remove = functools.partial(core.membership.remove, node_id)
         return await change_members(core, self.wake, remove, timeout_ms)
+
+    async def switch_over(self, region: str, timeout_ms: int) -> None:
+        """Start moving all votes and the leadership to `region`, and return once that decision is
+        committed. Only the leader can do this. Errors are as for `add_member`."""
+        core = self._leading()
+        start = functools.partial(core.regions.switch_over, region)
+        await change_members(core, self.wake, start, timeout_ms)
+
+    async def set_lease(self, lease_ms: int, timeout_ms: int) -> None:
+        """Set the period of the standby lease, or lift the lease with 0. Only the leader can do
+        this, and it need not hold the lease. Errors are as for `add_member`."""
+        core = self._leading()
+        change = functools.partial(core.regions.set_lease, lease_ms)
+        await change_members(core, self.wake, change, timeout_ms)
+
+    async def fail_over(self, region: str, *, ignore_obstacles: bool = False) -> FailedOver:
+        """Make this node's region the primary without the consent of the voters. Writes that the
+        region has not received are lost. Raises MembershipError."""
+        from .regions.failover import fail_over
+
+        return await fail_over(self._leading(), region, ignore_obstacles=ignore_obstacles)
 
     def _leading(self) -> Core:
         if self._running is None:
@@ -537,7 +570,8 @@ class Consensus:
             self._snapshotter.consider()
         if self._spiller.is_due(core.journal):
             self._keep(asyncio.ensure_future(self._spiller.begin(core.journal, self._host.offload)))
-        if heir := core.space.successor() or core.doubts.successor():
+        wanted = core.regions.tick() if core.regions.is_in_use and not core.halted else None
+        if heir := core.space.successor() or core.doubts.successor() or wanted:
             self._keep(asyncio.ensure_future(give_way(core, self.wake, heir)))
 
     def _on_durable(self, batch: Batch, seconds: float, fsyncs: int, written: int) -> None:

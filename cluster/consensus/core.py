@@ -35,6 +35,7 @@ from .log.stall_detector import DiskWatch
 from .members.members import MemberList, first_members
 from .members.membership import Membership
 from .members.peer_rejections import Doubts
+from .members.refusals import IN_DOUBT
 from .members.roster import Roster
 from .network.mesh import Network, Received
 from .network.wire import (
@@ -43,6 +44,8 @@ from .network.wire import (
     VoteReply,
 )
 from .pysyncobj_patches import now, uniform
+from .regions.lease import NO_LEASE
+from .regions.regions import Regions
 from .replication.acceptor import Acceptor
 from .replication.applier import COMMAND, Applier
 from .replication.commit_announcer import Announcer, Work
@@ -146,11 +149,14 @@ class Core:
             self.space,
             self.roster,
         )
+        self.membership = Membership(shared, self.proposals, self.replicator, self._may_change)
+        self.regions = Regions(shared, self.election, self.replicator, self.membership, self.fail)
+        self.lease = self.regions.lease
+        self.reads.lacks_lease = lambda: self.lease.is_missing
         self.events = Events(
             shared, self.election, self.replicator, self.reads, self.acceptor, self.doubts,
-            self.space, self.fail,
+            self.space, self.regions, self.fail,
         )  # fmt: skip
-        self.membership = Membership(shared, self.proposals, self.replicator, self._may_change)
         self.roster.on_change = self._members_changed
         self._members_changed()
         if self.roster.is_alone:
@@ -239,6 +245,8 @@ class Core:
     def _run(self) -> None:
         self._note_stall()
         self._deferred_until = 0.0
+        if self.lease.period_ms:
+            self.lease.enforce()
         self.space.look()
         self.counters.runs += 1
         # This comes before counting acknowledgements, which uses the current voters.
@@ -246,6 +254,8 @@ class Core:
         inbox = self.network.inbox
         while inbox:
             self.events.handle(inbox.popleft())
+            if self.halted:
+                return
         engine, journal = self.engine, self.journal
         self._will_tick = True
         self._append_and_send()
@@ -268,7 +278,9 @@ class Core:
             self._wake()
         is_settled = self.roster.index <= applied and not self.roster.is_unsettled
         is_busy = has_more or queued or self.space.is_out or self.reads.is_busy
-        self._is_quiet = is_settled and not is_busy and self.config.fast_paths
+        # Only a full run checks the lease before it acknowledges anything.
+        is_leased = self.lease.period_ms and engine.is_leader
+        self._is_quiet = is_settled and not (is_busy or is_leased) and self.config.fast_paths
 
     def run_soon(self) -> None:
         self._is_quiet = False
@@ -316,6 +328,8 @@ class Core:
         refusal = None
         if self.halted or not self.engine.is_leader:
             refusal = "not the leader"
+        elif self.lease.period_ms and not self.lease.is_held:
+            refusal = NO_LEASE
         else:
             refusal = self.space.refusal()
         # Later proposals are queued, so that they share a disk write and a message.
@@ -368,6 +382,7 @@ class Core:
         self.engine.set_members(self.roster.voters, self.roster.learners)
         if self.engine.is_leader:
             self.replicator.members_changed()
+        self.lease.members_changed()
         knows_any = bool(self.roster.current.members)
         self.network.announce_incarnation(self.roster.reported_incarnation)
         self.network.set_peers(self.roster.links if knows_any else self.config.peers)
@@ -377,7 +392,15 @@ class Core:
         (A7)."""
         if not self.guards.on("a7_folder"):
             return ""
-        return self.roster.refusal(self.engine.applied_index, node_id, folder, life)
+        refusal = self.roster.refusal(self.engine.applied_index, node_id, folder, life)
+        if refusal in ("other_folder", IN_DOUBT) and self._is_replaying_earlier_generation():
+            return ""  # After a failover, all the members in that old log may have new folders.
+        return refusal
+
+    def _is_replaying_earlier_generation(self) -> bool:
+        own = self.config.node_id
+        is_member = self.roster.current.has_bound(own, self.network.folder(own))
+        return self.regions.has_left_generation and not is_member
 
     def _note_stall(self) -> None:
         at = now()
@@ -417,6 +440,7 @@ class Core:
         elif old is Role.LEADER:
             self.counters.step_downs += 1
             self.replicator.end()
+            self.lease.leadership_ended()
             self.proposals.leadership_lost("leadership was lost")
 
     def before_tick(self) -> None:

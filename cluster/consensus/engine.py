@@ -240,6 +240,11 @@ class Engine(SyncObj):  # type: ignore[misc]
         self.forget_leader()
         self.rearm()
 
+    def vote_in(self, term: int, candidate: str) -> None:
+        """Become a follower in a higher term, with the vote of that term given to `candidate`."""
+        self.adopt_term(term)
+        self._SyncObj__setCurrentTerm(term, candidate)
+
     def commit(self, index: int) -> None:
         """Set the commit index. The library assumes that the leader's disk holds the whole log, so
         it is given no acknowledgements and commits by itself only on a sole voter."""

@@ -27,6 +27,7 @@ from .network.wire import (
     TimeoutNow,
     VoteReply,
 )
+from .regions.regions import Regions
 from .replication.acceptor import Acceptor
 from .replication.election import Election
 from .replication.message_checks import implausibility_of
@@ -48,6 +49,7 @@ class Events(Side):
         acceptor: Acceptor,
         doubts: Doubts,
         space: Space,
+        regions: Regions,
         fail: Callable[[str], None],
     ) -> None:
         super().__init__(shared)
@@ -55,6 +57,7 @@ class Events(Side):
         self._replicator = replicator
         self._acceptor = acceptor
         self._doubts = doubts
+        self._fencing = regions.fencing
         self._fail = fail
         self._old_connections = not shared.guards.on("old_connection")
         self.installer: Installer | None = None
@@ -72,6 +75,7 @@ class Events(Side):
             ReadPong: reads.on_pong,
             ReadAsk: reads.on_ask,
             ReadAnswer: reads.on_answer,
+            **regions.handlers,
         }
 
     def handle(self, event: Event) -> None:
@@ -79,6 +83,7 @@ class Events(Side):
             self.on_message(event)
         elif isinstance(event, Connected):
             self._doubts.on_connected(event.peer)
+            self._fencing.peer_connected(event.peer)
             self._engine.peer_connected(event.peer)
             self._replicator.peer_connected(event.peer)
         elif isinstance(event, Refused):

@@ -66,6 +66,14 @@ class SpillsToDisk(Protocol):
         """Return whether state has spilled to disk, in which case old log entries spill too."""
 
 
+@runtime_checkable
+class KnowsRegions(Protocol):
+    """A machine that knows which formats all members can read."""
+
+    def allows_regions(self) -> bool:
+        """Return whether configurations may have a `Layout`."""
+
+
 class Role(enum.Enum):
     """The part a node plays in the current term."""
 
@@ -126,7 +134,7 @@ class MembershipError(ConsensusError):
     """A membership change failed. The membership is unchanged, unless `code` is "unknown".
 
     `code` is one of not_leader, is_leader, change_pending, already_member, not_a_member,
-    last_voter, too_many, no_majority, refused, unknown.
+    last_voter, too_many, no_majority, unsafe, refused, unknown.
     """
 
     def __init__(self, code: str, message: str, *, is_brief: bool = False) -> None:

@@ -13,6 +13,7 @@ from cluster.scratch import Spilled
 
 from .consensus import Consensus
 from .members.members import NOBODY, MemberList
+from .regions.regions import Regions
 from .replication.applier import COMMAND
 
 
@@ -41,6 +42,12 @@ def health_of(consensus: Consensus) -> Health:
         core.config.disk_stall_ms,
         receiver is not None and receiver.is_receiving,
     )
+
+
+def regions_of(consensus: Consensus) -> Regions | None:
+    """Return the node's view of regions and learners, or None if the cluster has neither."""
+    core = consensus._core
+    return core.regions if core is not None and core.regions.is_in_use else None
 
 
 def applied_members(consensus: Consensus) -> MemberList:

@@ -44,6 +44,10 @@ class BeginFencedLife(Struct, array_like=True, frozen=True, gc=False, tag=223):
     tokens_from: Id
 
 
+class BeginGeneration(BeginFencedLife, array_like=True, frozen=True, gc=False, tag=290):
+    """`BeginFencedLife` after a failover to a standby region, whose state was not restored."""
+
+
 class SetTimeBack(Struct, array_like=True, frozen=True, gc=False, tag=30):
     """Set replicated time back to `to_ms` after it ran ahead of real time. `setbacks` is the number
     of earlier corrections, so a repeated command takes effect only once."""
@@ -61,8 +65,12 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
 NOUN = Noun(
     name="cluster",
     level=BASE_LEVEL,
-    later={REPAIRS: (BeginLife, SetTimeBack), SHARING: (EndGrace,), ISOLATION: (BeginFencedLife,)},
-    commands=(BeginLife, BeginFencedLife),
+    later={
+        REPAIRS: (BeginLife, SetTimeBack),
+        SHARING: (EndGrace,),
+        ISOLATION: (BeginFencedLife, BeginGeneration),
+    },
+    commands=(BeginLife, BeginFencedLife, BeginGeneration),
     audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},
     reducers=("incarnation.after_restore", "time.correction", "upgrade"),
     look=_audit_view,

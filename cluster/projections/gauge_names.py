@@ -68,6 +68,8 @@ EXPLAINED = {
     "quorate_step_results_disk_bytes": "Bytes of the scratch files that hold step results",
     "quorate_step_results_fill_ratio": "Share of step storage in use; at 1, new functions wait",
     "quorate_members_differing": "Members whose state differs from this node's",
+    "quorate_generation": "Failovers to a standby region that this cluster has gone through",
+    "quorate_standby_lease_expired": "1 on a leader that waits for its standby to renew the lease",
     "quorate_feature_level_known": "The highest feature level that this node's release knows",
     "quorate_raft_members_epoch": "How often the cluster's members have changed",
     "quorate_raft_disk_silent_seconds": "How long the journal's disk has been unresponsive",

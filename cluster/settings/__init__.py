@@ -137,6 +137,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
     raft_tls_key: Annotated[Path | None, _help("private key for raft_tls_cert")] = None
     name: Annotated[str, _help("the node's name in logs and pages; default: advertise")] = ""
+    region: Annotated[
+        str, _help("the name of this node's region, for a standby or a stretched cluster")
+    ] = ""
+    preferred_region: Annotated[
+        str, _help("keep the leader in this region while it has a healthy voter; set on all nodes")
+    ] = ""
+    standby_lag_warn_seconds: Annotated[
+        float,
+        Meta(ge=0.1, le=LONG_SECONDS),
+        _help("the cluster's status warns if a learner is further behind than this"),
+    ] = 10.0
     log_level: Annotated[
         Literal["debug", "info", "warning", "error"], _help("the least severe level that is logged")
     ] = "info"
@@ -358,6 +369,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         _check_tls(self)
         if (self.http_tls_cert is None) != (self.http_tls_key is None):
             raise SettingsError("http_tls_cert and http_tls_key belong together: give both")
+        _check_regions(self)
         _check_store(self)
         _check_reachability(self)
         _check_numbers(self)
@@ -487,6 +499,18 @@ def _check_encryption(settings: Settings) -> None:
             "encryption_key: 64 hexadecimal digits are needed (for a tenant's key, write "
             "tenant=KEY): generate a key with `openssl rand -hex 32`"
         )
+
+
+def _check_regions(settings: Settings) -> None:
+    for key in ("region", "preferred_region"):
+        name = getattr(settings, key)
+        if name and not re.fullmatch(r"[a-z0-9][a-z0-9_-]{0,39}", name):
+            raise SettingsError(
+                f"{key} = {name!r} is not a valid name: use up to 40 lower-case letters, digits, "
+                "hyphens and underscores, such as eu-west"
+            )
+    if settings.preferred_region and not settings.region:
+        raise SettingsError("preferred_region is set, but region is not: name this node's region")
 
 
 def _check_store(settings: Settings) -> None:

@@ -27,6 +27,22 @@ groups:
           summary: "{{ $labels.instance }} is {{ $value }} log entries behind"
           description: The node cannot take over as leader. Check its disk, its CPU and its network connection to the leader.
 
+      - alert: QuorateStandbyBehind
+        expr: quorate_standby_lag_seconds > 60
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The standby in {{ $labels.region }} is more than a minute behind"
+          description: A failover would lose the writes of that time. Check the standby's nodes and the network between the regions.
+
+      - alert: QuorateStandbyLeaseExpired
+        expr: quorate_standby_lease_expired == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: The standby lease has expired, so the cluster accepts and starts no jobs
+          description: Repair the standby or fail over to it. If it is down, run `quorate cluster lease off`.
+
       - alert: QuorateDeadLettersGrow
         expr: max by (job) (delta(dead_letters_total[15m])) > 0
         labels: {severity: warning}

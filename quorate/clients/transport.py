@@ -286,7 +286,7 @@ class Transport:
         tries, unspent_seconds = 0, held_seconds
         while True:
             timeout = Timeout(min(answer_seconds, left_seconds + held_seconds), connect_seconds)
-            node, asked_at = self._node, blocking.now() if unspent_seconds else 0.0
+            node, asked_at = self.node, blocking.now() if unspent_seconds else 0.0
             outcome = await self._try(
                 node, method, path, body=body, query=query, head=head, timeout=timeout,
                 is_repeated=unknown is not None,
@@ -369,6 +369,8 @@ class Transport:
     @property
     def node(self) -> str:
         """The base URL of the node that receives the next request."""
+        if self._node in self._addresses.superseded:  # A failover has replaced that node.
+            self._leave(self._node, is_silent=False)
         return self._node
 
     def leave(self, node: str) -> None:

@@ -6,11 +6,14 @@ from typing import Annotated, Any, ClassVar
 
 from msgspec import Meta
 
-from .base import Answer, Request, choice
+from .base import Answer, Request, Time, choice
 
 # Control characters are listed explicitly, because regex dialects disagree about whitespace.
 ADDRESS = r"^(\[[0-9A-Fa-f:.]+\]|[^\x00-\x20\x7f-\xa0\s:/@\[\]]+):[1-9][0-9]{0,4}$(?!\n)"
 ADDRESS_RULE = "host:port, like 10.0.0.4:7001 or [fd00::4]:7001"
+LEASE_SECONDS_MIN, LEASE_SECONDS_MAX = 2.0, 3600.0
+
+Region = Annotated[str, Meta(min_length=1, max_length=40, pattern=r"^[a-z0-9][a-z0-9_-]*$(?!\n)")]
 
 
 class MemberView(Answer):
@@ -29,18 +32,82 @@ class MemberView(Answer):
     feature_levels: tuple[int, int] | None = None  # The range that it supports, if reported.
     feature_level_max: int | None = None  # Its configured cap, if any.
     disk_full: bool | None = None  # Only the leader knows this for other members.
+    region: str | None = None
+    # The age of the oldest committed entry that it lacks. Only the leader knows this, and only in a
+    # cluster with learners or regions.
+    lag_seconds: float | None = None
 
 
 class MembersAnswer(Answer):
-    """The cluster's members. `epoch` counts the membership changes."""
+    """The cluster's members. `epoch` counts the membership changes, and `generation` the
+    failovers."""
 
     epoch: int
     members: list[MemberView] = []
+    generation: int = 0
+
+
+class FailoverView(Answer):
+    """A past failover. The new generation has the old one's log up to `last_index`. Entries after
+    `committed_index` are identified by `tail`, which has the first index of each term, and that
+    term."""
+
+    COMPONENT: ClassVar[str] = "PastFailover"
+
+    generation: int
+    voters: list[str] = []
+    last_index: int = 0
+    committed_index: int = 0
+    term: int = 0
+    tail: list[tuple[int, int]] = []
+
+
+class RegionsView(Answer):
+    """The cluster's regions. `primary` is the region of all voters, or null if they are in several.
+    `standby` lists the regions without voters. `moving_to` is set during a switchover."""
+
+    primary: str | None = None
+    standby: list[str] = []
+    moving_to: str | None = None
+    lease_seconds: float | None = None
+    failovers: list[FailoverView] = []
+
+
+class SwitchoverRequest(Request):
+    """Moves the voters and the leader to the region `to`."""
+
+    to: Region
+
+
+class FailoverRequest(Request):
+    """Makes the region `to` the primary. With `force`, missing encryption keys do not prevent
+    that."""
+
+    to: Region
+    force: bool = False
+
+
+class FailoverAnswer(Answer):
+    """A finished failover. The old primary's writes after `replicated_until` may be lost.
+    `silent_seconds` is the time since the standby last heard the old leader."""
+
+    primary: str
+    failover: FailoverView
+    replicated_until: Time | None = None
+    silent_seconds: float = 0.0
+    lease_lifted: bool = False
+
+
+class LeaseRequest(Request):
+    """Sets the period of the standby lease, which is at least 2 seconds. 0 lifts the lease."""
+
+    seconds: Annotated[float, Meta(ge=0, le=LEASE_SECONDS_MAX)]
 
 
 class MemberRequest(Request):
     """A node to add. `id` is the host:port at which other nodes reach it (its `advertise` setting).
-    A `learner` replicates the log but never votes."""
+    A `learner` replicates the log but does not vote. Adding a learner again without `learner`
+    promotes it."""
 
     id: Annotated[
         str, Meta(min_length=3, max_length=300, pattern=ADDRESS, description=ADDRESS_RULE)
@@ -77,6 +144,8 @@ class ClusterAnswer(Answer):
     members: list[MemberView]
     warnings: list[str]
     consensus: dict[str, Any]
+    generation: int = 0  # The number of failovers that led to this node's cluster.
+    regions: RegionsView | None = None
 
 
 class TransferRequest(Request):

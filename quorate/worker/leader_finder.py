@@ -46,7 +46,7 @@ class LeaderFinder:
     async def leader(self) -> Way:
         """Returns a route to the leader. Raises LinkLost if no node answers."""
         hint, self.hint = self.hint, None
-        if hint is not None and not self._is_out_of_reach(hint):
+        if hint and not self._is_out_of_reach(hint) and hint not in self.addresses.superseded:
             return Way(hint, hint)
         reachable: str | None = None
         asked = self._in_turn()
@@ -117,7 +117,8 @@ class LeaderFinder:
             leader = leader.get("http")
         if not isinstance(leader, str) or not leader:
             return None
-        self._learn(view, node)
+        if not self._learn(view, node):
+            raise ValueError(f"{node} belongs to a primary that a failover has replaced")
         return (leader if "://" in leader else f"http://{leader}").rstrip("/")
 
     async def _view(self, node: str, seconds: float) -> dict[str, Any]:
@@ -131,13 +132,16 @@ class LeaderFinder:
             raise ValueError(f"{node} is not a Quorate node")
         return view
 
-    def _learn(self, view: dict[str, Any], node: str) -> None:
-        """Updates the member addresses from the view of a node that knows a leader."""
+    def _learn(self, view: dict[str, Any], node: str) -> bool:
+        """Updates the member addresses from the view of a node that knows a leader. Returns False
+        if the node's generation is outdated, and it is not a member of the current one."""
         members = view.get("members")
         rows = (
             [row for row in members if isinstance(row, dict)] if isinstance(members, list) else []
         )
         listed = [(str(row.get("id")), row.get("http")) for row in rows]
-        self.addresses.learn(
-            [(member_id, url if isinstance(url, str) else None) for member_id, url in listed], node
-        )
+        urls = [(member_id, url if isinstance(url, str) else None) for member_id, url in listed]
+        generation = view.get("generation")
+        generation = generation if isinstance(generation, int) else 0
+        is_current = self.addresses.learn_of_generation(generation, urls, node, time.monotonic())
+        return is_current or node not in self.addresses.superseded

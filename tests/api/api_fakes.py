@@ -92,6 +92,7 @@ class FakeRaft:
         self.life = "ab" * 8
         self.consensus = SimpleNamespace(
             cluster_id="c1",
+            term=1,
             peers=lambda: self.peers,
             members=lambda: SimpleNamespace(life=self.life),
         )

@@ -191,3 +191,25 @@ tests:
             exp_annotations:
               summary: New durable functions wait, because there is no room for their step results
               description: Other jobs are not affected. Cancel functions, or purge dead letters.
+
+  - interval: 1m
+    input_series:
+      - {series: 'quorate_standby_lag_seconds{job="quorate",instance="a",region="us"}', values: "0.2x5 60+60x5"}
+      - {series: 'quorate_standby_lease_expired{job="quorate",instance="a"}', values: "0x5 1x5"}
+    alert_rule_test:
+      - {alertname: QuorateStandbyBehind, eval_time: 6m}
+      - alertname: QuorateStandbyBehind
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: quorate, instance: a, region: us}
+            exp_annotations:
+              summary: The standby in us is more than a minute behind
+              description: A failover would lose the writes of that time. Check the standby's nodes and the network between the regions.
+      - {alertname: QuorateStandbyLeaseExpired, eval_time: 5m}
+      - alertname: QuorateStandbyLeaseExpired
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: quorate, instance: a}
+            exp_annotations:
+              summary: The standby lease has expired, so the cluster accepts and starts no jobs
+              description: Repair the standby or fail over to it. If it is down, run `quorate cluster lease off`.

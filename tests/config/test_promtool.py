@@ -24,7 +24,10 @@ KEPT = {
     "quorate_raft_stall_max_ms",
 }
 # Nodes have these only with backups and with TLS.
-OPTIONAL = {"backup_failing_seconds", "quorate_raft_tls_days_left"}
+OPTIONAL = {
+    *("backup_failing_seconds", "quorate_raft_tls_days_left"),
+    *("quorate_standby_lag_seconds", "quorate_standby_lease_expired"),
+}
 
 pytestmark = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="promtool is missing (Debian package prometheus)"

@@ -56,6 +56,10 @@ EXEMPT = {
 # Routes that are varied although this node cannot accept any request to them, and why.
 NEVER_ACCEPTED = {
     "POST /v1/access/init": "It works once, and the sweep has used it to get its keys.",
+    **{
+        f"POST /v1/cluster/{verb}": "It needs nodes in two regions."
+        for verb in ("switchover", "failover", "lease")
+    },
     "POST /v1/access/login": "It needs a token that an issuer has signed.",
     "GET /v1/access/return": "It needs a code that an issuer redeems.",
 }

@@ -17,6 +17,7 @@ from consensus_world import World, command
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
+from cluster.consensus.members.generations import TERM_MAX, Founding
 from cluster.consensus.network.handshake import (
     GREETING_BYTES,
     MAGIC,
@@ -31,6 +32,8 @@ from cluster.consensus.network.wire import (
     Append,
     AppendReply,
     Blob,
+    Founded,
+    FoundingAsk,
     FrameDecoder,
     FrameError,
     Hello,
@@ -42,6 +45,8 @@ from cluster.consensus.network.wire import (
     RequestVote,
     SnapshotChunk,
     SnapshotReply,
+    Survey,
+    SurveyReply,
     TimeoutNow,
     VoteReply,
     decode_entries,
@@ -72,6 +77,12 @@ def built(kind: type[Any], numbers: st.SearchStrategy[int]) -> st.SearchStrategy
         str | None: st.none() | st.text(max_size=20),
         dict[str, str]: st.dictionaries(st.text(max_size=5), st.text(max_size=5), max_size=3),
     }
+    if kind in (FoundingAsk, Founded):
+        founders = st.lists(st.sampled_from(("a:1", "b:1", "c:1"))).map(tuple)
+        founding = st.builds(Founding, st.integers(0, TERM_MAX), founders, numbers, numbers)
+        return st.builds(kind, st.lists(founding, max_size=2).map(tuple))
+    if kind is SurveyReply:
+        values[Survey] = built(Survey, numbers)
     fields = msgspec.structs.fields(kind)
     return st.builds(kind, **{field.name: values.get(field.type, numbers) for field in fields})
 
@@ -242,7 +253,7 @@ def test_a_changed_byte_ends_the_handshake(tail: bytes, position: int, flip: int
 BASE = [command("one", 2, 1), command("two", 3, 1), command("three", 4, 2)]
 PEERS = ("b:1", "c:1")
 # Stopping is right when somebody who may lead contradicts what is committed.
-MAY_STOP = ("the leader differs at committed entry",)
+MAY_STOP = ("the leader differs at committed entry", "this node is fenced")
 
 entries = st.lists(
     st.tuples(st.binary(min_size=1, max_size=5), st.just(0), numbers), max_size=3

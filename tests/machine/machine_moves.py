@@ -48,7 +48,7 @@ from cluster.machine.alerts.table import (
 from cluster.machine.audit import trail
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin, Signal
-from cluster.machine.cluster_commands import BeginFencedLife
+from cluster.machine.cluster_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.declarations import Declaration, DeleteDeclaration, PutDeclaration, row_name
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
@@ -273,7 +273,8 @@ def pass_time(state: State, m: Move) -> c.Command | None:
     """Sometimes the cluster learns of its last node that it is upgraded, or a leader begins a life
     that has begun."""
     if m.a == NUMBER_MAX - 1:
-        return c.BeginLife(m.b, m.c) if m.d % 2 else BeginFencedLife(m.b, m.c, m.d, m.b)
+        fenced = BeginFencedLife if m.d % 4 else BeginGeneration
+        return c.BeginLife(m.b, m.c) if m.d % 2 else fenced(m.b, m.c, m.d, m.b)
     return c.RaiseLevel(levels.HIGHEST_LEVEL - m.b % 2) if m.a == NUMBER_MAX else None
 
 

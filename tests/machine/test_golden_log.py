@@ -35,7 +35,7 @@ from cluster.machine.alerts.table import (
 )
 from cluster.machine.audit import trail
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin
-from cluster.machine.cluster_commands import BeginFencedLife
+from cluster.machine.cluster_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.commands import Command
 from cluster.machine.declarations import Declaration, DeleteDeclaration, PutDeclaration
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion
@@ -196,6 +196,7 @@ SAMPLES: list[Command] = [
     c.RaiseLevel(3),
     c.BeginLife(5_000_000, 5_000),
     BeginFencedLife(5_000_000, 5_000, 31_000_000, 1_800_000_000_000_000),
+    BeginGeneration(10**10, 10**6, 31_000_000, 1_800_000_000_000_000),
     c.SetTimeBack(1, 2),
     c.SetControl("queue", "mail", True, "why", 3),
     keys.OpenAccess(KEY, b"nodes", 7),

@@ -8,7 +8,7 @@ import ssl
 import pytest
 
 from quorate import Client
-from quorate.clients.connection.addresses import MEMBERS_MAX, Addresses
+from quorate.clients.connection.addresses import GENERATION_SECONDS, MEMBERS_MAX, Addresses
 from quorate.errors import Unavailable
 
 A, B, C, D = (f"http://10.0.0.{n}:8000" for n in range(1, 5))
@@ -146,3 +146,36 @@ async def test_who_asks_over_http_where_https_is_spoken_is_told(
             with pytest.raises(Unavailable) as refused:
                 await client.submit("task")
     assert refused.value.message == f"http://{place} speaks https: write https://{place}"
+
+
+def after_a_failover() -> Addresses:
+    """A was the primary and B its standby. B has reported generation 1."""
+    addresses = Addresses([A, B])
+    assert addresses.learn_of_generation(0, [("a", A), ("b", B)], A, 0.0)
+    assert addresses.learn_of_generation(1, [("b", B)], B, 1.0)
+    return addresses
+
+
+def test_a_replaced_primary_is_not_used_until_it_is_a_member_again() -> None:
+    addresses = after_a_failover()
+    assert not addresses.learn_of_generation(0, [("a", A), ("b", B)], A, 2.0)
+    assert addresses.in_turn(2.0) == [B] and not addresses.may_follow(A, 2.0)
+    assert addresses.learn_of_generation(1, [("a", A), ("b", B)], B, 3.0)
+    assert sorted(addresses.nodes) == [A, B] and not addresses.superseded
+
+
+def test_a_cluster_that_was_restored_after_a_failover_is_accepted_in_the_end() -> None:
+    addresses = after_a_failover()
+    addresses.left(B, 10.0, is_silent=True)
+    assert addresses.nodes == [B]
+    addresses.left(B, 11.0 + GENERATION_SECONDS, is_silent=True)
+    assert addresses.learn_of_generation(0, [("a", A)], A, 12.0 + GENERATION_SECONDS)
+    assert A in addresses.nodes
+
+
+def test_a_client_leaves_a_primary_that_still_answers_but_was_replaced() -> None:
+    transport = Client([A, B]).transport
+    transport._addresses.learn_of_generation(0, [("a", A), ("b", B)], A, 0.0)
+    assert transport.node == A
+    transport._addresses.learn_of_generation(1, [("b", B)], B, 1.0)
+    assert transport.node == B

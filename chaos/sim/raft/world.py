@@ -355,8 +355,11 @@ def run_seed(
     shape: Shape = ANY,
 ) -> Report:
     """Live through one history. The report lists what went wrong; empty is good."""
-    loop = NodeLoop()
-    world = World(loop, seed, disabled, shape, echo)
+    return live_in(World(NodeLoop(), seed, disabled, shape, echo), seconds)
+
+
+def live_in(world: World, seconds: float) -> Report:
+    loop = world.loop
     surroundings = surround(SimSurroundings(loop, world.rng))
     try:  # the engine itself complains to the root
         return live_through(

@@ -9,6 +9,7 @@ touched.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Coroutine
 from dataclasses import dataclass
@@ -30,6 +31,7 @@ from cluster.backup.take import take, write_file
 from cluster.backup.writable import describe_with_fix
 from cluster.clock import Clock
 from cluster.consensus import ReadError
+from cluster.consensus_settings import backup_name
 from cluster.history.transfer.gaps import between, without
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
@@ -202,6 +204,8 @@ class BackupScheduler(Actor):
     async def turn(self) -> None:
         """Do whatever is due: archive the log, start an upload, or write a full backup."""
         self._moved_ms = self._clock.monotonic_ms()
+        if self._place is not None and self._is_superseded(self._place):
+            await self._leave_folder()
         loop, backup_folder = asyncio.get_running_loop(), self._backup_folder()
         if backup_folder is None:
             return
@@ -248,9 +252,26 @@ class BackupScheduler(Actor):
     # -- whose folder it is -----------------------------------------------------------------
 
     def _backup_folder(self) -> BackupFolder | None:
-        if self._place is None and (cluster_id := self._raft.consensus.cluster_id):
-            self._place = BackupFolder(self._habits.folder, cluster_id)
+        if self._place is None and self._raft.consensus.cluster_id:
+            self._place = BackupFolder(self._habits.folder, backup_name(self._raft.consensus))
         return self._place
+
+    def _is_superseded(self, backup_folder: BackupFolder) -> bool:
+        """Return whether a failover has started a new generation, which has another folder."""
+        return backup_folder.folder.name != backup_name(self._raft.consensus)
+
+    async def _leave_folder(self) -> None:
+        """Start afresh in the new generation's folder. The leader writes a full backup at once."""
+        if self._sending is not None:
+            self._sending.cancel()
+        kept, self._log, self._place, self._copies = self._log, None, None, None
+        self._claims = {name: Claim(self._raft) for name in self._claims}
+        self._is_ours = False
+        self._look_at = self._send_at = self._not_before = self._follow_at = self._asked_at = 0.0
+        self.newest_index = self.newest_ms = self._gap_at = 0
+        if kept is not None:
+            with contextlib.suppress(OSError):
+                await apart(kept.close)
 
     async def _claimed(self, backup_folder: BackupFolder, now_s: float) -> bool:
         try:
@@ -288,6 +309,8 @@ class BackupScheduler(Actor):
     # -- the log ---------------------------------------------------------------------------------
 
     async def _flush(self, backup_folder: BackupFolder) -> None:
+        if self._is_superseded(backup_folder):
+            return
         if self._log is None:
             self._log = KeptLog(backup_folder.folder)
         entries = self._entries
@@ -336,7 +359,7 @@ class BackupScheduler(Actor):
             if await self._is_enough(backup_folder, *newest):  # another node may have written it
                 self._troubles.over("backup")
                 return False
-            if not leads:
+            if not leads or self._is_superseded(backup_folder):
                 return False
             await self._run_while_archiving(backup_folder, self._back_up(backup_folder))
         except (BackupError, OSError) as error:

@@ -32,6 +32,8 @@ from cluster.raft_state import RaftState
 log = logging.getLogger("quorate.proposer")
 
 ENTRIES_IN_FLIGHT_MAX = 2
+# With voters in several regions. One entry per PATIENCE_S then covers a round trip of 320 ms.
+DISTANT_ENTRIES_IN_FLIGHT_MAX = 32
 PATIENCE_S = 0.01  # How long to wait for the entry in flight. This adds about 10% throughput.
 BATCH_BYTES_TARGET = 1 << 20  # A larger command gets an entry of its own.
 BATCH_COMMANDS_MAX = 2_000
@@ -105,6 +107,7 @@ class Proposer:
         self._queue: deque[QueuedCommands] = deque()
         self._queue_bytes = 0
         self._in_flight = 0
+        self.in_flight_max = ENTRIES_IN_FLIGHT_MAX
         self._next_pump: asyncio.Handle | None = None
         self._last_pump = 0.0
         self._tick_wanted = False
@@ -218,7 +221,7 @@ class Proposer:
 
     def _wake(self) -> None:
         """Schedule the next entry. If an entry is in flight, wait for it for up to PATIENCE_S."""
-        if self._next_pump is not None or self._in_flight >= ENTRIES_IN_FLIGHT_MAX:
+        if self._next_pump is not None or self._in_flight >= self.in_flight_max:
             return
         loop = asyncio.get_running_loop()
         if self._in_flight:
@@ -230,7 +233,7 @@ class Proposer:
 
     def _pump(self) -> None:
         self._next_pump = None
-        if not self._raft.is_leader or self._in_flight >= ENTRIES_IN_FLIGHT_MAX:
+        if not self._raft.is_leader or self._in_flight >= self.in_flight_max:
             return
         if not self._queue and not self._tick_wanted:
             return

@@ -19,6 +19,7 @@ from cluster.backup import BackupError
 from cluster.backup.bundle import size_of
 from cluster.backup.log_export import NodeLog
 from cluster.backup.take import Taken, take
+from cluster.consensus_settings import backup_name
 from quorate.wire.parsing.job_fields import Instant
 
 routes = Routes("cluster")
@@ -92,7 +93,7 @@ async def node_log(call: Call[None, LogQuery]) -> web.StreamResponse:
     """`quorate bisect` reads this tar file. It contains payloads."""
     services, since = call.services, call.query.since
     folder = services.settings.backup_folder
-    backups = folder / services.raft.consensus.cluster_id if folder is not None else None
+    backups = folder / backup_name(services.raft.consensus) if folder is not None else None
     since_ms = since.timestamp() * 1000 if since is not None else None
     try:
         log = await asyncio.to_thread(NodeLog, services.settings.data, since_ms, backups)

@@ -7,7 +7,7 @@ from cluster.actors.services import Services
 from cluster.api.access.rights import ADMIN, READ_QUEUE, Need
 from cluster.api.errors import ProblemError
 from cluster.api.nodes.health import warnings_of
-from cluster.api.nodes.members import members_of
+from cluster.api.nodes.members import generation, members_of, regions_view
 from cluster.api.nodes.readiness import failing
 from cluster.api.routing import Call, Consistency, Query, ReadQuery, Routes
 from cluster.consensus import TransferError
@@ -60,6 +60,8 @@ async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
         members=members_of(call.services),
         warnings=warnings_of(call.services),
         consensus={name: value for name, value in status.items() if name not in _SHOWN_APART},
+        generation=generation(call.services),
+        regions=regions_view(call.services),
     )
 
 

@@ -23,8 +23,17 @@ from cluster.api.http.forwarding import HANDED_OVER
 from cluster.api.nodes.member_changes import MEMBER_CHANGES
 from cluster.api.routing import Call, Query, ReadQuery, Routes, respond
 from cluster.consensus import ConsensusStartError, MembershipError, TransferError
+from cluster.consensus.members.generations import Founding, generation_of
+from cluster.consensus.observe import regions_of
+from cluster.consensus.regions.regions import Regions
 from quorate.wire.base import WAIT_SECONDS_MAX
-from quorate.wire.cluster import MemberRequest, MembersAnswer, MemberView
+from quorate.wire.cluster import (
+    FailoverView,
+    MemberRequest,
+    MembersAnswer,
+    MemberView,
+    RegionsView,
+)
 
 routes = Routes("cluster")
 
@@ -40,12 +49,43 @@ _CODES = {
     "last_voter": "membership_refused",
     "too_many": "membership_refused",
     "no_majority": "membership_refused",
+    "unsafe": "membership_refused",
 }
 
 
 def _answer(services: Services) -> MembersAnswer:
     rows = sorted(members_of(services), key=lambda row: row.id)
-    return MembersAnswer(services.raft.members_epoch, rows)
+    return MembersAnswer(services.raft.members_epoch, rows, generation(services))
+
+
+def _regions(services: Services) -> Regions | None:
+    return None if services.region_watch is None else regions_of(services.raft.consensus)
+
+
+def generation(services: Services) -> int:
+    return 0 if _regions(services) is None else generation_of(services.raft.consensus.term)
+
+
+def failover_view(founding: Founding) -> FailoverView:
+    return FailoverView(
+        founding.generation, [*founding.founders], founding.cut, founding.committed, founding.term,
+        [*founding.tail],
+    )  # fmt: skip
+
+
+def regions_view(services: Services) -> RegionsView | None:
+    """Returns the regions as this node sees them, or None if the cluster has recorded none."""
+    regions = _regions(services)
+    if regions is None or not (regions.layout.regions or regions.layout.foundings):
+        return None
+    layout, voting = regions.layout, regions.voting_regions()
+    return RegionsView(
+        primary=voting[0] if len(voting) == 1 else None,
+        standby=[name for name in layout.names if name not in voting],
+        moving_to=layout.moving_to or None,
+        lease_seconds=layout.lease_ms / 1000 or None,
+        failovers=[*map(failover_view, layout.foundings)],
+    )
 
 
 def members_of(services: Services) -> list[MemberView]:
@@ -55,6 +95,8 @@ def members_of(services: Services) -> list[MemberView]:
     supports = {member.id: member.support for member in raft.levels()}
     full = {peer.id: peer.disk_full for peer in raft.consensus.peers()} if raft.is_leader else {}
     full[raft.node_id] = raft.health.disk_is_full
+    regions = _regions(services)
+    lags_s = services.region_watch.lags_s() if services.region_watch is not None else {}
 
     def reported(member_id: str) -> dict[str, Any]:
         facts: dict[str, Any] = {"disk_full": full.get(member_id)}
@@ -68,6 +110,9 @@ def members_of(services: Services) -> list[MemberView]:
         if (support := supports.get(member_id)) is not None:
             facts["feature_levels"] = (support.lowest, support.highest)
             facts["feature_level_max"] = support.held or None
+        if regions is not None:
+            facts["region"] = regions.placement.region_of(member_id) or None
+            facts["lag_seconds"] = lags_s.get(member_id)
         return facts
 
     members = raft.status()["members"]
@@ -116,7 +161,7 @@ async def list_members(call: Call[None, MembersQuery]) -> MembersAnswer:
 )
 async def add_member(call: Call[MemberRequest, Query]) -> web.StreamResponse:
     """Before or after this request, start the new node with `--join`, and with members of this
-    cluster as `--peers`."""
+    cluster as `--peers`. If the node is a learner already, this request promotes it."""
     services, request = call.services, call.body
     try:
         await services.raft.add_member(request.id, CHANGE_MS, is_learner=request.learner)

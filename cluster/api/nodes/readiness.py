@@ -41,6 +41,8 @@ def _epoch_open(services: Services) -> str:
     raft = services.raft
     if raft.leader_id != raft.node_id or raft.is_leader:
         return ""
+    if services.region_watch is not None and raft.lacks_lease:
+        return "this node was elected, and waits for the standby to renew the lease"
     if services.clocks.standing in ("unconfirmed", "refused"):
         return (
             "this node was elected, and waits for a majority to confirm its clock before it leads"

@@ -11,7 +11,10 @@ import logging
 from concurrent.futures import Future
 from pathlib import Path
 
+import msgspec
+
 from cluster.consensus.interface import ConsensusStartError
+from cluster.consensus.members.generations import Founding
 from cluster.consensus.members.identity import Identity, decode_identity, encode_identity
 from cluster.consensus.snapshots.file import SnapshotFile
 
@@ -28,6 +31,14 @@ SNAPSHOT_FOLDER = "snapshots"
 UNFINISHED_FILE = "unfinished"  # Exists while a restore fills the folder, or if it was interrupted.
 ENDING_S = 10.0  # How long shutdown waits for a hung disk write.
 PARTED_FILE = "parted"  # Exists if this node's log has diverged from the others'; holds the reason.
+FENCED_FILE = "fenced"  # Exists if a failover has left this node behind; holds a `FenceMark`.
+
+
+class FenceMark(msgspec.Struct):
+    """The founding that left a node behind, and the message for the operator."""
+
+    founding: Founding
+    why: str
 
 
 class DataFolder:
@@ -61,6 +72,7 @@ class DataFolder:
         try:
             self._refuse_unfinished()
             self._refuse_parted()
+            self._refuse_fenced()
             return self._read_identity()
         except ConsensusStartError:
             self.close()
@@ -102,6 +114,24 @@ class DataFolder:
                 "take a backup. For each step, see docs/run/runbooks.md, nodes that "
                 "parted"
             )
+
+    def fence(self, founding: Founding, why: str) -> None:
+        """Mark the folder as left behind by a failover, so that no node starts from it again."""
+        path = self.root / FENCED_FILE
+        try:
+            write_file(self._storage, path, msgspec.json.encode(FenceMark(founding, why)))
+        except OSError as error:
+            logger.error("%s cannot be written: %s", path, error)
+
+    def _refuse_fenced(self) -> None:
+        path = self.root / FENCED_FILE
+        if not self._storage.exists(path):
+            return
+        try:
+            why = msgspec.json.decode(self._storage.read(path), type=FenceMark).why
+        except (OSError, ValueError):
+            why = f"this node is fenced, because {path} exists: see docs/run/regions.md"
+        raise ConsensusStartError(why)
 
     def check_content(self, found: Recovered, snapshot: SnapshotFile | None) -> None:
         """Raise ConsensusStartError if the journal or identity file of a used folder is missing."""

@@ -15,6 +15,7 @@ import msgspec
 
 from cluster.consensus.interface import ConsensusStartError, MembershipError
 
+from .generations import FOUNDINGS_KEPT, NO_LAYOUT, Founding, Layout
 from .incarnation import UNNAMED
 
 CONFIG = b"\x20"  # first byte of a log entry that holds a configuration
@@ -27,7 +28,7 @@ Standing = Literal["voter", "joining", "learner"]
 class Member(msgspec.Struct, frozen=True, array_like=True):
     """One cluster member. `folder` is the id of the data folder it was first seen with, or "".
 
-    A `joining` member becomes a voter once it has caught up; a `learner` never does.
+    A `joining` member becomes a voter once it has caught up; a `learner` only on request.
     """
 
     id: str
@@ -40,13 +41,18 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
 
     `epoch` counts the changes. `removed` holds (node id, folder id) pairs, newest last. `life`
     is the incarnation id; it is "" before the first leader, or if an earlier release wrote the
-    entry.
+    entry. `layout` is None in a cluster that has never had regions.
     """
 
     epoch: int
     members: tuple[Member, ...]
     removed: tuple[tuple[str, str], ...] = ()
     life: str = ""
+    layout: Layout | None = None
+
+    @property
+    def generation(self) -> int:
+        return 0 if self.layout is None else self.layout.generation
 
     @property
     def life_of_log(self) -> str:
@@ -108,7 +114,9 @@ NOBODY = MemberList(0, ())  # The configuration of a node that has not been adde
 
 
 def encode_members(members: MemberList) -> bytes:
-    return _encoder.encode(members)
+    """Encode a configuration. Without a layout, the bytes are those of earlier releases."""
+    fields = msgspec.structs.astuple(members)
+    return _encoder.encode(fields[:-1] if members.layout is None else fields)
 
 
 def decode_members(data: bytes) -> MemberList:
@@ -135,7 +143,10 @@ def config_of(command: bytes) -> MemberList | None:
 
 
 def adding(old: MemberList, node_id: str, standing: Standing) -> MemberList:
-    if old.find(node_id) is not None:
+    """Return the configuration with a new member, or with a learner that is now `joining`."""
+    if (member := old.find(node_id)) is not None:
+        if (member.standing, standing) == ("learner", "joining"):
+            return _replacing(old, {node_id: (standing, None)})
         raise MembershipError("already_member", f"{node_id} is a member already")
     if len(old.members) >= MEMBERS_MAX:
         raise MembershipError("too_many", f"a cluster has at most {MEMBERS_MAX} members")
@@ -156,12 +167,41 @@ def removing(old: MemberList, node_id: str) -> MemberList:
     if member.folder:
         removed = (*removed, (member.id, member.folder))[-REMOVED_KEPT:]
     rest = tuple(other for other in old.members if other.id != node_id)
-    return MemberList(old.epoch + 1, rest, removed, old.life)
+    return MemberList(old.epoch + 1, rest, removed, old.life, _layout_of(old, rest))
 
 
 def promoting(old: MemberList, node_id: str) -> MemberList:
     """Return the configuration in which a member that has caught up is a voter."""
     return _replacing(old, {node_id: ("voter", None)})
+
+
+def demoting(old: MemberList, node_id: str) -> MemberList:
+    """Return the configuration in which a member is a learner."""
+    return _replacing(old, {node_id: ("learner", None)})
+
+
+def with_layout(old: MemberList, layout: Layout) -> MemberList:
+    return msgspec.structs.replace(old, epoch=old.epoch + 1, layout=layout)
+
+
+def founded(old: MemberList, founding: Founding) -> MemberList:
+    """Return the first configuration of a new generation, in which only the founders are members.
+    This is not a single step. It ends a switchover, and lifts the lease, as no standby is left."""
+    voters = tuple(
+        Member(m.id, "voter", m.folder) for m in old.members if m.id in founding.founders
+    )
+    before = _layout_of(old, voters) or NO_LAYOUT
+    layout = Layout(before.regions, foundings=(*before.foundings, founding)[-FOUNDINGS_KEPT:])
+    return MemberList(old.epoch + 1, voters, old.removed, old.life, layout)
+
+
+def _layout_of(old: MemberList, rest: tuple[Member, ...]) -> Layout | None:
+    """Return the layout without the members that are not in `rest`."""
+    if old.layout is None:
+        return None
+    ids = {member.id for member in rest}
+    regions = tuple(pair for pair in old.layout.regions if pair[0] in ids)
+    return msgspec.structs.replace(old.layout, regions=regions)
 
 
 def binding(old: MemberList, folders: Mapping[str, str], life: str = "") -> MemberList:
@@ -192,4 +232,4 @@ def _replacing(
 
 def _next(old: MemberList, members: Iterable[Member]) -> MemberList:
     ordered = tuple(sorted(members, key=lambda member: member.id))
-    return MemberList(old.epoch + 1, ordered, old.removed, old.life)
+    return MemberList(old.epoch + 1, ordered, old.removed, old.life, old.layout)

@@ -38,6 +38,7 @@ logger = logging.getLogger("quorate.consensus.membership")
 
 CAUGHT_UP_ENTRIES = 256  # a member that is so close to the end of the log will not delay a commit
 HEARD_WITHIN_S = 1.0
+CAUGHT_UP_S = 1.0  # A distant member is always a round trip behind, which may be many entries.
 
 
 class Membership(Side):
@@ -55,13 +56,14 @@ class Membership(Side):
         self._proposals = proposals
         self._replicator = replicator
         self._may_change = may_change
+        self.lag_s: Callable[[str], float] = lambda peer: 0.0
 
     # On request ----------------------------------------------------------------------------
 
     def add(self, node_id: str, standing: Standing, callback: ProposalCallback) -> None:
         """Start adding a member; `callback` gets the outcome. Raises MembershipError if it cannot
         start."""
-        self._check_ready()
+        self.check_ready()
         after = adding(self._roster.current, node_id, standing)
         for member in self._roster.current.members:
             if member.standing == "joining":
@@ -71,12 +73,18 @@ class Membership(Side):
         self._enter(after, callback)
 
     def remove(self, node_id: str, callback: ProposalCallback) -> None:
-        self._check_ready()
+        self.check_ready()
         after = removing(self._roster.current, node_id)
         if node_id == self._config.node_id:
             raise MembershipError(
                 "is_leader", f"{node_id} leads; hand leadership over before it is removed"
             )
+        self._check_quorum(after)
+        self._enter(after, callback)
+
+    def change(self, after: MemberList, callback: ProposalCallback) -> None:
+        """Start any other single step. Raises MembershipError if it cannot start."""
+        self.check_ready()
         self._check_quorum(after)
         self._enter(after, callback)
 
@@ -93,7 +101,7 @@ class Membership(Side):
             self._enter(binding(roster.current, folders, life), _ignore)
             return
         for member in roster.current.members:
-            if member.standing == "joining" and self._has_caught_up(member.id):
+            if member.standing == "joining" and self.has_caught_up(member.id):
                 logger.info("%s has caught up and votes from now on", member.id)
                 self._enter(promoting(roster.current, member.id), _ignore)
                 return
@@ -126,15 +134,24 @@ class Membership(Side):
                 found[member.id] = folder
         return found
 
-    def _has_caught_up(self, peer: str) -> bool:
+    def has_caught_up(self, peer: str) -> bool:
         if not self._guards.on("a7_catch_up"):
             return True
-        if not self._network.epoch(peer) or self._replicator.lacks_space(peer):
-            return False
-        if now() - self._engine.heard_from(peer) > HEARD_WITHIN_S:
-            return False
         acked = self._replicator.acked(peer)
-        return acked > 0 and self._journal.last_index - acked <= CAUGHT_UP_ENTRIES
+        if not acked or self.absence_of(peer):
+            return False
+        if self._journal.last_index - acked <= CAUGHT_UP_ENTRIES:
+            return True
+        is_measured = "region" in self._config.meta and acked >= self._engine.noop_index()
+        return is_measured and 0 < self.lag_s(peer) < CAUGHT_UP_S
+
+    def absence_of(self, peer: str) -> str:
+        """Return why a member takes no entries at the moment, or ""."""
+        if not self._network.epoch(peer):
+            return "is not connected"
+        if self._replicator.lacks_space(peer):
+            return "has a full disk"
+        return "does not answer" if now() - self._engine.heard_from(peer) > HEARD_WITHIN_S else ""
 
     # Steps ---------------------------------------------------------------------------------
 
@@ -147,7 +164,7 @@ class Membership(Side):
             return False
         return self._roster.index > self._engine.commit_index
 
-    def _check_ready(self) -> None:
+    def check_ready(self) -> None:
         if not self._engine.is_leader:
             raise MembershipError("not_leader", "only the leader changes the members")
         if not self._may_change():

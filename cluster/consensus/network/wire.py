@@ -15,6 +15,7 @@ from typing import Annotated
 import msgspec
 
 from cluster.consensus.log.recovery import Entry
+from cluster.consensus.members.generations import Founding
 from cluster.fast_zlib import crc32
 
 PROTOCOL = 2
@@ -173,6 +174,58 @@ class Refusal(msgspec.Struct, tag=20, array_like=True, frozen=True):
     reason: str
 
 
+# The following messages cross generations, so none has a field named `term`: see `generations.py`.
+# They are sent only in a cluster with a `Layout`, whose members all understand them.
+
+
+class Survey(msgspec.Struct, tag=40, array_like=True, frozen=True):
+    """Asks a member for a `SurveyReply`. With `lease_ms`, the leader also asks for the lease.
+    `stamp_ms` is the sender's monotonic time."""
+
+    stamp_ms: int
+    own_term: Natural
+    lease_ms: Natural
+
+
+class SurveyReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
+    """A member's state. `generation` is that of its configuration, and `silent_ms` is the time
+    since it heard a leader. While it `must_wait`, it votes for no founding."""
+
+    survey: Survey
+    grants: bool
+    own_term: Natural
+    generation: Natural
+    last_term: Natural
+    last_index: Natural
+    commit_index: Natural
+    silent_ms: int
+    must_wait: bool
+    obstacle: str
+
+
+class FoundNow(msgspec.Struct, tag=42, array_like=True, frozen=True):
+    """Tells a member to found a generation with the members of `region`."""
+
+    new_term: Natural
+    region: str
+
+
+class FoundingAsk(msgspec.Struct, tag=43, array_like=True, frozen=True):
+    """Asks for a vote for the last of these foundings."""
+
+    foundings: tuple[Founding, ...]
+
+
+class FoundingVote(msgspec.Struct, tag=44, array_like=True, frozen=True):
+    voted_in: Natural
+
+
+class Founded(msgspec.Struct, tag=45, array_like=True, frozen=True):
+    """Announces the cluster's committed foundings, oldest first."""
+
+    foundings: tuple[Founding, ...]
+
+
 Message = (
     Hello
     | Refusal
@@ -192,6 +245,12 @@ Message = (
     | ReadPong
     | ReadAsk
     | ReadAnswer
+    | Survey
+    | SurveyReply
+    | FoundNow
+    | FoundingAsk
+    | FoundingVote
+    | Founded
 )
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -13,6 +13,7 @@ import math
 from cluster.consensus.guards import log_is_current
 from cluster.consensus.interface import Role
 from cluster.consensus.log.disk_space import Space
+from cluster.consensus.members.generations import generation_of
 from cluster.consensus.members.incarnation import is_named
 from cluster.consensus.network.wire import (
     HigherTerm,
@@ -35,6 +36,7 @@ class Election(Side):
         super().__init__(shared)
         self._space = space
         self.last_heard = -math.inf
+        self._heard_before_loss = -math.inf
         self._stall_resets = 0
         self._round = 0
         self._granted: set[str] = set()
@@ -55,6 +57,11 @@ class Election(Side):
         self._won = False
         self._granted.clear()
 
+    @property
+    def last_contact(self) -> float:
+        """When this node last heard a leader, even if that leader's connection has closed since."""
+        return max(self.last_heard, self._heard_before_loss)
+
     def slept(self) -> None:
         """Restart the election timeout after this node stalled, as the leader is probably fine."""
         if self._engine.is_leader or self._engine.deadline <= 0:
@@ -74,7 +81,7 @@ class Election(Side):
         if engine.leader() != peer or not self._guards.on("disconnect_hint"):
             return
         engine.forget_leader()
-        self.last_heard = -math.inf
+        self._heard_before_loss, self.last_heard = self.last_contact, -math.inf
         hint = now() + uniform(0, self._config.disconnect_hint_ms / 1000)
         engine.deadline = min(engine.deadline, hint)
 
@@ -83,7 +90,11 @@ class Election(Side):
         engine = self._engine
         if engine.deadline >= now():
             return
-        if not self._roster.is_voter or not self._space.may_campaign():
+        # A vote that only the configuration of an earlier generation gives to this node is void.
+        is_voter = self._roster.is_voter and (
+            generation_of(engine.term) <= self._roster.current.generation
+        )
+        if not is_voter or not self._space.may_campaign():
             self._asked_to_lead = self._won = False
             engine.rearm()  # Non-voters and nodes with a full disk do not campaign.
             return

@@ -13,7 +13,8 @@ from typing import Any
 from cluster.consensus.network.wire import Append, Message, PreVote, RequestVote, SnapshotChunk
 
 # This allows several elections per second for longer than any node could be offline. A faulty node
-# could still leap this far a billion times before terms run out.
+# could still leap this far a billion times before terms run out. The limit also keeps
+# generations apart, so it must stay below half of `TERMS_PER_GENERATION`.
 TERM_LEAP_MAX = 1 << 32
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from cluster.consensus.interface import ReadCallback, ReadError, ReadFailure
@@ -89,6 +89,8 @@ class Reads(Side):
         self._ended: deque[tuple[Read, int | ReadError]] = deque()
         self._waiting = 0
         self._next_deadline = 0.0
+        # Without the lease, a later generation may have acknowledged writes.
+        self.lacks_lease: Callable[[], bool] = lambda: False
 
     def __len__(self) -> int:
         return self._waiting
@@ -161,7 +163,7 @@ class Reads(Side):
 
     def _begin_round(self) -> None:
         self._round = None
-        if not (self._queued or self._questions):
+        if not (self._queued or self._questions) or self.lacks_lease():
             return
         index = self._commit_index()
         if index < self._engine.noop_index():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from cluster.machine.base.named import NamedRows
 from cluster.machine.base.registry import reduces
-from cluster.machine.cluster_commands import BeginFencedLife
+from cluster.machine.cluster_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.commands import BeginLife
 from cluster.machine.effects import Effects
 from cluster.machine.results import DONE, Result
@@ -35,6 +35,13 @@ def begin_fenced_life(state: State, command: BeginFencedLife, effects: Effects) 
         lowest = max(state.next_token, state.next_job_id)
         state.tokens_from = state.next_token = max(lowest, command.tokens_from)
     return DONE
+
+
+@reduces(BeginGeneration)
+def begin_generation(state: State, command: BeginGeneration, effects: Effects) -> Result:
+    """Advance the counters after a failover. A repeat by the next leader only skips further."""
+    state.awaits_life = True
+    return begin_fenced_life(state, command, effects)
 
 
 def _skip_numbers(state: State, command: BeginLife | BeginFencedLife) -> None:

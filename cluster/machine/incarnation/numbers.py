@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster.machine.cluster_commands import BeginFencedLife
+from cluster.machine.cluster_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.commands import BeginLife, Command, RaiseLevel
 from cluster.machine.levels import COMMAND_LEVELS, ISOLATION, Common, MemberLevels
 from cluster.machine.state import State
@@ -33,6 +33,10 @@ ATTEMPTS_EPOCH_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 CLOCK_MAX_MS = 3_660_681_600_000  # 2086-01-01; a later time would use up the attempt numbers
 ATTEMPTS_FROM_MAX = COUNT_MAX - (1 << 24)  # leaves room for the attempts themselves
 TOKEN_MAX = 1 << 52  # the most that an operator may ask for, which leaves as many below 2**53
+
+# What a failover skips at least. The old primary may go on for long, if only the network is cut.
+FAILOVER_IDS, FAILOVER_VERSIONS = 10**10, 10**6
+FAILOVER_ATTEMPTS, FAILOVER_TOKENS = 100, 10**6
 
 
 def await_life(state: State) -> None:
@@ -65,6 +69,16 @@ def opening(
     if common.is_new and common.willing > state.level:
         commands.append(RaiseLevel(common.willing))
     return commands
+
+
+def after_failover(state: State, clock_ms: int) -> Command:
+    """Return the command with which a new generation skips the numbers that the previous one may
+    have issued without replicating them. A state has only one successor, so no chance is needed."""
+    clock_ms = clock_ms if 0 < clock_ms < CLOCK_MAX_MS else 0
+    attempts = _attempts_from(state, clock_ms, FAILOVER_VERSIONS)
+    attempts = min(max(attempts, state.attempts_from + FAILOVER_ATTEMPTS), ATTEMPTS_FROM_MAX)
+    tokens = max(_tokens_from(state, clock_ms, FAILOVER_IDS), state.next_token + FAILOVER_TOKENS)
+    return BeginGeneration(FAILOVER_IDS, FAILOVER_VERSIONS, attempts, tokens)
 
 
 def _attempts_from(state: State, clock_ms: int, random_skip: int) -> int:

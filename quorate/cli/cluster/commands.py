@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from argparse import Namespace
 from collections.abc import Awaitable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ...errors import Conflict, HistoryAtRisk
+from ...errors import Conflict, HistoryAtRisk, QuorateError
 from .. import backup
 from ..options import Commands, UsageError, option, seconds
 from ..output import (
@@ -18,13 +20,14 @@ from ..output import (
     wants_json,
 )
 from ..request_commands import Shown, ask, done, item, plain, rows
-from . import upgrade
+from . import regions, upgrade
 
 if TYPE_CHECKING:
     from ...clients.client import Client
     from ...clients.views import ClockCorrectionView
 
 MEMBER_COLUMNS = ("id", "standing", "role", "connected", "match_index", "http")
+LEADER_SECONDS = 2.0
 PEER_COLUMNS = ("id", "skew_seconds", "round_trip_ms", "age_seconds", "refused", "releases")
 
 
@@ -39,7 +42,9 @@ def add(verbs: Commands) -> None:
         help="the new leader (the most up-to-date follower)",
     )
     ask(verbs, "members", run_members, "list the members, and whether each is a voter or a learner")
-    add = ask(verbs, "add", run_add, "add a node, and wait until it is a voter")
+    add = ask(
+        verbs, "add", run_add, "add a node or promote a learner, and wait until it is a voter"
+    )
     add.add_argument("id", help="host:port under which the other nodes reach it")
     option(add, "--learner", scope="add", action="store_true", help="add a non-voting replica")
     remove = ask(verbs, "remove", run_remove, "remove a node permanently")
@@ -74,6 +79,7 @@ def add(verbs: Commands) -> None:
             action="store_true",
             help="remove the node even if finished jobs that only it has are lost",
         )
+    regions.add(verbs)
     upgrade.add(verbs)
     backup.taking(ask(verbs, "backup", backup.run_take, "take a backup of the running cluster"))
     busy = ask(verbs, "overload", run_overload, "show or set the leader's load shedding stage")
@@ -116,7 +122,24 @@ def add(verbs: Commands) -> None:
 async def run_status(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster status`."""
     view = await client.transport.json("GET", "/v1/cluster")
+    if not view.get("is_leader") and view.get("leader") and _has_learners(view):
+        with suppress(QuorateError, TimeoutError):
+            async with asyncio.timeout(LEADER_SECONDS):
+                _add_lag(view, await client.cluster(consistency="leader"))
     return item(view) if wants_json(args) else partial(_print_status, view)
+
+
+def _has_learners(view: Mapping[str, Any]) -> bool:
+    return any(member.get("standing") == "learner" for member in view.get("members", ()))
+
+
+def _add_lag(view: dict[str, Any], of_leader: Mapping[str, Any]) -> None:
+    """Adds to a follower's status what only the leader knows about the learners."""
+    lags = {member["id"]: member.get("lag_seconds") for member in of_leader["members"]}
+    for member in view["members"]:
+        member["lag_seconds"] = lags.get(member["id"])
+    about = ("the standby member ", "the learner ")
+    view["warnings"] += [text for text in of_leader["warnings"] if text.startswith(about)]
 
 
 def _print_status(view: Mapping[str, Any], args: Namespace) -> None:
@@ -138,21 +161,30 @@ def _is_table(value: Any) -> bool:
 async def run_members(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster members`."""
     found = await client.transport.json("GET", "/v1/cluster/members")
-    return rows(found["members"], MEMBER_COLUMNS)
+    more = [n for n in ("region", "lag_seconds") if any(m.get(n) for m in found["members"])]
+    return rows(found["members"], (*MEMBER_COLUMNS, *more))
 
 
 async def run_add(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster add`."""
+    standing = "learner"
     try:
         await client.members.add(args.id, learner=args.learner)
     except Conflict as error:
         if error.code != "already_member":
             raise
-    standing = "learner"
+        known = next((m for m in await client.members.list() if m.id == args.id), None)
+        standing = known.standing if known is not None else standing
+        if standing == "learner" and not args.learner:
+            raise Conflict(
+                f"{args.id} is a learner, and the leader's release cannot promote learners: "
+                "upgrade the leader"
+            ) from None
     if not args.learner:
         found = await client.members.wait_voting(args.id, args.timeout, on_silence=complain)
         standing = found.standing
-    return done(f"{args.id} is a {standing}", {"id": args.id, "standing": standing})
+    text = "joining as a voter" if standing == "joining" else f"a {standing}"
+    return done(f"{args.id} is {text}", {"id": args.id, "standing": standing})
 
 
 async def run_remove(client: Client, args: Namespace) -> Shown:

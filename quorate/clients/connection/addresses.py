@@ -21,6 +21,9 @@ AVOID_SECONDS = 10.0
 AVOID_MAX_SECONDS = 600.0
 TROUBLE_SECONDS = 30.0  # Nodes that failed within this time are retried round-robin.
 MEMBERS_MAX = 64  # as many as a cluster can have
+# If no node of the newest generation is found for this long, any generation is accepted again. A
+# cluster that is restored from a backup starts at generation 0.
+GENERATION_SECONDS = 300.0
 
 
 _STRAY = re.compile(r"[\s;,\"'<>?#]|(?<!:)//")  # Signs of a list or of prose instead of one URL.
@@ -64,8 +67,47 @@ class Addresses:
         self._named: dict[str, str] = {}  # Member id -> base URL, as last reported.
         self._avoided: dict[str, tuple[float, float]] = {}  # URL -> (end, length) of its backoff.
         self._left_at: dict[str, float] = {}
+        self._generation = 0  # The highest that a node has reported. Each failover raises it.
+        self._doubted_at: float | None = None  # Since when that generation has not been found.
+        self.superseded: frozenset[str] = frozenset()  # The nodes of earlier generations.
 
     # -- what the cluster tells ------------------------------------------------------------------
+
+    @_synchronized
+    def learn_of_generation(
+        self, generation: int, members: Sequence[tuple[str, str | None]], teller: str, now: float
+    ) -> bool:
+        """Records a member list like `learn`, unless a failover has replaced these members. In that
+        case it returns False. Replaced members are not used, even if they were configured."""
+        self._doubt_generation(now)
+        before = {*self._named.values()}
+        if generation < self._generation:
+            self._supersede({url for _, url in members if url} - before)
+            return False
+        self.learn(members, teller)
+        current = {*self._named.values()}
+        self._readmit(current)
+        if generation > self._generation:
+            self._supersede(before - current - {teller})
+        self._generation, self._doubted_at = generation, None
+        return True
+
+    def _supersede(self, urls: set[str]) -> None:
+        if rest := [node for node in self.nodes if node not in urls]:
+            self.nodes[:] = rest
+            self.superseded |= urls
+
+    def _readmit(self, urls: Iterable[str]) -> None:
+        back = self.superseded.intersection(urls)
+        self.superseded -= back
+        self.nodes += sorted((back & self._configured) - {*self.nodes})
+
+    def _doubt_generation(self, now: float) -> None:
+        if self._doubted_at is None:
+            self._doubted_at = now
+        elif now - self._doubted_at > GENERATION_SECONDS:
+            self._generation = 0
+            self._readmit(self.superseded)
 
     @_synchronized
     def learn(self, members: Iterable[tuple[str, str | None]], teller: str) -> None:
@@ -129,6 +171,7 @@ class Addresses:
     def left(self, node: str, now: float, *, is_silent: bool) -> None:
         """Records that `node` refused a request or, if `is_silent`, did not respond."""
         self._left_at[node] = now
+        self._doubt_generation(now)
         until, before_seconds = self._avoided.get(node, (0.0, AVOID_SECONDS / 2))
         if is_silent and now >= until:  # many requests may have failed together
             pause_seconds = min(2 * before_seconds, AVOID_MAX_SECONDS)

@@ -189,7 +189,9 @@ class _Follower:
         reported = msgspec.json.decode(answer.body, type=MembersAnswer)
         if LEADER_HEADER not in answer.headers:
             raise ValueError(f"{node} knows no leader, so its member list may be out of date")
-        addresses.learn([(member.id, member.http) for member in reported.members], node)
+        members = [(member.id, member.http) for member in reported.members]
+        if not addresses.learn_of_generation(reported.generation, members, node, time.monotonic()):
+            raise ValueError(f"{node} belongs to a primary that a failover has replaced")
         is_news, self._epoch = reported.epoch != self._epoch, reported.epoch
         longer_seconds = min(2 * self._hold_seconds, HOLD_MAX_SECONDS)
         self._hold_seconds = HOLD_FIRST_SECONDS if is_news else longer_seconds

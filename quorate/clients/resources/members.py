@@ -26,8 +26,8 @@ class Members(Resource[MemberView]):
         return (await self._ask(MembersAnswer, "GET", "/v1/cluster/members", params=params)).members
 
     async def add(self, member_id: str, *, learner: bool = False) -> Sequence[MemberView]:
-        """Adds a node that is, or will be, started with `--join`. Raises Conflict if it is already
-        a member, or if another membership change is in progress."""
+        """Adds a node that is, or will be, started with `--join`, or promotes a learner. Raises
+        Conflict if it is already a member, or if another membership change is in progress."""
         body = MemberRequest(member_id, learner)
         path = "/v1/cluster/members"
         return (await self._ask(MembersAnswer, "POST", path, body, replayable=False)).members

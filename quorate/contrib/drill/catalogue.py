@@ -6,8 +6,10 @@ from .backup import BackupDrill
 from .base import Script
 from .disaster_recovery import DisasterRecovery
 from .failover import Failover
+from .regions import RegionFailover, Switchover
 from .worker_loss import WorkerLoss
 
 SCRIPTS: dict[str, type[Script]] = {
-    script.name: script for script in (Failover, WorkerLoss, BackupDrill, DisasterRecovery)
+    script.name: script
+    for script in (Failover, Switchover, RegionFailover, WorkerLoss, BackupDrill, DisasterRecovery)
 }

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 RETRY_SECONDS = 130.0  # The client must outlast the failure that is rehearsed.
 DRILLS = (
     ("failover", "transfer leadership, or kill the leader, under light load"),
+    ("switchover", "move the cluster to its standby region and back, under light load"),
+    ("region-failover", "kill the primary region under light load, and fail over to the standby"),
     ("worker-loss", "kill one of the drill's own workers while it runs jobs"),
     ("backup", "take a backup, restore it into one local node, and compare the jobs"),
     ("dr", "disaster recovery: restore a backup into three local nodes, and run jobs there"),
@@ -45,6 +47,10 @@ def add(verbs: Commands) -> None:
         _common(parser)
         if name == "failover":
             _failover(parser)
+        if name in ("switchover", "region-failover"):
+            parser.add_argument("--to", required=True, metavar="REGION", help="the standby region")
+        if name == "region-failover":
+            _region_failover(parser)
         if name in RESTORING:
             _restoring(parser, name)
     ask(verbs, "abort", run_abort, "stop the running drill, and clean up after any killed drill")
@@ -76,7 +82,7 @@ def _common(parser: argparse.ArgumentParser) -> None:
         "--rto-seconds",
         scope="drill",
         type=seconds,
-        help="the recovery time objective (120; dr: 900)",
+        help="the recovery time objective (120; switchover: 3; region-failover: 30; dr: 900)",
     )
 
 
@@ -99,6 +105,23 @@ def _failover(parser: argparse.ArgumentParser) -> None:
             "be called several times. If omitted, something else must restart the node"
         ),
     )
+
+
+def _region_failover(parser: argparse.ArgumentParser) -> None:
+    """These commands have no environment variables, because those of `failover` do other things."""
+    parser.add_argument(
+        "--kill-command",
+        required=True,
+        help="a command that kills one node of the primary; it is run for each of them, with the "
+        "node's id and HTTP address as arguments",
+    )
+    parser.add_argument(
+        "--start-command",
+        help="a command that moves such a node's data folder away and starts the node with --join; "
+        "the drill then adds the nodes and switches back. Without it, the standby stays primary",
+    )
+    text = "the recovery point objective: how much work may be lost (300)"
+    option(parser, "--rpo-seconds", scope="drill", type=seconds, help=text)
 
 
 def _restoring(parser: argparse.ArgumentParser, name: str) -> None:

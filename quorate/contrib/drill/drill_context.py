@@ -33,6 +33,7 @@ class Options:
     kept_log: Path | None = None
     kill_command: Sequence[str] = ()
     start_command: Sequence[str] = ()
+    to: str = ""  # The standby region.
 
 
 class Scene:

@@ -107,6 +107,11 @@ class Failover(Script):
         except QuorateError:
             return ""
 
+    @property
+    def patience_seconds(self) -> float:
+        """How long the jobs of the load may take to complete."""
+        return self.rto_goal
+
     async def check_load(self) -> str | None:
         report, judge, goal = self.scene.report, self.scene.judge, self.rto_goal
         acks = self.load.acks
@@ -115,7 +120,7 @@ class Failover(Script):
         report.rto_of = "longest time without an accepted submission"
         judge(criteria.within("RTO", gap, goal))
         ids = [ack.job_id for ack in acks]
-        ended = await jobs.until_status(self.client, ids, ("completed",), goal)
+        ended = await jobs.until_status(self.client, ids, ("completed",), self.patience_seconds)
         starts = first_starts(self.scene.crew.runs(), ids)
         last = max(starts) if len(starts) == len(ids) else time.monotonic()
         gap = longest_gap(starts, self.fault_at, last)

@@ -17,6 +17,7 @@ SLOTS = 16
 REGISTER_SECONDS = 60.0
 POLL_SECONDS = 0.05
 STOP_SECONDS = 10.0
+KEY_VARIABLES = ("QUORATE_KEY", "QUORATE_KEY_FILE")
 
 
 def environment(**more: str) -> Mapping[str, str]:
@@ -47,8 +48,9 @@ class Crew:
         argv += ["--queues", self._queue, "--name", name]
         argv += ["--slots", str(SLOTS), "--grace-seconds", "1"]
         # Addresses may contain a password, and arguments are visible in the process list.
+        keys = {name: os.environ[name] for name in KEY_VARIABLES if name in os.environ}
         env = environment(
-            **{JOURNAL_VARIABLE: str(self._journal), "QUORATE_NODES": ",".join(self._nodes)}
+            **keys, **{JOURNAL_VARIABLE: str(self._journal), "QUORATE_NODES": ",".join(self._nodes)}
         )
         worker = Child(name, argv, self._folder, env)
         await worker.start()

@@ -26,6 +26,7 @@ DIGEST = 7  # after every entry
 
 class FakeConsensus:
     cluster_id = CLUSTER.hex()
+    term = 1
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

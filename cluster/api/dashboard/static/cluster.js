@@ -7,6 +7,16 @@ import { usePoll } from "./live.js";
 import { runTime } from "./jobs.js";
 import { Dialog, Empty, Given, Time, go, onRowKey } from "./parts.js";
 
+/** Shows how far a standby region is behind: the lag of the slowest member that its majority needs. */
+function Standby({ region, cluster }) {
+  const members = cluster.members.filter((member) => member.region === region);
+  const lag = members.map((member) => member.lag_seconds).sort((a, b) => a - b)[members.length >> 1];
+  const connected = members.filter((member) => member.connected).length;
+  const lease = cluster.regions.lease_seconds;
+  return html`<p class="soft">Standby ${region}: ${lag == null ? "lag unknown" : `${lag.toFixed(1)} s behind`}, ${connected} of ${members.length} nodes
+    connected, ${lease ? `lease of ${lease} s` : "no lease"}.</p>`;
+}
+
 function Nodes({ cluster }) {
   const [target, lead] = useState(null);
   const told = usePoll("/v1/cluster", 2000, "leader").data || cluster;
@@ -18,13 +28,14 @@ function Nodes({ cluster }) {
       <thead><tr><th>Node</th><th>Role</th><th class="right">Entries behind</th><th class="right wide">Version</th><th /></tr></thead>
       <tbody>${told.members.map((member) => html`<tr key=${member.id}>
         <td class="text name">${member.http ? html`<a href=${`${member.http}/#cluster`}>${member.id}</a>` : member.id}
-          ${member.id === cluster?.node_id && html`<span class="soft"> this node</span>`}</td>
+          ${member.id === cluster?.node_id && html`<span class="soft"> this node</span>`}${member.region && html`<span class="soft"> in ${member.region}</span>`}</td>
         <td><span class=${`status ${member.connected ? (member.role === "leader" ? "running" : "completed") : "failed"}`}>
           ${member.connected ? member.role : "not connected"}</span>${member.standing !== "voter" && html` <span class="soft">${member.standing}</span>`}</td>
         <td class="right">${count(behind(member))}</td>
         <td class="right wide soft">${member.version}</td>
         <td class="right buttons">${told.leader_id && member.role !== "leader" && member.connected && member.standing === "voter" &&
           html`<button onClick=${() => lead(member.id)}>Make leader…</button>`}</td></tr>`)}</tbody></table>
+    ${told.regions?.standby.map((region) => html`<${Standby} key=${region} region=${region} cluster=${told} />`)}
     ${told.warnings.map((text) => html`<p class="trouble">${text}</p>`)}
     ${target && html`<${Dialog} title=${`Make ${target} the leader?`} verb="Transfer leadership" act=${act} close=${() => lead(null)}>
       <p>Running jobs continue. New jobs are delayed briefly.</p><//>`}

@@ -1,0 +1,18 @@
+"""Clusters in several regions: standby lag, switchover, the lease, failover and fencing.
+
+A standby is a set of learners in another region. `Regions` connects the parts:
+
+* `lag` measures how far each member is behind the leader.
+* `placement` records the members' regions, moves the votes to another region (a switchover), and
+  keeps the leader in the preferred region. It makes only ordinary, safe Raft changes.
+* `founding` turns some members into the voters of a new generation. It knows nothing of regions.
+* `failover` decides whether a founding is safe, and which member should make it.
+* `fencing` stops the nodes that a founding has left behind.
+* `lease` stops the previous generation before the next one can start.
+
+Invariants:
+
+* Under a lease, at most one generation acknowledges writes at any time.
+* A node whose log has entries that the newest generation lacks never joins that generation.
+* A cluster without regions sends none of these messages, and writes no `Layout`.
+"""

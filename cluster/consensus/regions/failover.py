@@ -1,0 +1,177 @@
+"""Runs a forced failover from one member of the standby region.
+
+The member surveys all others until it is clear that the primary is gone and the lease has expired.
+It then tells the standby member with the most complete log to found the next generation. These
+checks only choose and explain: each voter of the founding enforces the safety rules itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from itertools import count
+from typing import NamedTuple
+
+from cluster.consensus.core import Core
+from cluster.consensus.guards import majority
+from cluster.consensus.interface import MembershipError
+from cluster.consensus.members.generations import (
+    NO_LAYOUT,
+    TERMS_PER_GENERATION,
+    Founding,
+    generation_of,
+)
+from cluster.consensus.network.wire import FoundNow, Survey, SurveyReply
+from cluster.consensus.pysyncobj_patches import now
+
+POLL_S = 0.02
+REPLY_S = 1.0
+AGAIN_S = 0.1
+DOUBT_S = 3.0  # A reason to refuse must last this long, because the primary may have just died.
+HEARD_WITHIN_MS = 1_000
+FOUNDING_S = 4.0
+FOUNDINGS_MAX = 4
+
+Replies = dict[str, SurveyReply]
+
+
+class FailedOver(NamedTuple):
+    """A finished failover. `silent_s` is the time since the standby last heard the old leader."""
+
+    founding: Founding
+    silent_s: float
+
+
+async def fail_over(core: Core, region: str, *, ignore_obstacles: bool = False) -> FailedOver:
+    """Make the members of `region`, which include this node, the voters of a new generation.
+
+    Raises MembershipError. Its code is "unsafe" if nothing was changed, and "unknown" if the
+    founding was started and should be repeated.
+    """
+    founders, node_id = core.regions.require_region(region), core.config.node_id
+    if node_id not in founders:
+        raise MembershipError(
+            "unsafe", f"this node is not in {region}: send the request to one of its members"
+        )
+    before, heard_at = _applied(core), now() - core.regions.lease.silent_s()
+
+    def is_done() -> bool:
+        return _applied(core) != before and core.engine.leader() is not None
+
+    for attempt in count():
+        try:
+            replies = await _until_safe(core, region, is_done, ignore_obstacles=ignore_obstacles)
+        except MembershipError as error:
+            if not attempt:
+                raise
+            raise _unfinished(str(error)) from None
+        if replies and not attempt:
+            heard_at = now() - min(reply.silent_ms for reply in replies.values()) / 1000
+        if replies:
+            _order_founding(core, region, replies, by_commit=attempt % 2 == 1)
+        if await _until(is_done, FOUNDING_S):
+            break
+        if attempt + 1 == FOUNDINGS_MAX:
+            raise _unfinished(f"the members of {region} elected no leader")
+    return FailedOver(_applied(core)[-1], now() - heard_at)
+
+
+def _applied(core: Core) -> tuple[Founding, ...]:
+    return (core.roster.at(core.engine.applied_index).layout or NO_LAYOUT).foundings
+
+
+def _unfinished(why: str) -> MembershipError:
+    return MembershipError("unknown", f"the failover was started and is not finished: {why}")
+
+
+async def _until_safe(
+    core: Core, region: str, is_done: Callable[[], bool], *, ignore_obstacles: bool
+) -> Replies:
+    """Wait until a founding may start, and return the replies of the region's members. The result
+    is empty if a founding has succeeded in the meantime."""
+    began = now()
+    give_up_at = began + 2 * (DOUBT_S + core.regions.lease.period_ms / 1000)
+    while True:
+        replies = await _survey(core)
+        if is_done():
+            return {}
+        founders = core.regions.require_region(region)
+        own = {peer: reply for peer, reply in replies.items() if peer in founders}
+        why = _refusal(core, region, replies, own) or ("" if ignore_obstacles else _obstacle(own))
+        if not why and not any(reply.must_wait for reply in own.values()):
+            return own
+        if core.halted or now() > (began + DOUBT_S if why else give_up_at):
+            raise MembershipError("unsafe", why or f"{region} hears a leader from time to time")
+        await asyncio.sleep(AGAIN_S)
+
+
+async def _survey(core: Core) -> Replies:
+    """Return the replies of all members that answer in time, including this node."""
+    regions = core.regions
+    stamp_ms = regions.survey()
+
+    def fresh() -> Replies:
+        return {p: r for p, r in regions.replies.items() if r.survey.stamp_ms >= stamp_ms}
+
+    await _until(lambda: set(filter(core.network.epoch, core.roster.others)) <= {*fresh()}, REPLY_S)
+    return fresh() | {core.config.node_id: regions.describe(Survey(stamp_ms, 0, 0))}
+
+
+def _refusal(core: Core, region: str, replies: Replies, own: Replies) -> str:
+    """Return why a failover would be unsafe, or ""."""
+    founders, current = core.regions.layout.members_in(region), core.roster.current
+    needed = majority(len(founders))
+    if len(own) < needed:
+        missing = ", ".join(peer for peer in founders if peer not in own)
+        return (
+            f"only {len(own)} of the {len(founders)} members of {region} answer, and a failover "
+            f"needs {needed}: start {missing}, or restore a backup"
+        )
+    if sum(generation_of(reply.own_term) > reply.generation for reply in own.values()) >= needed:
+        return ""  # An earlier failover has taken the region from the primary, and must finish.
+    leader = core.engine.leader()
+    if leader in founders:
+        return f"{region} is the primary region already, and {leader} leads"
+    hearing = sorted(peer for peer, reply in replies.items() if reply.silent_ms < HEARD_WITHIN_MS)
+    voting = {p for p, r in replies.items() if generation_of(r.own_term) == current.generation}
+    if hearing or core.roster.is_majority(voting):
+        sign = f"{hearing[0]} hears a leader" if hearing else "a majority of the voters is up"
+        return (
+            f"the primary still answers ({sign}): use `quorate cluster switchover --to {region}`, "
+            "which loses nothing"
+        )
+    return ""
+
+
+def _obstacle(own: Replies) -> str:
+    found = [f"{peer} {reply.obstacle}" for peer, reply in sorted(own.items()) if reply.obstacle]
+    return f"{'; '.join(found)}. Correct that, or fail over with --force" if found else ""
+
+
+def _order_founding(core: Core, region: str, own: Replies, *, by_commit: bool) -> None:
+    """Tell the member with the most complete log to found. After a change of leader, the log with
+    the latest term may lack an entry that another member knows to be committed. That member then
+    refuses its vote, so every second attempt chooses by the commit index."""
+
+    def completeness(peer: str) -> tuple[int, int, int, int, str]:
+        reply = own[peer]
+        commit = reply.commit_index if by_commit else 0
+        return reply.generation, commit, reply.last_term, reply.last_index, peer
+
+    first_term = (max(reply.generation for reply in own.values()) + 1) * TERMS_PER_GENERATION
+    order = FoundNow(max(first_term, *(reply.own_term + 1 for reply in own.values())), region)
+    best = max(own, key=completeness)
+    if best != core.config.node_id:
+        core.send_queue.send(best, order)
+    elif not core.halted:
+        core.regions.found(order)
+        core.run_soon()
+
+
+async def _until(condition: Callable[[], bool], seconds: float) -> bool:
+    give_up_at = now() + seconds
+    while not condition():
+        if now() > give_up_at:
+            return False
+        await asyncio.sleep(POLL_S)
+    return True

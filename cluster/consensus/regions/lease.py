@@ -1,0 +1,114 @@
+"""The standby lease, which keeps two generations from acknowledging writes at the same time.
+
+The leader asks all members for a grant several times per lease period. A grant counts from the time
+at which the leader *sent* the request, and for less if the member lags. The leader holds the lease
+while a majority of *every* region has granted it. A founding needs the votes of a majority of one
+region, so at least one of its voters has given such a grant. That member does not vote before the
+lease has expired, counted from the time at which it *received* the request.
+
+Only the rates of the clocks matter. They may differ by DRIFT.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+
+from cluster.consensus.guards import majority
+from cluster.consensus.members.generations import NO_LAYOUT
+from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.replication.election import Election
+from cluster.consensus.shared import Shared, Side
+
+logger = logging.getLogger("quorate.consensus.lease")
+
+DRIFT = 0.1
+SILENCE_MIN_S = 2.0  # Without a lease, a member still waits long enough for an ordinary election.
+NO_LEASE = "the standby lease has expired"
+
+
+class Lease(Side):
+    """Both sides of the lease. `period_ms` is 0 if the cluster has none."""
+
+    def __init__(self, shared: Shared, election: Election) -> None:
+        super().__init__(shared)
+        self._election = election
+        self.period_ms = self._layout_period_ms()
+        self.is_held = False
+        self._until = -math.inf
+        self._grants: dict[str, float] = {}  # The time from which each member's grant counts.
+        self._granted_at = now()  # An earlier process may have granted the lease just now.
+
+    def _layout_period_ms(self) -> int:
+        return (self._roster.current.layout or NO_LAYOUT).lease_ms
+
+    # The leader ----------------------------------------------------------------------------
+
+    @property
+    def is_missing(self) -> bool:
+        """True if the cluster has a lease and this node does not hold it."""
+        return bool(self.period_ms) and not self.is_held
+
+    def members_changed(self) -> None:
+        period_ms = self._layout_period_ms()
+        if period_ms == self.period_ms:
+            return
+        if not self.period_ms and self._engine.is_leader:
+            # A member that learns of the lease waits a whole period from then on.
+            self.is_held, self._until = True, math.inf
+        self.period_ms = period_ms
+        self._until = min(self._until, now() + period_ms / 1000)
+        self._grants.clear()
+
+    def leadership_ended(self) -> None:
+        self.is_held, self._until = False, -math.inf
+        self._grants.clear()
+
+    def granted(self, peer: str, since: float) -> None:
+        """Record a member's grant, and extend the lease as far as all regions allow."""
+        self._grants[peer] = max(since, self._grants.get(peer, since))
+        self.extend()
+
+    def extend(self) -> None:
+        layout = self._roster.current.layout or NO_LAYOUT
+        self._grants[self._config.node_id] = since = now()
+        for region in layout.names:
+            times = sorted(self._grants.get(each, -math.inf) for each in layout.members_in(region))
+            since = min(since, times[-majority(len(times))])
+        self._until = max(self._until, since + self.period_ms / 1000)
+        self.is_held = self.is_held or now() < self._until
+
+    def enforce(self) -> None:
+        """Step down if the lease has expired. That ends all proposals and all dispatching. The next
+        leader accepts no proposal until it holds the lease."""
+        if self.is_held and now() >= self._until:
+            logger.warning(
+                "%s, so this region stops accepting and starting jobs. If the standby is down, "
+                "run `quorate cluster lease off`",
+                NO_LEASE,
+            )
+            self._engine.step_down()
+
+    # The other members ---------------------------------------------------------------------
+
+    def grant(self, peer: str, term: int, period_ms: int) -> bool:
+        """Grant the lease to the leader, if this node's own log has the same period. The log tells
+        a restarted node how long to wait."""
+        engine = self._engine
+        if not period_ms or (peer, term, period_ms) != (
+            engine.leader(), engine.term, self.period_ms,
+        ):  # fmt: skip
+            return False
+        self._granted_at = now()
+        return True
+
+    def silent_s(self) -> float:
+        """Return the time since this node last heard a leader, or since it started."""
+        if self._engine.is_leader:
+            return 0.0
+        return now() - max(self._election.last_contact, self._granted_at)
+
+    def wait_s(self) -> float:
+        """Return how much longer this node refuses to vote for a founding."""
+        needed_s = max(SILENCE_MIN_S, self.period_ms / 1000 * (1 + DRIFT))
+        return max(0.0, needed_s - self.silent_s())

@@ -1,0 +1,260 @@
+"""`python -m cluster.lost_jobs`: finds what a failover gave up, in the old primary's data folders.
+
+It replays the log of the most advanced folder. Every entry that the new generation did not inherit
+is lost. The jobs that clients submitted in those entries are exported as requests, one per line.
+Jobs that the cluster created itself, such as runs of schedules and steps of workflows, are only
+listed: the new primary creates them again if it has their schedule or workflow.
+
+Prints JSON. Exit codes: 0 on success, 1 if the folders cannot be used.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+
+from cluster.actors.payloads.data_keys import DataKeys, KeyMissing
+from cluster.api.jobs.submission import ids_of
+from cluster.api.render import job_answer, time_text
+from cluster.backup import BackupError
+from cluster.consensus import ConsensusStartError
+from cluster.consensus.log.folder import FENCED_FILE, FenceMark
+from cluster.consensus.log.offline_reader import read_folder
+from cluster.consensus.members.generations import Founding, generation_of
+from cluster.encryption import TenantKeys
+from cluster.insight.replay.recorded_log import open_record
+from cluster.machine import views
+from cluster.machine.apply import apply
+from cluster.machine.audit.trail import Signed
+from cluster.machine.commands import Batch, decode_batch, decode_command
+from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.groups import JobGroup
+from cluster.machine.results import Rejected, Result, Submitted
+from cluster.machine.state import State
+from cluster.raft_state import RaftState
+
+ON_CONFLICT = ("return", "return", "replace", "after", "in_order", "in_strict_order")
+# Commands that only record the progress of jobs and workers. The new primary repeats that work.
+ROUTINE = re.compile(
+    r"Assign|Complete|Fail|Advance|Postpone|Save|Measure|Expire|Fire|Replan|Renew|Correct|Key|Note"
+    r"|ReleaseJobs|SetReleases|.*Worker$"
+)
+PARENT = re.compile(r"(\d+)\D")  # The key of a child job starts with its parent's id.
+COPIED = ("name", "queue", "priority", "max_retries", "retry", "timeout_seconds", "tags", "keys")
+COPIED_TOO = ("expires_at", "total_timeout_seconds", "description", "metadata", "unique_key")
+
+
+class LostJob(msgspec.Struct):
+    """A job that the old primary created or ended after the cut.
+
+    `status` is its last status there. `action` says what became of it, or what the operator must
+    do: `exported`, `finished`, `runs_again`, `recreated` or `manual`.
+    """
+
+    job_id: str
+    name: str
+    queue: str
+    status: str
+    action: str
+    created_at: str | None
+    schedule_id: str | None = None
+
+
+class Losses:
+    """Collects the losses while the lost entries are applied to `state`."""
+
+    def __init__(self, state: State, keys: TenantKeys, generation: int) -> None:
+        self._state = state
+        self._data_keys = DataKeys(cast(RaftState, SimpleNamespace(state=state)), keys)
+        self._generation = generation
+        self.jobs: dict[int, LostJob] = {}
+        self.requests: dict[int, bytes] = {}
+        self.other_changes: Counter[str] = Counter()
+        self.entries = self.first_ms = 0
+
+    def apply(self, batch: Batch) -> None:
+        state, first_id = self._state, self._state.next_job_id
+        results, effects = apply(state, batch)
+        self.entries, self.first_ms = self.entries + 1, self.first_ms or batch.now_ms
+        for command, result in zip(batch.commands, results, strict=True):
+            self._note_command(command, result, first_id)
+        self._note_effects(effects, first_id)
+
+    def _note_command(self, command: Any, result: Result, first_id: int) -> None:
+        if isinstance(command, Signed):
+            command = decode_command(msgspec.Raw(command.command))
+        if isinstance(result, Submitted) and hasattr(command, "groups"):
+            groups = ((group, payload) for group in command.groups for payload in group.payloads)
+            for job_id, (group, payload) in zip(ids_of(result), groups, strict=False):
+                if job_id >= first_id and job_id not in self.jobs:
+                    self._note_submitted(job_id, group, payload)
+                elif job_id and not result.replayed and ON_CONFLICT[group.on_conflict] != "return":
+                    self.other_changes["ReplaceJob"] += 1
+        elif not isinstance(result, Rejected) and not ROUTINE.match(type(command).__name__):
+            self.other_changes[type(command).__name__] += 1
+
+    def _note_submitted(self, job_id: int, group: JobGroup, payload: bytes) -> None:
+        view = views.job(self._state, job_id) or views.JobView(
+            job_id, group.spec, payload, lifecycle.READY, self._state.now_ms, group.run_at_ms, 0, 0
+        )
+        view.payload = self._data_keys.opened(view.payload)
+        fields = msgspec.json.decode(
+            self._data_keys.opened(msgspec.json.encode(job_answer(view))),
+            type=dict[str, msgspec.Raw],
+        )
+        parent = PARENT.match(msgspec.json.decode(fields["unique_key"]) or "")
+        links = (getattr(group, name, None) for name in ("depends_on", "on_success", "on_failure"))
+        if parent is not None and int(parent[1]) in self.jobs:
+            action = "recreated"  # Its parent is lost too, and submits it again.
+        else:
+            action = "manual" if any(links) else "exported"
+        self._note_job(view.id, view.spec, view.created_ms, action)
+        if action == "exported":
+            self.requests[job_id] = self._request(view, group, fields)
+
+    def _request(
+        self, view: views.JobView, group: JobGroup, fields: dict[str, msgspec.Raw]
+    ) -> bytes:
+        """Return the request that submits this job again. It always has a unique key, so that
+        sending it twice creates one job."""
+        given = {name: fields[name] for name in (*COPIED, *COPIED_TOO)}
+        request: dict[str, Any] = {"unique_key": f"lost-{self._generation}-{view.id}"}
+        request |= {name: raw for name, raw in given.items() if bytes(raw) not in (b"null", b"[]")}
+        placement = msgspec.json.decode(fields["placement"]) or {}
+        request |= {name: value for name, value in placement.items() if value and name != "unmet"}
+        optional = {
+            "payload": msgspec.Raw(view.payload.strip().replace(b"\n", b" ").replace(b"\r", b" ")),
+            "run_at": time_text(group.run_at_ms),
+            "locks": getattr(group, "locks", ()),
+            "costs": {key.name: key.cost for key in view.keys if key.cost != 1},
+            "on_conflict": group.on_conflict > 1 and ON_CONFLICT[group.on_conflict],
+        }
+        return msgspec.json.encode(request | {k: value for k, value in optional.items() if value})
+
+    def _note_effects(self, effects: Effects, first_id: int) -> None:
+        # `first_own_id` is higher if the entry itself skipped ids after an earlier failover.
+        for job_id in range(max(first_id, self._state.first_own_id), self._state.next_job_id):
+            if job_id not in self.jobs and (view := views.job(self._state, job_id)) is not None:
+                self._note_job(job_id, view.spec, view.created_ms, "recreated", view.schedule_id)
+        for finished in effects.jobs_finished:
+            job = finished.job
+            if job.id not in self.jobs:
+                action = "runs_again" if job.id < first_id else "recreated"
+                self._note_job(job.id, job.kind.spec, job.created_ms, action)
+            self.jobs[job.id].status = lifecycle.STATUS[job.state]
+
+    def _note_job(
+        self, job_id: int, spec: Any, created_ms: int, action: str, schedule_id: str = ""
+    ) -> None:
+        self.jobs[job_id] = LostJob(
+            str(job_id), spec.name, spec.queue, "pending", action, time_text(created_ms),
+            schedule_id or None,
+        )  # fmt: skip
+
+    def settle(self, *, with_finished: bool) -> None:
+        """Bring the statuses up to date, and leave out of the export the jobs that have ended."""
+        for job_id, job in self.jobs.items():
+            if (view := views.job(self._state, job_id)) is not None:
+                job.status = lifecycle.STATUS[view.state]
+            is_over = job.status not in ("pending", "running")
+            if is_over and job.action in ("exported", "manual") and not with_finished:
+                job.action = "finished"
+                self.requests.pop(job_id, None)
+
+
+def _end_of_log(folder: Path) -> tuple[int, int]:
+    journal = read_folder(folder).journal
+    _, index, term = journal.entries[-1] if journal.entries else (b"", 0, journal.base_term)
+    return term, index or journal.base_index
+
+
+def _founding_after(folders: Sequence[Path], term: int, known: Sequence[Founding]) -> Founding:
+    """Return the founding that ended the generation of `term`, from a fence mark or from the
+    foundings that the cluster reports."""
+    marks = [path for folder in folders if (path := folder / FENCED_FILE).is_file()]
+    marked = [msgspec.json.decode(path.read_bytes(), type=FenceMark).founding for path in marks]
+    for founding in (*marked, *known):
+        if founding.generation > generation_of(term):
+            return founding
+    raise BackupError(
+        "no failover has left these folders behind: give the data folders of the old primary's "
+        "nodes, and the address of the new primary in --nodes"
+    )
+
+
+def find_losses(
+    folders: Sequence[Path], known: Sequence[Founding], keys: TenantKeys
+) -> tuple[Losses, dict[str, Any]]:
+    """Replay the most advanced folder. Return its losses, and a summary of the log."""
+    (term, last_index), folder = max((_end_of_log(each), each) for each in folders)
+    founding = _founding_after(folders, term, known)
+    record = open_record(str(folder), folder)
+    earlier = [start for start in record.starts if start.index <= founding.committed]
+    start = earlier[-1] if earlier else record.starts[0]
+    state = start.load()
+    losses = Losses(state, keys, founding.generation)
+    for index, _, entry in record.entries(start.index):
+        batch = decode_batch(entry)
+        if founding.inherits(index, batch.epoch):
+            apply(state, batch)
+        else:
+            losses.apply(batch)
+    summary = {
+        "generation": founding.generation,
+        "cut_index": founding.cut,
+        "folder": str(folder),
+        "last_index": last_index,
+        "complete": start.index <= founding.cut,
+        "replayed_from": start.index,
+        "entries": losses.entries,
+        "from": time_text(losses.first_ms),
+        "to": time_text(state.now_ms) if losses.entries else None,
+    }
+    return losses, summary
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser("python -m cluster.lost_jobs", description=__doc__)
+    parser.add_argument("folders", nargs="+", type=Path)
+    parser.add_argument("--foundings", default="[]", help="the cluster's foundings, as JSON")
+    parser.add_argument("--export", type=Path, help="a new file for the requests")
+    parser.add_argument("--with-finished", action="store_true")
+    parser.add_argument("--encryption-key-file", type=Path)
+    args = parser.parse_args(argv)
+    try:
+        if args.encryption_key_file is not None:
+            args.encryption_key_file.read_bytes()  # `TenantKeys` would ignore an unreadable file.
+        keys = TenantKeys(os.environ.get("QUORATE_ENCRYPTION_KEY"), args.encryption_key_file)
+        known = msgspec.json.decode(args.foundings, type=list[Founding])
+        losses, summary = find_losses(args.folders, known, keys)
+        losses.settle(with_finished=args.with_finished)
+        if args.export is not None:
+            # The payloads are decrypted, so only the owner may read the file.
+            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+            with os.fdopen(os.open(args.export, flags, 0o600), "wb") as file:
+                file.writelines(line + b"\n" for _, line in sorted(losses.requests.items()))
+    except KeyMissing as error:
+        why = str(error).removeprefix("this node ").partition(":")[0]
+        print(f"quorate: this command {why}: give --encryption-key-file", file=sys.stderr)
+        return 1
+    except (BackupError, ConsensusStartError, OSError, msgspec.MsgspecError) as error:
+        print(f"quorate: {error}", file=sys.stderr)
+        return 1
+    jobs = [losses.jobs[job_id] for job_id in sorted(losses.jobs)]
+    result = summary | {"jobs": jobs, "other_changes": dict(losses.other_changes)}
+    print(msgspec.json.encode(result).decode())
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,265 @@
+"""A standby region with real nodes in one process: the commands, their refusals and their reports.
+
+`chaos/live/regions` has the same with processes, TLS and delay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
+from cluster.consensus.regions import failover, lease, placement
+from quorate import Client, QuorateError
+from quorate.cli import main
+from quorate.cli.cluster.regions import fail_over, switch_over
+from quorate.errors import Conflict
+from quorate.node import Node, NodeStartError, Settings
+from quorate.testing import free_port
+
+TENANT_KEY = f"default={'ab' * 32}\n"
+
+
+class Site:
+    """Nodes in several regions. The first node starts the cluster, and the others join it."""
+
+    def __init__(self, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        self.folder = folder
+        self.nodes: list[Node] = []
+        self._capsys = capsys
+        self.client: Client
+
+    async def start(self, region: str, *, learner: bool = True, **more: Any) -> Node:
+        http, raft = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
+        peers = tuple(node.settings.advertise for node in self.nodes)
+        node = await self.run(
+            Settings(
+                http=http, listen=raft, data=self.folder / f"n{len(peers)}", fsync=False,
+                region=region, peers=peers, join=bool(peers), drain_seconds=0.1, **more,
+            )
+        )  # fmt: skip
+        if not peers:
+            self.client = Client(http, retry_seconds=60)
+            return node
+        await self.client.members.add(raft, learner=learner)
+        self.client.transport.nodes.append(f"http://{http}")
+        await until(lambda: region_of(node) == region and node.raft.caught_up)
+        return node
+
+    async def run(self, settings: Settings) -> Node:
+        self.nodes.append(Node(settings))
+        await self.nodes[-1].start()
+        return self.nodes[-1]
+
+    async def command(self, *words: str) -> tuple[int, Any, str]:
+        """Run `quorate cluster ...`, and return its exit code, its JSON and its complaints."""
+        urls = ",".join(node.settings.http for node in self.nodes)
+        code = await asyncio.to_thread(main, ["cluster", *words, "--nodes", urls, "--json"])
+        printed = self._capsys.readouterr()
+        return code, json.loads(printed.out or "null"), printed.err
+
+    async def metrics(self, node: Node) -> str:
+        async with Client(node.settings.http) as client:
+            return (await client.transport.request("GET", "/metrics")).body.decode()
+
+
+def region_of(node: Node) -> str:
+    """Return the node's region as its own configuration records it."""
+    layout = node.raft.consensus.members().layout
+    return "" if layout is None else layout.region_of(node.settings.advertise)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+def warnings_of(node: Node) -> str:
+    assert node.services.region_watch is not None
+    return "\n".join(node.services.region_watch.warnings())
+
+
+@pytest.fixture
+async def site(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> AsyncIterator[Site]:
+    monkeypatch.setattr(lease, "SILENCE_MIN_S", 0.2)
+    monkeypatch.setattr(failover, "DOUBT_S", 1.2)
+    monkeypatch.setattr(placement, "STEADY_S", 0.1)
+    made = Site(tmp_path, capfd)
+    yield made
+    await made.client.close()
+    await asyncio.gather(*(node.stop() for node in made.nodes))
+
+
+async def test_a_cluster_without_regions_records_none_and_promotes_a_learner(site: Site) -> None:
+    first, second = await site.start(""), await site.start("")
+    for verb in ("switchover", "failover"):
+        with pytest.raises(Conflict, match="recorded no regions"):
+            await site.client.transport.json("POST", f"/v1/cluster/{verb}", {"to": "us"})
+    node_id = second.settings.advertise
+    assert (await site.command("add", node_id, "--learner"))[1]["standing"] == "learner"
+    assert (await site.command("add", node_id))[1]["standing"] == "voter"
+    assert (await site.command("add", node_id, "--learner"))[1]["standing"] == "voter"
+    assert first.raft.consensus.members().layout is None
+    assert first.proposer.in_flight_max == ENTRIES_IN_FLIGHT_MAX
+
+
+async def test_the_lag_of_a_standby_is_reported_and_prevents_a_switchover(site: Site) -> None:
+    primary = await site.start("eu", standby_lag_warn_seconds=0.1)
+    standby = await site.start("us")
+    await standby.stop()
+    await site.client.submit("t")
+    await until(lambda: "s behind" in warnings_of(primary))
+    view = (await site.command("status"))[1]
+    assert (view["regions"]["primary"], view["regions"]["standby"]) == ("eu", ["us"])
+    assert any("in us is" in text for text in view["warnings"])
+    assert view["members"][1]["lag_seconds"] > 0.1
+    metrics = await site.metrics(primary)
+    assert f'quorate_replica_lag_seconds{{member="{standby.settings.advertise}"}}' in metrics
+    assert 'quorate_standby_lag_seconds{region="us"}' in metrics
+    assert "quorate_standby_lease_expired 0" in metrics
+    for words, reason in (
+        (("switchover", "--to", "us"), "is not connected"),
+        (("switchover", "--to", "mars"), "the regions are eu, us"),
+        (("failover", "--to", "us"), "no node of the region 'us' answers"),
+        (("lease", "5s"), "would expire at once"),
+        (("lease", "1s"), "at least 2 seconds"),
+    ):
+        code, _, complaint = await site.command(*words)
+        assert code and reason in complaint
+    await site.run(standby.settings)
+    await until(lambda: not warnings_of(primary))
+
+
+async def test_a_switchover_needs_the_keys_and_keeps_ids_and_generation(site: Site) -> None:
+    files = [site.folder / name for name in ("eu.key", "us.key")]
+    files[0].write_text(TENANT_KEY)
+    files[1].write_text("cd" * 32 + "\n")
+    primary = await site.start("eu", encryption_key_file=files[0])
+    standby = await site.start("us", encryption_key_file=files[1])
+    await site.client.access.encrypt("default")
+    before = await site.client.submit("t", "confidential")
+    await until(lambda: "lacks the encryption key of tenant default" in warnings_of(primary))
+    for words in (("switchover", "--to", "us"), ("add", standby.settings.advertise)):
+        code, _, complaint = await site.command(*words)
+        assert code and "lacks the encryption key" in complaint
+    files[1].write_text(TENANT_KEY)
+    await until(lambda: not warnings_of(primary))
+    view = await switch_over(site.client, "us")
+    assert (view["leader_id"], view["generation"]) == (standby.settings.advertise, 0)
+    assert [m["standing"] for m in view["members"]] == ["voter", "learner"]
+    assert (await site.client.jobs.get(before.id)).payload == "confidential"
+    assert int((await site.client.submit("t")).id) == int(before.id) + 1
+
+
+async def test_the_leader_moves_to_the_preferred_region_and_widens_its_window(site: Site) -> None:
+    await site.start("eu", preferred_region="us")
+    await site.start("ap", learner=False, preferred_region="us")
+    preferred = await site.start("us", learner=False, preferred_region="us")
+    await until(lambda: preferred.raft.is_leader)
+    await until(lambda: preferred.proposer.in_flight_max == DISTANT_ENTRIES_IN_FLIGHT_MAX)
+    with pytest.raises(Conflict, match="stretched"):
+        await switch_over(site.client, "eu")
+
+
+async def test_an_expired_lease_stops_the_primary_until_it_is_lifted(site: Site) -> None:
+    primary, standby = await site.start("eu"), await site.start("us")
+    await primary.raft.consensus.set_lease(1_000, 30_000)
+    await site.client.submit("t")
+    await standby.stop()
+    await until(lambda: primary.raft.lacks_lease)
+    assert "lease off" in warnings_of(primary)
+    async with Client(primary.settings.http, retry_seconds=0) as impatient:
+        with pytest.raises(QuorateError):
+            await impatient.submit("t")
+    assert (await site.command("lease", "off"))[1]["lease_seconds"] is None
+    assert (await site.client.submit("t")).id == "2"
+
+
+async def test_a_failover_is_refused_while_the_primary_answers(site: Site) -> None:
+    await site.start("eu")
+    standby = await site.start("us")
+    for force in (False, True):  # The command refuses, and then the standby itself.
+        with pytest.raises(Conflict, match="the primary still answers"):
+            await fail_over(site.client, "us", force=force)
+    assert standby.raft.consensus.term < 10**10
+
+
+async def test_a_failover_needs_a_majority_of_the_standby(site: Site) -> None:
+    primary, _, other = [await site.start(region) for region in ("eu", "us", "us")]
+    await until(lambda: len({node.raft.members_epoch for node in site.nodes}) == 1)
+    await asyncio.gather(primary.stop(), other.stop())
+    with pytest.raises(Conflict, match="only 1 of the 2 members of us answer"):
+        await fail_over(site.client, "us")
+
+
+RICH = {
+    "name": "t", "payload": {"text": "line\nbreak"}, "queue": "q", "priority": 2, "tags": ["a"],
+    "max_retries": 7, "retry": {"strategy": "fixed", "base_seconds": 3}, "timeout_seconds": 9,
+    "run_at": "2040-01-01T00:00:00Z", "unique_key": "mine", "keys": {"customer": "c1"},
+    "requires": {"disk": "ssd"}, "description": "words", "metadata": {"order": "7"},
+}  # fmt: skip
+SAME = (*{*RICH} - {"run_at", "requires"}, "scheduled_at", "placement")
+
+
+async def test_a_failover_fences_the_primary_and_lost_returns_its_jobs(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(failover, "DOUBT_S", 10.0)
+    keys, export = site.folder / "keys", site.folder / "lost.ndjson"
+    keys.write_text(TENANT_KEY)
+    common = {"encryption_key_file": keys, "backup_folder": site.folder / "backups"}
+    primary, standby = await site.start("eu", **common), await site.start("us", **common)
+    client, post = site.client, site.client.transport.json
+    await client.access.encrypt("default")
+    kept, cancelled = await client.submit("t", "kept"), await client.submit("t")
+    index = primary.raft.applied_index
+    await until(lambda: standby.raft.applied_index >= index)
+    await standby.stop()
+
+    rich = (await post("POST", "/v1/jobs", RICH))["job_id"]
+    original = await post("GET", f"/v1/jobs/{rich}")
+    plain, ended = await client.submit("t"), await client.submit("t", "ended")
+    child = await client.submit("t", key=f"{plain.id}/child")
+    linked = (await post("POST", "/v1/jobs", {"name": "t", "depends_on": [kept.id]}))["job_id"]
+    for handle in (cancelled, ended):
+        await client.jobs.cancel(handle.id)
+    old_token = (await client.locks.acquire("l", "old")).fence
+    await primary.stop()
+    await site.run(standby.settings)
+
+    code, answer, _ = await site.command("failover", "--to", "us")
+    assert (code, answer["failover"]["generation"]) == (0, 1)
+    assert (await client.jobs.get(kept.id)).payload == "kept"
+    assert int((await client.submit("t")).id) > 10**10
+    assert (await client.locks.acquire("l", "new")).fence > old_token
+    await until(lambda: any((site.folder / "backups").glob("*-g1/*.tar")))
+
+    lost = ("lost", "--data", str(primary.settings.data))
+    assert "--encryption-key-file" in (await site.command(*lost))[2]
+    lost += ("--encryption-key-file", str(keys), "--resubmit")
+    code, report, _ = await site.command(*lost, "--export", str(export))
+    assert code == 0 and len(export.read_text().splitlines()) == 2
+    assert {job["job_id"]: job["action"] for job in report["jobs"]} == {
+        cancelled.id: "runs_again", rich: "exported", plain.id: "exported", ended.id: "finished",
+        child.id: "recreated", linked: "manual",
+    }  # fmt: skip
+    assert report["other_changes"] == {"AcquireLock": 1, "CancelJobs": 2}
+    new_id = next(job["new_job_id"] for job in report["jobs"] if job["job_id"] == rich)
+    copy = await post("GET", f"/v1/jobs/{new_id}")
+    assert {name: copy[name] for name in SAME} == {name: original[name] for name in SAME}
+
+    with suppress(NodeStartError):  # It may be fenced before its start is complete.
+        await (await site.run(primary.settings)).ended()
+    assert "is fenced" in (site.nodes[-1].failure or "")
+    with pytest.raises(NodeStartError, match="quorate cluster lost"):
+        await Node(primary.settings).start()
+    assert (await site.command(*lost))[1]["jobs"] == report["jobs"], "a repeat submits nothing new"

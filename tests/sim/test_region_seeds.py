@@ -1,0 +1,36 @@
+"""Histories of a cluster in two regions. `python -m chaos.sim --world regions` runs many more."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.sim.raft.regions import run_seed
+from cluster import raft_state
+from cluster.consensus.regions import founding, lease
+from cluster.machine.commands import RaiseLevel
+
+
+@pytest.mark.parametrize(
+    "seed", [3, 4, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(5, 105))]
+)
+def test_regions_keep_their_invariants(seed: int) -> None:
+    report = run_seed(seed)
+    assert not report.failures, f"replay: python -m chaos.sim --world regions --seed {seed}"
+    assert report.acknowledged
+
+
+MUTANTS = {
+    "the leader ignores the lease's end": (lease.Lease, "enforce", lambda self: None, "R1"),
+    "the standby does not wait": (lease.Lease, "wait_s", lambda self: 0.0, "R1"),
+    "no numbers are skipped": (raft_state, "after_failover", lambda *_: RaiseLevel(12), "R2"),
+    "the cut is reported too late": (founding.Founding, "inherits", lambda *_: True, "R3"),
+}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_broken_rule_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, attribute, broken, invariant = MUTANTS[name]
+    monkeypatch.setattr(owner, attribute, broken)
+    failures = ("".join(run_seed(seed).failures) for seed in range(1, 40))
+    assert any(invariant in text for text in failures)
