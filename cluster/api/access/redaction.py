@@ -63,6 +63,8 @@ def hidden(value: Any) -> Any:
     for name, inner in value.items():
         is_hidden = name in HIDDEN_FIELDS or (name in GIVEN_FIELDS and _is_given(name, inner))
         fields[name] = None if is_hidden else hidden(inner)
+    if "backfill_id" in value and "interval_end" in value and "steps" in value:
+        fields["steps"] = value["steps"]  # These are statuses, and a step may be named `output`.
     if "parameters" in fields and "template_version" in fields:
         fields["parameters"] = None  # These are a schedule's values, not a template's declarations.
     return fields

@@ -213,6 +213,8 @@ def _listed(
     if query.template and query.template not in (template, template.rpartition("@")[0]):
         return None
     payload = _start_payload(services, view.id)
+    if view.logical is not None:
+        payload = view.logical.filled(payload)
     if query.search:
         texts = (view.name, key_as_given(view.key), payload.decode(errors="replace"))
         if not any(query.search.casefold() in text.casefold() for text in texts):

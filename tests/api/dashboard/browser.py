@@ -1,6 +1,7 @@
 """A real browser for tests of the page: Debian's Chromium, driven by Playwright.
 
-With SCREENSHOTS=docs/img in the environment the tests renew the pictures of the README."""
+With SCREENSHOTS=docs/img in the environment the tests renew the pictures of the manual. The picture
+of the grid comes from a nightly test."""
 
 from __future__ import annotations
 
@@ -50,7 +51,11 @@ class Browsing:
         if "Content Security Policy" in message.text or "TrustedHTML" in message.text:
             self.faults.append(f"the policy had to stop something: {message.text}")
 
-    async def open(self, place: str = "") -> None:
+    async def open(self, place: str = "", key: str = "") -> None:
+        """Opens a screen. With `key`, the page is loaded anew and uses that API key."""
+        if key:
+            await self.page.goto(f"{self.url}/dashboard/icon.svg")
+            await self.page.evaluate("key => sessionStorage.setItem('key', key)", key)
         await self.page.goto(f"{self.url}/{place}")
         await self.page.wait_for_selector("nav [aria-current]")
 
@@ -64,6 +69,11 @@ class Browsing:
         await self.page.evaluate("new Promise((rendered) => setTimeout(rendered))")
         reachable = self.page.locator("dialog *, body:not(:has(dialog)) *")
         await self.page.get_by_role(role, name=name).and_(reachable).first.click()
+
+    async def fill(self, texts: dict[str, str]) -> None:
+        """Fills in the fields of the open dialog, by name."""
+        for name, text in texts.items():
+            await self.page.locator(f"dialog [name={name}]").fill(text)
 
     async def sees(self, text: str) -> None:
         await self.page.get_by_text(text).first.wait_for()

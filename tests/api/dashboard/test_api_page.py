@@ -9,7 +9,7 @@ import pytest
 from cluster.api.dashboard.page import PARTS, STATIC
 
 BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
-BYTES_MAX = 100_000
+BYTES_MAX = 120_000
 
 
 async def test_a_browser_gets_the_page_and_others_what_they_got(api):

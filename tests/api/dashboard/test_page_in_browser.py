@@ -33,6 +33,10 @@ async def test_the_cause_of_many_failures_is_found_mended_and_replayed() -> None
             await at.sees("no worker takes such jobs")
             await at.sees("CardMissing: customer # has no card on file")
             await at.picture("dashboard-now")
+        await at.page.locator(".chart svg").last.dispatch_event("pointermove", {"clientX": 500})
+        await at.page.locator(".chart .hover").nth(1).wait_for(state="attached")
+        cursor_times = await at.page.locator(".chart time").all_inner_texts()
+        assert len(cursor_times) == 2 and len(set(cursor_times)) == 1  # The charts share an axis.
         before = {job["id"]: job for job in (await get(client, "/v1/dlq?limit=500"))["items"]}
 
         await at.click("Failures", "link")

@@ -29,13 +29,16 @@ export function useKey(key) {
 /** Returns the cluster's time, so that relative times are right even if the browser's clock is wrong. */
 export const now = () => Date.now() + clockOffsetMs;
 
-async function send(method, path, body, signal, isText = false, isShared = false) {
+/** Whether a request failed only because the node is unreachable or busy, or has lost its leader. */
+export const isTransient = (error) => [0, 502, 503, 504].includes(error?.status);
+
+async function send(method, path, body, signal, isText = false, headers = {}) {
   let answer;
   try {
     answer = await fetch(path, {
       method,
       signal,
-      headers: { ...shown(), ...(isShared && SHARED), ...(body === undefined ? {} : { "Content-Type": "application/json" }) },
+      headers: { ...shown(), ...headers, ...(body === undefined ? {} : { "Content-Type": "application/json" }) },
       body: body === undefined ? undefined : JSON.stringify(body),
     });
   } catch (error) {
@@ -62,12 +65,15 @@ async function send(method, path, body, signal, isText = false, isShared = false
   return value;
 }
 
-export function change(method, path, body) {
+export function change(method, path, body, headers) {
   changedAt = performance.now();
-  return send(method, path, body).finally(() => {
+  return send(method, path, body, undefined, false, headers).finally(() => {
     changedAt = performance.now();
   });
 }
+
+/** Sends a POST that changes nothing, such as a preview or a dry run. */
+export const ask = (path, body) => send("POST", path, body);
 
 /** Sends a GET. Use the level "leader" for data that only the leader has: progress, live logs and heartbeats. */
 export async function read(path, signal, level = "stale") {
@@ -75,7 +81,7 @@ export async function read(path, signal, level = "stale") {
   const wanted = isFresh && level === "stale" ? "linearizable" : level;
   const join = path.includes("?") ? "&" : "?";
   try {
-    return await send("GET", `${path}${join}consistency=${wanted}`, undefined, signal, false, wanted === "stale");
+    return await send("GET", `${path}${join}consistency=${wanted}`, undefined, signal, false, wanted === "stale" ? SHARED : {});
   } catch (problem) {
     // Without a majority the page still shows what this node has.
     if (wanted === "stale" || problem.status !== 503) throw problem;
@@ -84,7 +90,7 @@ export async function read(path, signal, level = "stale") {
 }
 
 /** Sends a GET to a route that each node serves itself. */
-export const readLocal = (path, signal, isText = false) => send("GET", path, undefined, signal, isText, !isText);
+export const readLocal = (path, signal, isText = false) => send("GET", path, undefined, signal, isText, isText ? {} : SHARED);
 
 export const query = (fields) =>
   new URLSearchParams(

@@ -1,13 +1,12 @@
 // Dialogs for bulk operations on jobs. They show the count first, then work in batches and report progress.
 import { useEffect, useMemo, useRef, useState } from "./hooks.js";
-import { change, now, read } from "./api.js";
+import { change, isTransient, now, read } from "./api.js";
 import { bodyOf } from "./filter.js";
 import { count, jobs, pretty } from "./format.js";
 import { html } from "./html.js";
 import { Dialog } from "./parts.js";
 
 const TRIES = 6;
-const TRANSIENT = [0, 502, 503, 504]; // Transient: the node is unreachable or busy, or the outcome is unknown.
 
 /** Retries a request by filter after a transient error. This is safe because processed jobs no longer match. */
 async function withRetries(send, report) {
@@ -15,7 +14,7 @@ async function withRetries(send, report) {
     try {
       return await send();
     } catch (error) {
-      if (tries === TRIES || !TRANSIENT.includes(error.status)) throw error;
+      if (tries === TRIES || !isTransient(error)) throw error;
       report(`${error.message}; trying again`);
       await new Promise((done) => setTimeout(done, 1000 * tries));
     }

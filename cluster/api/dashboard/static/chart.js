@@ -1,9 +1,9 @@
-// Time series charts. They are SVG, so they follow the page's theme.
+// Time series charts and the Gantt chart. They are made of elements, so they follow the page's theme.
 import { useEffect, useRef, useState } from "./hooks.js";
-import { brief, clockTime, rate, secondTime } from "./format.js";
+import { brief, clockTime, duration, pointTime, rate, secondTime } from "./format.js";
 import { html } from "./html.js";
 
-const HEIGHT = 132;
+const HEIGHT = 114;
 const FOOT = 18;
 
 const steps = (highest) => {
@@ -36,48 +36,124 @@ function useWidth(ref) {
 
 /** The fewest steps shown. A new cluster's short history is stretched to the full width. */
 const SHORTEST = 30;
-const unknownBefore = (values, ahead) => Math.min(values.findIndex((value) => value != null), values.length - ahead - SHORTEST);
 
-/** `lines` is [{name, kind, values}], with the newest value last. A step lasts `stepMs`, and the last is at `atMs`.
- * The last `ahead` steps are in the future. */
-export function Chart({ lines: given, stepMs, atMs, unit, ahead = 0 }) {
-  const cut = Math.max(0, unknownBefore(given[0].values, ahead));
-  const lines = given.map((line) => ({ ...line, values: line.values.slice(cut) }));
-  const box = useRef(null);
-  const width = useWidth(box);
-  const [hovered, hover] = useState(null);
-  const length = lines[0].values.length;
+function Chart({ lines, unit, axis: { width, x, timeOf, ticks, at, isHovered } }) {
   const top = steps(Math.max(1, ...lines.flatMap((line) => line.values.map((v) => v ?? 0))));
-  const x = (at) => ((at / (length - 1)) * width).toFixed(1);
-  const y = (value) => ((1 - value / top) * (HEIGHT - FOOT - 8) + 8).toFixed(1);
-  const timeOf = (at) => atMs - (length - 1 - at) * stepMs;
-  const at = hovered ?? length - 1 - ahead;
-  const ticks = [0.2, 0.4, 0.6, 0.8].map((part) => Math.round(part * (length - 1)));
-  const onMove = (event) => {
-    const { left } = box.current.getBoundingClientRect();
-    hover(Math.min(length - 1, Math.max(0, Math.round(((event.clientX - left) / width) * (length - 1)))));
-  };
+  const y = (value) => ((1 - value / top) * (HEIGHT - 8) + 8).toFixed(1);
   return html`<figure class="chart">
     <figcaption>
       ${lines.map((line) => html`<span class=${`key ${line.kind}`}>${line.name}
-        <b>${line.values[at] == null ? "–" : rate(line.values[at])}${unit}</b></span>`)}
+        <b>${line.values[at] == null ? "–" : `${rate(line.values[at])}${unit}`}</b></span>`)}
       <time class="soft">${secondTime(timeOf(at))}</time>
     </figcaption>
-    <div ref=${box} onPointerMove=${onMove} onPointerLeave=${() => hover(null)}>
-      ${width > 0 && html`<svg width=${width} height=${HEIGHT} role="img"
-          aria-label=${lines.map((line) => line.name).join(", ")}>
-        <line class="grid" x1="0" x2=${width} y1=${y(top)} y2=${y(top)} />
-        <line class="grid" x1="0" x2=${width} y1=${y(0)} y2=${y(0)} />
-        ${[...lines].reverse().map((each) => {
-          const { line, area } = paths(each.values, x, y);
-          return html`<path class=${`area ${each.kind}`} d=${area} /><path class=${`line ${each.kind}`} d=${line} />`;
-        })}
-        <text x="0" y=${Number(y(top)) + 13}>${top < 10 ? top : brief(top)}${unit}</text>
-        ${ticks.map((tick) => html`<text x=${x(tick)} y=${HEIGHT - 4} text-anchor="middle">${clockTime(timeOf(tick))}</text>`)}
-        ${hovered != null && html`<line class="hover" x1=${x(at)} x2=${x(at)} y1="8" y2=${y(0)} />`}
-      </svg>`}
-    </div>
+    <svg width=${width} height=${HEIGHT + 1} role="img" aria-label=${lines.map((line) => line.name).join(", ")}>
+      <line class="grid" x1="0" x2=${width} y1=${y(top)} y2=${y(top)} />
+      <line class="grid" x1="0" x2=${width} y1=${y(0)} y2=${y(0)} />
+      ${ticks.map((tick) => html`<line class="grid tick" x1=${x(tick)} x2=${x(tick)} y1=${y(top)} y2=${y(0)} />`)}
+      ${[...lines].reverse().map((each) => {
+        const { line, area } = paths(each.values, x, y);
+        return html`<path class=${`area ${each.kind}`} d=${area} /><path class=${`line ${each.kind}`} d=${line} />`;
+      })}
+      <text x="0" y=${Number(y(top)) + 13}>${top < 10 ? top : brief(top)}${unit}</text>
+      ${isHovered && html`<line class="hover" x1=${x(at)} x2=${x(at)} y1="8" y2=${y(0)} />`}
+    </svg>
   </figure>`;
+}
+
+/** Stacks charts on one time axis, with one cursor. `charts` is [{unit, lines}], and a line is {name, kind, values}. All
+ * lines start at the same time and have one value for each `stepMs`. The last value of the first line is at `nowMs`,
+ * and longer lines reach into the future. */
+export function Charts({ charts, stepMs, nowMs }) {
+  const box = useRef(null);
+  const width = useWidth(box);
+  const [hovered, hover] = useState(null);
+  const lines = charts.flatMap((chart) => chart.lines);
+  const past = lines[0].values.length;
+  const firsts = lines.map((line) => line.values.findIndex((value) => value != null)).filter((first) => first >= 0);
+  const cut = Math.max(0, Math.min(past - SHORTEST, ...firsts));
+  const last = Math.max(...lines.map((line) => line.values.length)) - cut - 1;
+  const axis = {
+    width,
+    x: (at) => ((at / last) * width).toFixed(1),
+    timeOf: (at) => nowMs + (at + cut - past + 1) * stepMs,
+    ticks: [0.2, 0.4, 0.6, 0.8].map((part) => Math.round(part * last)),
+    at: Math.min(hovered ?? past - cut - 1, last),
+    isHovered: hovered != null,
+  };
+  const onMove = (event) => {
+    const { left } = box.current.getBoundingClientRect();
+    hover(Math.min(last, Math.max(0, Math.round(((event.clientX - left) / width) * last))));
+  };
+  return html`<div class="charts" ref=${box} onPointerMove=${onMove} onPointerLeave=${() => hover(null)}>${width > 0 && html`
+    ${charts.map((chart) => html`<${Chart} axis=${axis} unit=${chart.unit} lines=${chart.lines.map((line) => ({ ...line, values: line.values.slice(cut) }))} />`)}
+    <svg class="axis" width=${width} height=${FOOT}>${axis.ticks.map((tick) => html`<text x=${axis.x(tick)} y=${FOOT - 4}
+      text-anchor="middle">${clockTime(axis.timeOf(tick))}</text>`)}</svg>`}</div>`;
+}
+
+// -- Gantt chart -------------------------------------------------------------------------------
+
+const BREAK = 4; // The width of a break in the time axis, in percent.
+const IDLE_MS = 5000;
+const TICKS_MS = [1, 2, 5, 10, 20, 50, 100, 200, 500, ...[1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200].map((s) => s * 1000)];
+
+/** Returns the periods of the time axis, and a function from a time to its position in percent. A step may be rerun days
+ * after the others, so the axis has a break wherever nothing ran for longer than all steps were busy. */
+function timeAxis(bars) {
+  const merged = (gapMs) => {
+    const periods = [];
+    for (const { from, until } of bars.toSorted((a, b) => a.from - b.from)) {
+      const last = periods.at(-1);
+      if (last && from - last.until <= gapMs) last.until = Math.max(last.until, until);
+      else periods.push({ from, until: Math.max(until, from + 1) });
+    }
+    return periods;
+  };
+  const lengthOf = (periods) => periods.reduce((sum, each) => sum + each.until - each.from, 0);
+  const periods = merged(Math.max(IDLE_MS, lengthOf(merged(0))));
+  const gap = Math.min(BREAK, 40 / periods.length);
+  const scale = (100 - gap * (periods.length - 1)) / lengthOf(periods);
+  periods.forEach((period, at) => (period.left = lengthOf(periods.slice(0, at)) * scale + at * gap));
+  const x = (ms) => {
+    const period = periods.findLast((each) => each.from <= ms);
+    return period.left + (Math.min(ms, period.until) - period.from) * scale;
+  };
+  return { periods, gap, x };
+}
+
+/** Labels an unbroken axis with the time since the start, and a broken one with the start of each period that has room. */
+function ticksOf(periods) {
+  if (periods.length > 1) {
+    return periods.filter((each, at) => (periods[at + 1]?.left ?? 100) - each.left > 22).map((each) => ({ ms: each.from, text: pointTime(each.from) }));
+  }
+  const [{ from, until }] = periods;
+  const step = TICKS_MS.find((ms) => ms * 4 >= until - from) || Math.ceil((until - from) / 4 / 86_400_000) * 86_400_000;
+  const [size, unit] = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"], [1000, "s"], [1, "ms"]].find(([ms]) => ms <= step);
+  return Array.from({ length: Math.ceil((until - from) / step) }, (_, at) => ({ ms: from + at * step, text: at ? `${(at * step) / size} ${unit}` : "0" }));
+}
+
+/** `bars` is [{id, status, from, runsFrom, until}], with times in milliseconds. A bar is queued until `runsFrom`. If it has
+ * not started, `from` is NaN. */
+export function Gantt({ bars, chosen, choose }) {
+  const started = bars.filter((bar) => bar.from);
+  if (!started.length) return html`<p class="empty">No step has started yet.</p>`;
+  const { periods, gap, x } = timeAxis(started);
+  const ticks = ticksOf(periods);
+  const between = (from, until) => ({ left: `${x(from)}%`, width: `${x(until) - x(from)}%` });
+  return html`<div class="gantt" role="group" aria-label="Gantt chart">
+    <div class="scale">${ticks.map(({ ms, text }) => html`<span style=${{ left: `${x(ms)}%` }}>${text}</span>`)}
+      ${periods.slice(1).map((each, at) => html`<i style=${{ left: `${each.left - gap}%`, width: `${gap}%` }}
+        title=${`Nothing ran for ${duration((each.from - periods[at].until) / 1000)}`} />`)}</div>
+    ${bars.map(({ id, status, from, ...bar }) => {
+      const until = Math.max(bar.until, from);
+      const runsFrom = Math.min(Math.max(bar.runsFrom, from), until);
+      const [queued, ran] = [runsFrom - from, until - runsFrom].map((ms) => duration(ms / 1000));
+      const about = `${id}: ${status}${from ? `, started ${pointTime(from)}, queued ${queued}, ran ${ran}` : ""}`;
+      return html`<button key=${id} aria-pressed=${id === chosen} title=${about} aria-label=${about} onClick=${() => choose(id)}>
+        <span>${id}</span>
+        <span class="track">${from > 0 && html`<i class="queued" style=${between(from, runsFrom)} /><i class=${status} style=${between(runsFrom, until)} />`}</span>
+        <span class="soft right">${from ? duration((until - from) / 1000) : status}</span></button>`;
+    })}</div>
+    <p class="legend soft"><span><i class="cell queued" />queued or in earlier attempts</span>${periods.length > 1 && html`<span><i class="cell idle" />idle time, left out</span>`}</p>`;
 }
 
 export function Spark({ values, label }) {

@@ -16,7 +16,8 @@ const day = new Intl.DateTimeFormat(undefined, { weekday: "short", day: "numeric
 export const count = (value) => (value == null ? "–" : whole.format(value));
 export const brief = (value) => (value < 10_000 ? whole.format(value) : short.format(value));
 export const rate = (value) => (value >= 10 || value === 0 ? brief(value) : value.toFixed(1));
-export const jobs = (value) => `${count(value)} ${value === 1 ? "job" : "jobs"}`;
+export const counted = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
+export const jobs = (value) => counted(value, "job");
 
 /** Formats an amount given in millionths of the currency unit. */
 export const money = (micros) => (micros == null ? "–" : (micros / 1e6).toLocaleString("en-US", { maximumSignificantDigits: micros < 1e6 ? 3 : 6 }));
@@ -49,6 +50,23 @@ export const pointTime = (time) =>
 export const readable = (text) => text?.replace(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, pointTime);
 /** Names the browser's time zone, because a schedule shown next to it may use another one. */
 export const dayTime = (time) => `${day.format(new Date(time))} ${zonedClock.format(new Date(time))}`;
+const inZones = new Map();
+/** Formats a time in a schedule's time zone, as in 2026-03-29 02:00. Swedish happens to write times this way. */
+export function minuteIn(time, timeZone) {
+  if (!inZones.has(timeZone)) {
+    const known = (zone) => new Intl.DateTimeFormat("sv-SE", { timeZone: zone, dateStyle: "short", timeStyle: "short" });
+    try {
+      inZones.set(timeZone, known(timeZone));
+    } catch {
+      inZones.set(timeZone, known("UTC")); // The browser's zone data is older than the cluster's.
+    }
+  }
+  return inZones.get(timeZone).format(new Date(time));
+}
+export const dateIn = (time, timeZone) => minuteIn(time, timeZone).slice(0, 10);
+/** Formats a local time with an offset, such as 2026-03-29T03:00:00+02:00[Europe/Berlin], without converting it. */
+export const zonedTime = (local) =>
+  `${day.format(new Date(`${local.slice(0, 10)}T12:00`))} ${local.slice(0, 4)}, ${local.slice(11, 19).replace(/:00$/, "")} UTC${local.match(/[+-]\d\d:\d\d/)[0].replace("+00:00", "")}`;
 /** Formats a value on one line. In lists, the API sends a long payload as a shortened string. */
 export const inLine = (value) => (value == null ? "" : typeof value === "string" ? value : JSON.stringify(value));
 export const pretty = (value) => JSON.stringify(value, null, 2);

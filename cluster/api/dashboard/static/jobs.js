@@ -2,11 +2,12 @@
 import { useEffect, useLayoutEffect, useMemo, useState } from "./hooks.js";
 import { now, query } from "./api.js";
 import { Cancel, Purge, Replay } from "./bulk.js";
+import { SubmitJob } from "./editors.js";
 import { FilterError, parse, write } from "./filter.js";
 import { between, brief, count, duration, inLine, jobs } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
-import { Given, Status, Time, go, onRowKey } from "./parts.js";
+import { Action, Given, Status, Time, go, onRowKey } from "./parts.js";
 
 const CHIPS = ["", "pending", "running", "completed", "failed", "cancelled"];
 const LIMIT = 50;
@@ -120,6 +121,7 @@ export function Jobs({ fields: address, live }) {
   const { fields, error } = useMemo(() => read(address.filter), [address.filter]);
   const status = isByError(fields) ? "failed" : address.status || "";
   const [chosen, setChosen] = useState(new Set());
+  const [isSubmitting, setSubmitting] = useState(false);
   // Stop refreshing the list while jobs are selected.
   const poll = usePoll(chosen.size ? "" : pathOf(fields, status, address.from, error), 2000);
   const queues = usePoll("/v1/queues?limit=200", 30_000).data?.items || [];
@@ -138,7 +140,9 @@ export function Jobs({ fields: address, live }) {
   const isWhole = items.length > 0 && items.every((job) => chosen.has(job.id));
   return html`
     <${FilterBox} text=${address.filter} error=${error} suggest=${suggest} placeholder="queue:mail name:send metadata:order=42 error:timeout, or an id" />
-    <${Chips} status=${status} fields=${fields} live=${live} />
+    <div class="toolbar"><${Chips} status=${status} fields=${fields} live=${live} />
+      <${Action} onClick=${() => setSubmitting(true)}>Submit a job…<//></div>
+    ${isSubmitting && html`<${SubmitJob} close=${() => setSubmitting(false)} />`}
     <${Actions} chosen=${chosen} items=${items} fields=${fields} status=${status} clear=${clear} />
     ${!error && html`<${Given} poll=${poll} empty=${status || address.filter ? "No job matches." : "No job yet. Submit one from Python, with quorate submit or POST /v1/jobs."}>
       <table class="list" onKeyDown=${onRowKey}>

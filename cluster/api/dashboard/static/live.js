@@ -13,6 +13,7 @@ export const live = {
   rates: { completed: 0, failed: 0, submitted: 0 }, // per second
   state: "connecting", // live, lost, limited
   isPaused: false,
+  isReadOnly: false, // whether this tab's key has the role viewer
 };
 let lastId = "";
 let samples = [];

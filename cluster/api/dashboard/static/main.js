@@ -35,7 +35,7 @@ const SCREENS = {
 };
 const KEYS = [
   ...Object.values(SCREENS).map(({ key, title }) => [key, title]),
-  ["/", "filter"], ["↑ ↓ Enter", "move through a list, open a row"],
+  ["/", "filter"], ["↑ ↓ Enter", "move through a list or a grid, open a row or a cell"],
   ["Esc", "close"], ["p", "pause updates"], ["t", "light or dark"], ["?", "show these shortcuts"],
 ];
 
@@ -75,7 +75,7 @@ function useKeys({ isPaused }, setHelp) {
       if (screen) visit(link(screen));
       else if (event.key === "/") document.querySelector("[data-filter]")?.focus();
       else if (event.key === "ArrowDown" && !event.target.closest("main, aside"))
-        document.querySelector("main tbody tr[tabindex]")?.focus();
+        document.querySelector("main tbody tr[tabindex], .matrix [tabindex='0']")?.focus();
       else if (event.key === "t") turnTheme();
       else if (event.key === "p") pause(!isPaused);
       else if (event.key === "?") setHelp((isOpen) => !isOpen);
@@ -149,6 +149,7 @@ function Page() {
   const [keyless, setKeyless] = useState(""); // "ask" shows the form, and "told" a banner after it was closed.
   const [members, setMembers] = useState([]);
   const cluster = usePoll("/v1/cluster", 5000).data;
+  live.isReadOnly = usePoll("/v1/access", 60_000).data?.role === "viewer";
   const isLeaderless = useLasting(live.counts ? live.counts.leader === null : cluster?.has_quorum === false);
   useKeys(live, setHelp);
   useEffect(() => document.addEventListener("keyless", () => setKeyless((before) => before || "ask")), []);

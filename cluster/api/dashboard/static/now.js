@@ -1,6 +1,6 @@
 // The overview screen: current counts, throughput, and problems that need attention.
 import { useState } from "./hooks.js";
-import { Chart } from "./chart.js";
+import { Charts } from "./chart.js";
 import { write } from "./filter.js";
 import { ago, brief, count, dayTime, duration, jobs, rate } from "./format.js";
 import { html } from "./html.js";
@@ -53,10 +53,9 @@ function Needs({ found, isNew }) {
 const FORECAST_HOURS = { hour: 0.4, days: 12 };
 const AHEAD_SECONDS = { hour: 1200, days: 12 * 3600 };
 
-/** Charts past and forecast waiting jobs. A forecast always has a hundred steps, so request little more than is
- * drawn. The forecast is older than the counts, so it is aligned by its own timestamp. */
-function Waiting({ data, span }) {
-  const { data: forecast } = usePoll(`/v1/forecast?hours=${FORECAST_HOURS[span]}`, 120_000, "local");
+/** Returns the lines of past and forecast waiting jobs. The forecast is older than the counts, so it is aligned by its own
+ * timestamp. */
+function waitingLines(data, forecast, span) {
   const waiting = forecast?.waiting || [];
   const ahead = waiting.length ? AHEAD_SECONDS[span] / data.step_seconds : 0;
   const valueIn = (steps) => {
@@ -66,25 +65,29 @@ function Waiting({ data, span }) {
     const [before, after] = [waiting[Math.floor(at)], waiting[Math.ceil(at)]];
     return before + (after - before) * (at % 1);
   };
-  const lines = [{ name: "Waiting", kind: "pending", values: [...data.pending, ...Array(ahead).fill(null)] }];
+  const lines = [{ name: "Waiting", kind: "pending", values: data.pending }];
   const coming = Array.from({ length: ahead }, (_, step) => valueIn(step + 1));
   if (ahead) lines.push({ name: "Expected", kind: "expected", values: [...Array(data.pending.length - 1).fill(null), data.pending.at(-1), ...coming] });
-  return html`<${Chart} unit="" stepMs=${data.step_seconds * 1000} ahead=${ahead} lines=${lines}
-    atMs=${Date.parse(data.at) + ahead * data.step_seconds * 1000} />`;
+  return lines;
 }
 
 function History() {
   const [span, set] = useState("hour");
   const { data } = usePoll(`/v1/stats/series?span=${span}`, 10_000, "local");
+  // A forecast always has a hundred steps, so request little more than is drawn.
+  const forecast = usePoll(`/v1/forecast?hours=${FORECAST_HOURS[span]}`, 120_000, "local").data;
   const perSecond = (values) => values.map((value) => (value == null ? null : value / data.step_seconds));
   return html`<section class="block">
     <header><h2>Throughput</h2><div class="choice">
       ${[["hour", "Hour"], ["days", "2 days"]].map(([name, title]) => html`<button
         aria-pressed=${span === name} onClick=${() => set(name)}>${title}</button>`)}</div></header>
-    ${data && html`<${Chart} unit="/s" stepMs=${data.step_seconds * 1000} atMs=${Date.parse(data.at)} lines=${[
-      { name: "Completed", kind: "completed", values: perSecond(data.completed) },
-      { name: "Failed", kind: "failed", values: perSecond(data.failed) },
-    ]} /><${Waiting} data=${data} span=${span} />`}
+    ${data && html`<${Charts} stepMs=${data.step_seconds * 1000} nowMs=${Date.parse(data.at)} charts=${[
+      { unit: "/s", lines: [
+        { name: "Completed", kind: "completed", values: perSecond(data.completed) },
+        { name: "Failed", kind: "failed", values: perSecond(data.failed) },
+      ] },
+      { unit: "", lines: waitingLines(data, forecast, span) },
+    ]} />`}
   </section>`;
 }
 

@@ -1,8 +1,12 @@
 // Routing and the components that all screens share.
-import { useEffect, useRef, useState } from "./hooks.js";
+import { useEffect, useLayoutEffect, useRef, useState } from "./hooks.js";
 import { change } from "./api.js";
 import { ago, moment, pretty } from "./format.js";
 import { html } from "./html.js";
+import { live } from "./live.js";
+
+export const schedulePath = (id) => `/v1/schedules/${encodeURIComponent(id)}`;
+export const workflowPath = (id) => `/v1/workflows/${encodeURIComponent(id)}`;
 
 // -- the address bar: #screen?field=value ------------------------------------------------------
 
@@ -47,6 +51,28 @@ export function Status({ job }) {
   const kind = isHeld ? "held" : job.reason === "retrying" ? "retrying" : job.status;
   const word = job.status === "pending" ? WORDS[job.reason] || job.reason?.replaceAll("_", " ") : "";
   return html`<span class=${`status ${kind}`}>${word || job.status}</span>`;
+}
+
+/** A button that changes something. It is disabled for a key that may only read. */
+export const Action = ({ children, ...given }) => html`<button ...${given}
+  ...${live.isReadOnly && { disabled: true, title: "This key has the role viewer, so it cannot change anything." }}>${children}</button>`;
+
+/** Buttons that choose one of `values`, or all. */
+export const Chips = ({ values, chosen = "", choose }) => html`<div class="chips">${["", ...values].map((value) => html`<button key=${value}
+  aria-pressed=${value === chosen} onClick=${() => choose(value)}>${value ? value[0].toUpperCase() + value.slice(1) : "All"}</button>`)}</div>`;
+
+/** A bar that is divided by status. */
+export function Progress({ counts }) {
+  const statuses = ["completed", "running", "failed", "cancelled", "skipped", "waiting"].filter((status) => counts[status]);
+  const total = statuses.reduce((sum, status) => sum + counts[status], 0);
+  const about = statuses.map((status) => `${counts[status]} ${status}`).join(", ");
+  let x = 0;
+  return html`<svg class="slots" width="118" height="6" role="img" aria-label=${about}><title>${about}</title>
+    ${statuses.map((status) => {
+      const width = (counts[status] / total) * 118;
+      x += width;
+      return html`<rect class=${status} x=${x - width} width=${width} height="6" />`;
+    })}</svg>`;
 }
 
 export function Copy({ text, what }) {
@@ -121,12 +147,36 @@ export function onRowKey(event) {
 
 // -- dialogs -----------------------------------------------------------------------------------
 
+/** Shows an error after the label of the field that it refers to. `labels` maps a request's fields to labels. */
+export function Refusal({ error, labels }) {
+  const [, field, ...inner] = (labels && error.pointer?.split("/")) || [];
+  const place = field && [Object.hasOwn(labels, field) ? labels[field] : field, inner.join("/")].filter(Boolean).join(" ");
+  return html`<p class="trouble" role="alert">${place && html`<b>${place}: </b>`}${error.message}</p>`;
+}
+
+/** Marks the input that an error refers to, and moves the focus to it. */
+function pointAt(form, error) {
+  const [, field, inner] = error.pointer?.split("/") || [];
+  const input = form.elements.namedItem(field === "parameters" ? inner : field);
+  if (!input?.focus) return;
+  input.closest("details")?.setAttribute("open", "");
+  input.setAttribute("aria-invalid", "true");
+  input.addEventListener("input", () => input.removeAttribute("aria-invalid"), { once: true });
+  input.focus({ preventScroll: true });
+}
+
 /** A confirmation dialog. `act(report)` performs the action, and its errors are shown in the dialog. If it returns
- * true, the dialog stays open. */
-export function Dialog({ title, verb, isBad, act, close, isReady = true, children }) {
+ * true, the dialog stays open. With `labels` (see `Refusal`) it is a form: errors name their field, and a click beside
+ * the dialog does not discard what was typed. */
+export function Dialog({ title, verb, isBad, act, close, isReady = true, labels, isWide, children }) {
   const dialog = useRef(null);
   const [state, set] = useState({ isBusy: false, error: null, told: "" });
-  useEffect(() => dialog.current.showModal(), []);
+  useLayoutEffect(() => dialog.current.showModal(), []);
+  useLayoutEffect(() => {
+    if (!state.error) return;
+    if (labels) pointAt(dialog.current.firstElementChild, state.error);
+    dialog.current.querySelector("footer").scrollIntoView({ block: "nearest" });
+  }, [state.error]);
   const submit = async (event) => {
     event.preventDefault();
     set({ isBusy: true, error: null, told: "Working…" });
@@ -139,11 +189,11 @@ export function Dialog({ title, verb, isBad, act, close, isReady = true, childre
       set({ isBusy: false, error, told: "" });
     }
   };
-  return html`<dialog ref=${dialog} onClose=${close} onClick=${(e) => e.target === dialog.current && close()}>
+  return html`<dialog ref=${dialog} class=${isWide ? "large" : ""} onClose=${close} onClick=${(e) => !labels && e.target === dialog.current && close()}>
     <form method="dialog" onSubmit=${submit}>
       <h2>${title}</h2>
       ${children}
-      ${state.error && html`<p class="trouble" role="alert">${state.error.message}</p>`}
+      ${state.error && html`<${Refusal} error=${state.error} labels=${labels} />`}
       <footer>
         <span class="soft" role="status">${state.told}</span>
         <button type="button" onClick=${close}>Back</button>

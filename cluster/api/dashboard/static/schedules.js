@@ -1,13 +1,17 @@
 // The Schedules screen: upcoming and recent runs of each schedule, and check-ins.
 import { useState } from "./hooks.js";
 import { change, query } from "./api.js";
+import { EditSchedule } from "./editors.js";
 import { write } from "./filter.js";
 import { dayTime, duration } from "./format.js";
+import { Grid } from "./grid.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
-import { Drawer, Empty, Given, Json, Pause, Time, Trouble, go, link, onRowKey } from "./parts.js";
+import { Action, Drawer, Empty, Given, Json, Pause, Time, Trouble, go, link, onRowKey, schedulePath } from "./parts.js";
+import { Workflow } from "./workflows.js";
 
-const pathOf = (id) => `/v1/schedules/${encodeURIComponent(id)}`;
+/** The address fields that open a run, which is a workflow or a job. */
+const runFields = (schedule, runId) => (schedule.starts === "workflow" ? { workflow: runId, step: "" } : { job: runId });
 
 /** The last 20 runs, the newest at the right. */
 function Strip({ runs }) {
@@ -21,36 +25,48 @@ function Strip({ runs }) {
 }
 
 function Coming({ id }) {
-  const poll = usePoll(`${pathOf(id)}/next?${query({ count: 6, omitted: "true" })}`, 15_000);
+  const poll = usePoll(`${schedulePath(id)}/next?${query({ count: 6, omitted: "true" })}`, 15_000);
   return html`<section class="block"><header><h3>Next runs</h3></header><${Given} poll=${poll}>
     <ol class="coming">${poll.data?.next.map((each) => html`<li class=${each.runs ? "" : "out"}>
       <time title=${each.utc}>${dayTime(each.utc)}</time> <span class="soft">${each.runs ? "" : "left out: "}${each.note}</span></li>`)}</ol>
     ${poll.data && !poll.data.next.length && html`<${Empty}>There are no further runs.<//>`}<//></section>`;
 }
 
-function Past({ id, recent }) {
-  const { data } = usePoll(`${pathOf(id)}/timeline?limit=15`, 5000);
+function Past({ schedule }) {
+  const { id, recent } = schedule;
+  const { data } = usePoll(`${schedulePath(id)}/timeline?limit=15`, 5000);
   const ends = Object.fromEntries(recent.map((run) => [run.job_id, run.outcome]));
   return html`<section class="block"><header><h3>Recent activity</h3><${Strip} runs=${recent} /></header>
     <ol class="timeline">${data?.events.map((event) => html`<li class=${ends[event.job_id] || event.kind}><${Time} at=${event.at} />
-      <span>${event.job_id ? html`<button class="link" onClick=${() => go({ job: event.job_id })}>${event.text}</button> ${ends[event.job_id]}` : event.text}</span></li>`)}</ol></section>`;
+      <span>${event.job_id ? html`<button class="link" onClick=${() => go(runFields(schedule, event.job_id))}>${event.text}</button> ${ends[event.job_id]}` : event.text}</span></li>`)}</ol></section>`;
 }
 
-function Schedule({ id, close }) {
+/** The buttons that a schedule has both in its panel and above its grid. */
+function Controls({ schedule, edit, isMain }) {
   const [isPausing, setPausing] = useState(false);
   const [error, setError] = useState(null);
-  const poll = usePoll(pathOf(id), 2000);
-  const schedule = poll.data;
+  const path = schedulePath(schedule.id);
   const post = (verb) => async () => {
     setError(null);
     try {
-      const answer = await change("POST", `${pathOf(id)}/${verb}`, {});
-      if (answer.job_id && verb === "trigger") go({ job: answer.job_id });
+      const answer = await change("POST", `${path}/${verb}`, {});
+      if (answer.job_id && verb === "trigger") go(runFields(schedule, answer.job_id));
     } catch (problem) {
       setError(problem);
     }
-    poll.look();
+    document.dispatchEvent(new Event("look"));
   };
+  return html`<${Action} class=${isMain ? "main" : ""} onClick=${post("trigger")}>Run now<//>
+    ${schedule.paused ? html`<${Action} onClick=${post("resume")}>Resume<//>` : html`<${Action} onClick=${() => setPausing(true)}>Pause…<//>`}
+    <${Action} onClick=${() => edit(schedule.id)}>Edit…<//>
+    <${Trouble} error=${error} />
+    ${isPausing && html`<${Pause} name=${schedule.id} path=${path} close=${() => setPausing(false)}>
+      No runs start until the schedule is resumed. Runs that have started continue.<//>`}`;
+}
+
+function Schedule({ id, hasGrid, edit, close }) {
+  const poll = usePoll(schedulePath(id), 2000);
+  const schedule = poll.data;
   if (!schedule) return html`<${Drawer} title="Schedule" close=${close}><h2>${id}</h2><${Trouble} error=${poll.error} /><//>`;
   return html`<${Drawer} title=${id} close=${close}>
     <h2>${id}</h2>
@@ -58,15 +74,16 @@ function Schedule({ id, close }) {
     ${schedule.paused && html`<p class="why">Paused${schedule.note && `: ${schedule.note}`}</p>`}
     ${schedule.ended_reason && html`<p class="why">This schedule has ended: ${schedule.ended_reason.replaceAll("_", " ")}.</p>`}
     <div class="buttons">
-      <button class="main" onClick=${post("trigger")}>Run now</button>
-      ${schedule.paused ? html`<button onClick=${post("resume")}>Resume</button>` : html`<button onClick=${() => setPausing(true)}>Pause…</button>`}
-      <a href=${link("jobs", { filter: write({ name: schedule.name }) })}>Jobs of ${schedule.name}</a>
+      <${Controls} schedule=${schedule} edit=${edit} isMain />
+      ${!hasGrid && html`<a href=${link("schedules", { grid: id })}>Runs and backfill</a>`}
+      ${schedule.starts === "workflow" ? html`<a href=${link("workflows", { schedule: id })}>Workflows</a>`
+        : html`<a href=${link("jobs", { filter: write({ name: schedule.name }) })}>Jobs of ${schedule.name}</a>`}
     </div>
-    <${Trouble} error=${error || poll.error} />
-    <${Coming} id=${id} /><${Past} id=${id} recent=${schedule.recent} />
-    <${Json} title="Payload" value=${schedule.payload} file=${`${id}-payload.json`} />
-    ${isPausing && html`<${Pause} name=${id} path=${pathOf(id)} close=${() => setPausing(false)}>
-      No runs start until the schedule is resumed. Runs that have started continue.<//>`}
+    <${Trouble} error=${poll.error} />
+    <${Coming} key=${schedule.version} id=${id} /><${Past} schedule=${schedule} />
+    ${schedule.template ? html`<${Json} title=${`Parameters of template ${schedule.template}`} value=${schedule.parameters} file=${`${id}-parameters.json`} />`
+      : schedule.workflow ? html`<${Json} title="Workflow" value=${schedule.workflow} file=${`${id}-workflow.json`} />`
+      : html`<${Json} title="Payload" value=${schedule.payload} file=${`${id}-payload.json`} />`}
   <//>`;
 }
 
@@ -87,14 +104,16 @@ function Checkins() {
     </table></section>`;
 }
 
-export function Schedules({ fields }) {
+function List({ fields, create }) {
   const poll = usePoll(`/v1/schedules?${query({ limit: 100, cursor: fields.from, preview: 500 })}`, 3000);
   const items = poll.data?.items || [];
+  const open = (each) => go(each.starts === "workflow" ? { grid: each.id, schedule: "", from: "" } : { schedule: each.id });
   return html`
+    <div class="toolbar"><${Action} onClick=${create}>New schedule…<//></div>
     <${Given} poll=${poll} empty="No schedule yet. Make one with quorate schedules, @app.every or POST /v1/schedules.">
       <table class="list" onKeyDown=${onRowKey}>
         <thead><tr><th>Schedule</th><th class="wide">When</th><th>Last 20 runs</th><th class="right">Next</th></tr></thead>
-        <tbody>${items.map((each) => html`<tr key=${each.id} tabindex="0" onClick=${() => go({ schedule: each.id })}>
+        <tbody>${items.map((each) => html`<tr key=${each.id} tabindex="0" onClick=${() => open(each)}>
           <td class="text name">${each.id}</td>
           <td class="text soft wide main">${each.explanation}</td>
           <td><${Strip} runs=${each.recent} /></td>
@@ -104,6 +123,19 @@ export function Schedules({ fields }) {
       ${fields.from && html`<button onClick=${() => go({ from: "" })}>First</button>`}
       ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}
     </div>
-    ${!fields.from && html`<${Checkins} />`}
-    ${fields.schedule && !fields.job && html`<${Schedule} key=${fields.schedule} id=${fields.schedule} close=${() => go({ schedule: "" })} />`}`;
+    ${!fields.from && html`<${Checkins} />`}`;
+}
+
+export function Schedules({ fields, live }) {
+  const [edited, edit] = useState(null); // The id of the schedule in the form, or "" for a new one.
+  const { grid, schedule, workflow, job } = fields;
+  return html`
+    ${grid ? html`<${Grid} key=${grid} id=${grid} fields=${fields} live=${live}>${(shown) => html`
+        <${Controls} schedule=${shown} edit=${edit} />
+        <button onClick=${() => go({ schedule: grid, workflow: "", job: "" })}>Details</button>`}<//>`
+      : html`<${List} fields=${fields} create=${() => edit("")} />`}
+    ${workflow && !job && html`<${Workflow} key=${workflow} fields=${fields} />`}
+    ${schedule && !workflow && !job && html`<${Schedule} key=${schedule} id=${schedule} hasGrid=${grid === schedule}
+      edit=${edit} close=${() => go({ schedule: "" })} />`}
+    ${edited !== null && html`<${EditSchedule} id=${edited} close=${() => edit(null)} />`}`;
 }

@@ -3,6 +3,7 @@ import { useRef, useState } from "./hooks.js";
 import { change, query, shown } from "./api.js";
 import { count, inLine, jobs } from "./format.js";
 import { html } from "./html.js";
+import { Check } from "./inputs.js";
 import { usePoll } from "./live.js";
 import { Copy, Dialog, Drawer, Given, Json, Line, Time, Trouble, go, link, onRowKey } from "./parts.js";
 import { Parameters, curlLine, textsOf, valuesOf } from "./parameters.js";
@@ -59,9 +60,6 @@ function Use({ template }) {
     <section class="block"><header><h3>curl command</h3><${Copy} text=${line} what="the command" /></header><pre tabindex="0">${line}</pre></section>
   </form>`;
 }
-
-const Check = ({ name, fields, set, children }) => html`<label><input type="checkbox" name=${name} checked=${fields[name]}
-  onChange=${(event) => set({ ...fields, [name]: event.target.checked })} /> ${children}</label>`;
 
 /** The dialog that activates another version. */
 function Activate({ template, version, close, onDone }) {

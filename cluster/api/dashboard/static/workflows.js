@@ -1,41 +1,30 @@
-// The Workflows screen: a list of workflows, and a live graph of each workflow's steps.
-import { useState } from "./hooks.js";
-import { change, query } from "./api.js";
+// The Workflows screen: a list of workflows, and a live graph or Gantt chart of each workflow's steps.
+import { useLayoutEffect, useState } from "./hooks.js";
+import { change, now, query } from "./api.js";
+import { Gantt } from "./chart.js";
 import { write } from "./filter.js";
-import { brief, duration, between } from "./format.js";
+import { between, brief, counted, duration, inLine, minuteIn } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
-import { Dialog, Drawer, Given, Json, Line, Time, Trouble, go, link, onRowKey } from "./parts.js";
+import { Action, Chips, Dialog, Drawer, Given, Json, Line, Progress, Time, Trouble, go, link, onRowKey, schedulePath, workflowPath } from "./parts.js";
+import { Mark, Rerun } from "./rerun.js";
 
-const pathOf = (id) => `/v1/workflows/${encodeURIComponent(id)}`;
-const ORDER = ["completed", "running", "failed", "cancelled", "skipped", "waiting"];
+const STATUSES = ["running", "paused", "completed", "failed", "cancelled"];
+const VIEWS = [["", "Graph"], ["gantt", "Gantt"]];
 const WIDTH = Math.min(570, window.innerWidth - 32); // A phone shows fewer steps per row, so they stay readable.
 const [ROW, BOX, GAP, LANE, ABREAST] = [68, 40, 10, 14, Math.floor(WIDTH / 110)];
-
-function Progress({ steps }) {
-  const total = Object.values(steps).reduce((sum, count) => sum + count, 0);
-  let x = 0;
-  return html`<svg class="slots" width="118" height="6" role="img" aria-label=${JSON.stringify(steps)}>
-    ${ORDER.filter((status) => steps[status]).map((status) => {
-      const width = (steps[status] / total) * 118;
-      x += width;
-      return html`<rect class=${status} x=${x - width} width=${width} height="6"><title>${`${steps[status]} ${status}`}</title></rect>`;
-    })}</svg>`;
-}
 
 /** Lays the steps out in rows, each below all its dependencies. An edge that skips rows runs through a lane beside
  * them. `lanes[id]` holds the lanes of the edges that leave a step. */
 function placed(steps) {
-  const depth = {};
+  const [depth, last, places, lanes] = Array.from({ length: 4 }, () => Object.create(null)); // A step may be named "constructor".
   const rows = [];
   for (const step of steps) {
     depth[step.id] = Math.max(0, ...step.after.map((after) => (depth[after.step] ?? -1) + 1));
     (rows[depth[step.id]] ||= []).push(step);
   }
-  const last = {};
   for (const step of steps)
     for (const after of step.after) last[after.step] = Math.max(last[after.step] || 0, depth[step.id]);
-  const [places, lanes] = [{}, {}];
   let y = 0;
   rows.forEach((row, at) => {
     // A long row wraps onto several lines, and gets no lanes.
@@ -93,12 +82,12 @@ const awaits = (reason) =>
   reason.startsWith(AWAITED) ? reason.replace(AWAITED, "waits for ") : reason.replaceAll("_", " ");
 
 /** A step with many items is one box with a bar. */
-function Step({ step, place, open }) {
+function Step({ step, place, isChosen, open }) {
   const { x, y, width } = place;
   const { counts } = step;
   const done = counts?.total ? (counts.completed + counts.failed) / counts.total : 0;
   const told = counts ? `${brief(counts.completed + counts.failed)} of ${brief(counts.total)}` : step.status === "running" && step.reason ? awaits(step.reason) : step.status;
-  return html`<g class=${`step ${step.status}`} transform=${`translate(${x} ${y + 1})`} tabindex="0" role="button"
+  return html`<g class=${`step ${step.status} ${isChosen ? "chosen" : ""}`} transform=${`translate(${x} ${y + 1})`} tabindex="0" role="button"
       onClick=${() => open(step)} onKeyDown=${(event) => event.key === "Enter" && open(step)}>
     <title>${`${step.id}: ${step.status}${step.reason ? `, ${step.reason}` : ""}`}</title>
     <rect class="box" width=${width} height=${BOX} rx="6" />
@@ -109,7 +98,7 @@ function Step({ step, place, open }) {
   </g>`;
 }
 
-function Graph({ workflow, open }) {
+function Graph({ workflow, chosen, open }) {
   const { places, lanes, depth, height } = placed(workflow.steps);
   const edges = workflow.steps.flatMap((step) => step.after.map((after) => ({
     after, to: places[step.id], from: places[after.step],
@@ -117,7 +106,7 @@ function Graph({ workflow, open }) {
   })));
   return html`<svg class="graph" viewBox=${`0 0 ${WIDTH} ${height}`} role="group" aria-label="Steps">
     ${edges.filter((edge) => edge.from).map((edge) => html`<path class=${`edge ${edge.after.on} ${edge.after.when ? "when" : ""}`} d=${edgePath(edge.from, edge.to, edge.lanes)}><title>${condition(edge.after)}</title></path>`)}
-    ${workflow.steps.map((step) => html`<${Step} key=${step.id} step=${step} place=${places[step.id]} open=${open} />`)}</svg>`;
+    ${workflow.steps.map((step) => html`<${Step} key=${step.id} step=${step} place=${places[step.id]} isChosen=${step.id === chosen} open=${open} />`)}</svg>`;
 }
 
 const AWAITED = "waits for event ";
@@ -144,64 +133,141 @@ function SendEvent({ name = "", close }) {
     ${sent && html`<p role="status">${sent}</p>`}<//>`;
 }
 
-function Workflow({ id, close }) {
-  const [isCancelling, setCancelling] = useState(false);
-  const [event, setEvent] = useState("");
-  const [chosen, choose] = useState("");
+/** The chosen step's details. They stay at the lower edge of the panel while the graph scrolls. */
+function Chosen({ workflow, step, open }) {
+  const took = step.started_at && step.finished_at && duration(between(step.started_at, step.finished_at));
+  const facts = [step.name && `${step.name} in ${step.queue}`, took, step.reruns > 0 && `rerun ${counted(step.reruns, "time")}`, step.reason];
+  return html`<section class="block chosen-step" aria-label=${`Step ${step.id}`}><header><h3>${step.id}</h3>
+      <button class="quiet" onClick=${() => go({ step: "" }, false)}>Hide</button></header>
+    <p><span class=${`status ${step.status}`}>${step.status}</span> <span class="soft">${facts.filter(Boolean).join(" · ")}</span></p>
+    ${step.after.some((after) => after.on !== "success" || after.when) && html`<p class="soft">Begins when ${step.after.map(condition).join(", ")}</p>`}
+    <div class="buttons">
+      <${Action} onClick=${() => open({ view: Rerun, step: step.id })}>Rerun from here…<//>
+      <${Action} onClick=${() => open({ view: Mark, step })}>Mark as…<//>
+      ${step.job_id && html`<button onClick=${() => go({ job: step.job_id })}>Job ${step.job_id} and logs</button>`}
+      ${step.counts && html`<a href=${link("jobs", { filter: write({ tag: `workflow:${workflow.id}/${step.id}` }) })}>All ${brief(step.counts.total)} jobs</a>`}</div>
+    ${step.errors.map((each) => html`<p class="error"><button class="link" onClick=${() => go({ job: each.job_id })}>${each.job_id}</button> ${each.error}</p>`)}
+    ${step.output != null && html`<${Json} title="Output" value=${step.output} file=${`workflow-${workflow.id}-${step.id}.json`} />`}</section>`;
+}
+
+/** The Gantt chart of a workflow. Only a step's job knows how long it waited for a worker. */
+function Timing({ workflow, ...given }) {
+  const jobs = usePoll(`/v1/jobs?${query({ tag: `workflow:${workflow.id}`, limit: 500, preview: 1 })}`, workflow.finished_at ? 0 : 2000).data?.items;
+  const byId = new Map(jobs?.map((job) => [job.id, job]));
+  const bars = workflow.steps.map((step) => {
+    const [from, until] = [Date.parse(step.started_at), step.finished_at ? Date.parse(step.finished_at) : now()];
+    const job = byId.get(step.job_id);
+    const runsFrom = !job ? from : job.started_at ? Date.parse(job.started_at) : step.status === "completed" ? from : until;
+    return { id: step.id, status: step.status, from, until, runsFrom };
+  });
+  return html`<${Gantt} bars=${bars} ...${given} />`;
+}
+
+/** The panel of the workflow that the address names, with its `step` and its `view`. */
+export function Workflow({ fields }) {
+  const id = fields.workflow;
+  const [dialog, open] = useState(null);
   const [error, setError] = useState(null);
-  const poll = usePoll(pathOf(id), 1000);
+  const poll = usePoll(workflowPath(id), 1000);
   const workflow = poll.data;
+  const schedule = usePoll(workflow?.schedule_id ? schedulePath(workflow.schedule_id) : "", 0).data;
+  const close = () => go({ workflow: "", step: "" });
   if (!workflow) return html`<${Drawer} title="Workflow" close=${close}><h2>Workflow ${id}</h2><${Trouble} error=${poll.error} /><//>`;
   const isOver = Boolean(workflow.finished_at);
-  const step = workflow.steps.find((each) => each.id === chosen);
-  const post = (verb) => () => change("POST", `${pathOf(id)}/${verb}`, {}).then(poll.look, setError);
+  const step = workflow.steps.find((each) => each.id === fields.step);
+  const choose = (stepId) => go({ step: stepId }, false);
+  const post = (verb) => () => change("POST", `${workflowPath(id)}/${verb}`, {}).then(() => document.dispatchEvent(new Event("look")), setError);
   const awaited = workflow.steps.filter((each) => each.reason?.startsWith(AWAITED)).map((each) => each.reason.slice(AWAITED.length));
   return html`<${Drawer} title=${workflow.name} close=${close}>
-    <h2>${workflow.name}</h2>
+    <h2>${workflow.name} <span class="soft">${workflow.run_date}</span></h2>
     <p class="under"><span class=${`status ${workflow.status}`}>${workflow.status}</span> workflow ${workflow.id} · started <${Time} at=${workflow.created_at} />
       ${isOver && ` · took ${duration(between(workflow.created_at, workflow.finished_at))}`}</p>
+    ${schedule && html`<p class="under">Run of <a href=${link("schedules", { grid: schedule.id })}>${schedule.id}</a>
+      ${workflow.interval_start && ` for ${minuteIn(workflow.interval_start, schedule.timezone)} to ${minuteIn(workflow.nominal_at, schedule.timezone)}, ${schedule.timezone}`}</p>`}
     <div class="buttons">
-      ${isOver && workflow.status !== "completed" && html`<button class="main" onClick=${post("retry")}>Retry failed steps</button>`}
-      ${[...new Set(awaited)].map((name) => html`<button class="main" onClick=${() => setEvent(name)}>Send event ${name}…</button>`)}
-      ${workflow.status === "running" && html`<button onClick=${post("pause")}>Pause</button>`}
-      ${workflow.status === "paused" && html`<button onClick=${post("resume")}>Resume</button>`}
-      ${(workflow.status === "running" || workflow.status === "paused") && html`<button onClick=${() => setCancelling(true)}>Cancel…</button>`}
+      ${isOver && workflow.status !== "completed" && html`<${Action} class="main" onClick=${post("retry")}>Retry failed steps<//>`}
+      ${[...new Set(awaited)].map((name) => html`<${Action} class="main" onClick=${() => open({ view: SendEvent, name })}>Send event ${name}…<//>`)}
+      <${Action} onClick=${() => open({ view: Rerun })}>Rerun…<//>
+      ${workflow.status === "running" && html`<${Action} onClick=${post("pause")}>Pause<//>`}
+      ${workflow.status === "paused" && html`<${Action} onClick=${post("resume")}>Resume<//>`}
+      ${(workflow.status === "running" || workflow.status === "paused") && html`<${Action} onClick=${() => open({ view: Cancel })}>Cancel…<//>`}
     </div>
     <${Trouble} error=${error || poll.error} />
     ${workflow.reason && html`<p class="why">${workflow.reason}</p>`}
-    <section class="block"><${Graph} workflow=${workflow} open=${(each) => choose(each.id)} /></section>
-    ${step && html`<section class="block"><header><h3>${step.id}</h3>
-        ${step.job_id && html`<button onClick=${() => go({ job: step.job_id })}>Job ${step.job_id}</button>`}
-        ${step.counts && html`<a href=${link("jobs", { filter: write({ tag: `workflow:${id}/${step.id}` }) })}>All ${brief(step.counts.total)} jobs</a>`}</header>
-      <p><span class=${`status ${step.status}`}>${step.status}</span> ${step.name} <span class="soft">in ${step.queue}${step.reason && ` · ${step.reason}`}</span></p>
-      ${step.after.some((after) => after.on !== "success" || after.when) && html`<p class="soft">Begins when ${step.after.map(condition).join(", ")}</p>`}
-      ${step.errors.map((each) => html`<p class="error"><button class="link" onClick=${() => go({ job: each.job_id })}>${each.job_id}</button> ${each.error}</p>`)}
-      ${step.output != null && html`<${Json} title="Output" value=${step.output} file=${`workflow-${id}-${step.id}.json`} />`}</section>`}
-    ${event && html`<${SendEvent} name=${event} close=${() => setEvent("")} />`}
-    ${isCancelling && html`<${Dialog} title="Cancel this workflow?" verb="Cancel workflow" isBad close=${() => setCancelling(false)}
-      act=${() => change("POST", `${pathOf(id)}/cancel`, {})}><p>Its jobs are stopped. Completed steps that have an undo job are undone.</p><//>`}
+    <section class="block"><header><h3>Steps</h3><div class="choice">${VIEWS.map(([view, title]) => html`<button
+        aria-pressed=${view === (fields.view || "")} onClick=${() => go({ view }, false)}>${title}</button>`)}</div></header>
+      ${fields.view === "gantt" ? html`<${Timing} key=${isOver} workflow=${workflow} chosen=${fields.step} choose=${choose} />`
+        : html`<${Graph} workflow=${workflow} chosen=${fields.step} open=${(each) => choose(each.id)} />`}</section>
+    ${step && html`<${Chosen} workflow=${workflow} step=${step} open=${open} />`}
+    ${dialog && html`<${dialog.view} ...${dialog} workflow=${workflow} schedule=${schedule} steps=${workflow.steps.map((each) => each.id)}
+      from=${workflow.run_date || ""} close=${() => open(null)} />`}
   <//>`;
 }
 
+const Cancel = ({ workflow, close }) => html`<${Dialog} title="Cancel this workflow?" verb="Cancel workflow" isBad close=${close}
+  act=${() => change("POST", `${workflowPath(workflow.id)}/cancel`, {})}><p>Its jobs are stopped. Completed steps that have an undo job are undone.</p><//>`;
+
+/** Returns the timestamp at which a date begins in the browser's time zone, or that of a later day. */
+function startOf(date, laterDays = 0) {
+  const time = new Date(`${date}T00:00`);
+  time.setDate(time.getDate() + laterDays);
+  return Number.isNaN(+time) ? "" : time.toISOString();
+}
+
+/** The filters of the list. Those by schedule and template are set by a click in a row, and removed here. */
+function Filters({ fields, filter }) {
+  const [search, setSearch] = useState(fields.search || "");
+  useLayoutEffect(() => setSearch(fields.search || ""), [fields.search]);
+  const apply = (event) => {
+    event.preventDefault();
+    filter({ search: search.trim() });
+  };
+  const date = (name, title) => html`<label>${title} <input type="date" name=${name} value=${fields[name] || ""}
+    onChange=${(event) => filter({ [name]: event.target.value })} /></label>`;
+  return html`<form class="filter" role="search" onSubmit=${apply}>
+      <input data-filter type="search" aria-label="Search workflows" placeholder="Search names, keys and parameters" spellcheck="false"
+        value=${search} onInput=${(event) => setSearch(event.target.value)} onChange=${apply} /></form>
+    <div class="filters"><${Chips} values=${STATUSES} chosen=${fields.status} choose=${(status) => filter({ status })} />
+      ${["schedule", "template"].filter((name) => fields[name]).map((name) => html`<button class="chip" title="Remove this filter"
+        onClick=${() => filter({ [name]: "" })}>${name}: ${fields[name]} ✕</button>`)}
+      ${date("since", "Started")}${date("until", "to")}</div>`;
+}
+
+/** Formats a workflow's arguments as `name=value` pairs, if they are an object. */
+const parametersOf = ({ payload }) =>
+  payload && typeof payload === "object" && !Array.isArray(payload)
+    ? Object.entries(payload).map(([name, value]) => `${name}=${inLine(value)}`).join(", ") : inLine(payload);
+
 export function Workflows({ fields }) {
   const [isSending, setSending] = useState(false);
-  const poll = usePoll(`/v1/workflows?${query({ limit: 50, cursor: fields.from })}`, 2000);
-  return html`
-    <${Given} poll=${poll} empty="No workflow yet. Make one with app.workflow(...) or POST /v1/workflows.">
-      <table class="list" onKeyDown=${onRowKey}>
-        <thead><tr><th>Status</th><th>Workflow</th><th>Steps</th><th class="right wide">Duration</th><th class="right">Started</th></tr></thead>
-        <tbody>${poll.data?.items.map((each) => html`<tr key=${each.id} tabindex="0" onClick=${() => go({ workflow: each.id })}>
+  const { status, search, schedule, template } = fields;
+  const filters = query({ status, search, schedule, template, since: startOf(fields.since), until: startOf(fields.until, 1) });
+  const poll = usePoll(`/v1/workflows?${query({ limit: 50, cursor: fields.from })}${filters && `&${filters}`}`, 2000);
+  const filter = (changes) => go({ ...changes, from: "" });
+  const only = (field, value, text = value) => html`<button class="link" title=${`Show only this ${field}`}
+    onClick=${() => filter({ [field]: value })}>${text}</button>`;
+  return html`<${Filters} fields=${fields} filter=${filter} />
+    <${Given} poll=${poll} empty=${filters ? "No workflow matches." : "No workflow yet. Make one with app.workflow(...) or POST /v1/workflows."}>
+      <table class="list workflows" onKeyDown=${onRowKey}>
+        <thead><tr><th>Status</th><th>Workflow</th><th class="wide">Parameters</th><th class="wide">Started by</th><th class="wide">Steps</th>
+          <th class="right wide">Duration</th><th class="right">Started</th></tr></thead>
+        <tbody>${poll.data?.items.map((each) => html`<tr key=${each.id} tabindex="0"
+            onClick=${(event) => event.target.closest("button") || go({ workflow: each.id, step: "" })}>
           <td><span class=${`status ${each.status}`}>${each.status}</span></td>
-          <td class="text main">${each.name} <span class="soft">${each.reason || each.key}</span></td>
-          <td><${Progress} steps=${each.steps} /></td>
+          <td class="text name" title=${each.reason}>${each.name} ${each.run_date} <span class="soft">${each.reason || each.key}</span>
+            <span class="narrow soft">${parametersOf(each)}</span></td>
+          <td class="text wide soft" title=${parametersOf(each)}>${parametersOf(each)}</td>
+          <td class="text wide">${each.schedule_id ? only("schedule", each.schedule_id)
+            : each.template && only("template", each.template.replace(/@\d+$/, ""), each.template)}</td>
+          <td class="wide"><${Progress} counts=${each.steps} /></td>
           <td class="right wide">${each.finished_at ? duration(between(each.created_at, each.finished_at)) : "–"}</td>
           <td class="right"><${Time} at=${each.created_at} /></td></tr>`)}</tbody>
       </table><//>
     <div class="pages">
       ${fields.from && html`<button onClick=${() => go({ from: "" })}>Newest</button>`}
       ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>Older</button>`}
-      <button onClick=${() => setSending(true)}>Send an event…</button>
+      <${Action} onClick=${() => setSending(true)}>Send an event…<//>
     </div>
     ${isSending && html`<${SendEvent} close=${() => setSending(false)} />`}
-    ${fields.workflow && !fields.job && html`<${Workflow} key=${fields.workflow} id=${fields.workflow} close=${() => go({ workflow: "" })} />`}`;
+    ${fields.workflow && !fields.job && html`<${Workflow} key=${fields.workflow} fields=${fields} />`}`;
 }

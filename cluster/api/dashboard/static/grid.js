@@ -1,0 +1,152 @@
+// The grid of a schedule: one column for each run, and one row for each step.
+import { useLayoutEffect, useMemo, useRef, useState } from "./hooks.js";
+import { now, query } from "./api.js";
+import { between, count, duration, minuteIn } from "./format.js";
+import { html } from "./html.js";
+import { usePoll } from "./live.js";
+import { Action, Chips, Given, Trouble, go, link, schedulePath } from "./parts.js";
+import { Backfill, Backfills, Rerun } from "./rerun.js";
+
+const STATUSES = ["running", "completed", "failed", "cancelled"];
+const SIZES = ["31", "100", "366"];
+const OUTLIER = 4; // times the median duration
+const CELLS_MAX = 20_000;
+const KINDS = { triggered: "▸", backfilled: "↺" };
+const MOVES = { ArrowLeft: [0, -1], ArrowRight: [0, 1], ArrowUp: [-1, 0], ArrowDown: [1, 0] };
+const month = new Intl.DateTimeFormat(undefined, { month: "short", year: "numeric", timeZone: "UTC" });
+
+/** Returns the step ids of all runs. A step that only older runs have follows the step that preceded it there. */
+function stepsOf(newestFirst) {
+  const [ids, known] = [[], new Set()];
+  for (const run of newestFirst)
+    Object.keys(run.steps || {}).forEach((id, at, own) => {
+      if (!known.has(id)) ids.splice(at ? ids.indexOf(own[at - 1]) + 1 : 0, 0, id);
+      known.add(id);
+    });
+  return ids;
+}
+
+/** Gives each run a name, a short label and a group of labels. The label is the day, the hour or the minute, whichever
+ * first tells the scheduled runs apart. */
+function columnsOf(runs, timezone) {
+  const columns = runs.map((run) => ({ run, time: minuteIn(run.nominal_at, timezone) }));
+  const scheduled = columns.filter(({ run }) => run.kind !== "triggered");
+  const repeats = (length) => scheduled.length - new Set(scheduled.map(({ time }) => time.slice(0, length))).size;
+  const end = !repeats(10) ? 10 : repeats(13) <= 1 ? 13 : 16; // One hour repeats when the clocks go back.
+  return columns.map(({ run, time }) => ({
+    run,
+    name: end === 10 && run.kind !== "triggered" ? run.date : time,
+    label: time.slice(end - 2, end),
+    group: { 10: month.format(new Date(run.date)), 13: run.date, 16: `${time.slice(0, 13)}:00` }[end],
+    seconds: run.started_at ? Math.max(0, between(run.started_at, run.finished_at || new Date(now()).toISOString())) : 0,
+  }));
+}
+
+function groupsOf(columns) {
+  const groups = [];
+  for (const { group } of columns) {
+    if (groups.at(-1)?.name === group) groups.at(-1).size += 1;
+    else groups.push({ name: group, size: 1 });
+  }
+  return groups;
+}
+
+/** Moves the focus with the arrow keys. Only one button of the grid is a tab stop. */
+function onGridKey(event) {
+  const move = MOVES[event.key];
+  if (!move) return;
+  const rows = [...event.currentTarget.querySelectorAll("tr[data-row]")];
+  const cell = event.target.closest("td, th");
+  let [row, column] = [rows.indexOf(cell.parentElement), cell.cellIndex];
+  let next;
+  do next = rows[(row += move[0])]?.cells[(column += move[1])];
+  while (next && !next.querySelector("button:enabled"));
+  next?.querySelector("button").focus();
+  event.preventDefault();
+}
+
+function Table({ columns, steps, chosenRun, chosenStep, rerunFrom }) {
+  // A run that was rerun days later lasted for days. Its bar is cut off, so that the others remain comparable.
+  const durations = columns.map((each) => each.seconds).sort((a, b) => a - b);
+  const longest = Math.min(durations.at(-1), OUTLIER * durations[durations.length >> 1] || Infinity);
+  const open = (run, step = "") => go(run.workflow_id ? { workflow: run.workflow_id, step, job: "" } : { job: run.job_id });
+  const classOf = (run, index) => `${chosenRun && chosenRun === (run.workflow_id || run.job_id) ? "chosen" : ""} ${
+    index && columns[index - 1].group !== columns[index].group ? "first" : ""}`;
+  const classes = columns.map(({ run }, index) => classOf(run, index));
+  return html`<table onKeyDown=${onGridKey} aria-label="Runs by step">
+    <thead>
+      <tr class="groups"><th />${groupsOf(columns).map(({ name, size }) => html`<th colspan=${size} title=${name}><span>${name}</span></th>`)}</tr>
+      <tr data-row class="durations"><th><span>Duration</span> <span>${longest < durations.at(-1) && "≥ "}${duration(longest)}</span></th>${columns.map(({ run, name, label, seconds }, index) => {
+        const about = `Run ${name}: ${run.status}, ${duration(seconds)}${run.kind in KINDS ? `, ${run.kind}` : ""}`;
+        return html`<th key=${run.nominal_at} class=${classes[index]}><button title=${about} aria-label=${about}
+            tabindex=${index === columns.length - 1 ? 0 : -1} onClick=${() => open(run)}>
+          <i class=${`cell ${run.status}`} style=${{ height: `${14 + (longest ? 36 * Math.min(seconds / longest, 1) : 0)}px` }}>${run.status === "failed" ? "" : KINDS[run.kind]}</i>${label}</button></th>`;
+      })}</tr></thead>
+    <tbody>${steps.map((step) => html`<tr data-row key=${step} class=${step === chosenStep ? "chosen" : ""}>
+      <th scope="row"><${Action} class="link" tabindex="-1" title=${`Rerun from ${step}`} onClick=${() => rerunFrom(step)}>${step}<//></th>
+      ${columns.map(({ run, name }, index) => {
+        const status = run.steps && Object.hasOwn(run.steps, step) ? run.steps[step] : "";
+        const about = `${step}, ${name}: ${status}`;
+        return html`<td key=${run.nominal_at} class=${classes[index]}>${status
+          ? html`<button class=${`cell ${status}`} tabindex="-1" title=${about} aria-label=${about} onClick=${() => open(run, step)} />`
+          : !run.steps && html`<span class="soft" title="The steps of this run are no longer kept.">·</span>`}</td>`;
+      })}</tr>`)}</tbody></table>`;
+}
+
+const Legend = () => html`<p class="legend soft">
+  ${["completed", "running", "failed", "cancelled", "skipped", "waiting"].map((status) => html`<span><i class=${`cell ${status}`} />${status}</span>`)}
+  <span>↺ backfilled</span><span>▸ started by hand</span></p>`;
+
+/** The screen of one schedule's runs. `children` is a function of the schedule that returns further buttons. */
+export function Grid({ id, fields, live, children }) {
+  const [dialog, open] = useState(null);
+  const [search, setSearch] = useState("");
+  const { data: schedule, error } = usePoll(schedulePath(id), 5000);
+  const limit = SIZES.includes(fields.runs) ? fields.runs : SIZES[0];
+  const filters = { to: fields.to, status: fields.status, limit, cursor: fields.from, steps: "true" };
+  const poll = usePoll(`${schedulePath(id)}/dates?${query(filters)}`, limit === SIZES[0] ? 1500 : 5000);
+  const runs = poll.data?.items || [];
+  const steps = useMemo(() => stepsOf(runs), [poll.data]);
+  const matching = steps.filter((step) => step.toLowerCase().includes(search.toLowerCase()));
+  const shown = matching.slice(0, Math.floor(CELLS_MAX / Math.max(runs.length, 1)));
+  const chosen = fields.workflow || fields.job;
+  // The live counts render this screen twice a second, but the table has thousands of cells.
+  const table = useMemo(() => runs.length > 0 && html`<${Table} columns=${columnsOf(runs.toReversed(), poll.data.timezone)} steps=${shown}
+    chosenRun=${chosen} chosenStep=${chosen && fields.step} rerunFrom=${(step) => open({ view: Rerun, step })} />`,
+  [poll.data, search, chosen, fields.step, live.isReadOnly]);
+  const box = useRef(null);
+  useLayoutEffect(() => {
+    // The panel of the chosen run narrows the grid. Keep that run's column in sight.
+    const column = box.current?.querySelector("thead .chosen");
+    if (!column) return;
+    const [cell, names, frame] = [column, column.parentElement.cells[0], box.current].map((each) => each.getBoundingClientRect());
+    if (cell.left < names.right || cell.right > frame.right) box.current.scrollBy({ left: cell.left - (names.right + frame.right) / 2 });
+  }, [runs.length > 0, chosen]);
+  const filter = (changes) => go({ ...changes, from: "" });
+  const date = (runs.find((run) => run.workflow_id === chosen) || runs[0])?.date;
+  return html`<div class="runs">
+    <header><h2><a href=${link("schedules")}>Schedules</a> / ${id}</h2>
+      ${schedule && html`<div class="buttons">
+        <${Action} class="main" onClick=${() => open({ view: Backfill })}>Backfill…<//>
+        ${steps.length > 0 && html`<${Action} onClick=${() => open({ view: Rerun })}>Rerun dates…<//>`}${children(schedule)}</div>`}</header>
+    ${schedule ? html`<p class="under">${schedule.explanation} ${schedule.paused && html`<span class="status held">paused</span>`}</p>
+      <${Backfills} schedule=${schedule} />` : !poll.error && html`<${Trouble} error=${error} />`}
+    <div class="filters">
+      <${Chips} values=${STATUSES} chosen=${fields.status} choose=${(status) => filter({ status })} />
+      <label>Up to <input type="date" name="until" value=${fields.to || ""} onChange=${(event) => filter({ to: event.target.value })} /></label>
+      <select aria-label="Number of runs" value=${limit} onChange=${(event) => filter({ runs: event.target.value })}>
+        ${SIZES.map((size) => html`<option value=${size}>${size} runs</option>`)}</select>
+      ${steps.length > 0 && html`<input data-filter type="search" aria-label="Find a step" placeholder="Find a step" value=${search}
+        onInput=${(event) => setSearch(event.target.value)} />`}
+    </div>
+    <${Given} poll=${poll} empty=${fields.status || fields.to ? "No run matches." : "This schedule has not run yet. Use Backfill to run it for past dates."}>
+      <div class="matrix" ref=${box}>${table}</div>
+      ${shown.length < matching.length && html`<p class="soft">The first ${count(shown.length)} of ${count(matching.length)} steps are shown. Search for a step, or show fewer runs.</p>`}
+      <${Legend} /><//>
+    <div class="pages">
+      ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>Older</button>`}
+      ${fields.from && html`<button onClick=${() => go({ from: "" })}>Newest</button>`}
+    </div>
+    ${dialog && schedule && html`<${dialog.view} schedule=${schedule} steps=${steps} step=${dialog.step} from=${date} close=${() => open(null)} />`}
+  </div>`;
+}
