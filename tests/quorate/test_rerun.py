@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from quorate import Conflict, EndedJob, NotFound, Scheduler, ValidationError
+from quorate import Client, Conflict, EndedJob, NotFound, Scheduler, ValidationError
 from quorate.application.workflow_functions import Flow
-from quorate.testing import eager
+from quorate.cli import main
+from quorate.testing import eager, local_node
 
 
 class Pipeline:
@@ -169,3 +171,28 @@ async def test_a_wait_can_be_marked_and_waits_again_after_a_rerun(etl: Pipeline)
     await run.rerun("approved")
     assert (await run.rerun("report")).runs[0].cancels == ["approved"]
     assert (await run.view()).step("approved").status == "running"
+
+
+async def test_the_command_line_reruns_and_marks(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run(*words: str) -> str:
+        await asyncio.to_thread(main, [*words, "--nodes", url])
+        return "".join(capsys.readouterr())
+
+    monkeypatch.setattr("quorate.cli.output.json_choice", lambda args: False)
+    async with local_node() as url, Client(url) as client:
+        steps = [{"id": "a", "name": "t"}, {"id": "b", "name": "t", "after": ["a"]}]
+        await client.schedules.put(
+            "etl", workflow={"name": "w", "steps": steps}, at=["2200-01-01T00:00:00Z"]
+        )
+        flow = str(await client.schedules.trigger("etl"))
+        day = str((await client.schedules.dates("etl")).items[0].date)
+        assert "with an `output`" in await run("workflows", "mark", flow, "a", "completed")
+        await run("workflows", "mark", flow, "a", "completed", "--result", "null")
+        assert "Say which steps" in await run("workflows", "rerun", flow)
+        assert await run("schedules", "rerun", "etl", day, day, "--from", "a", "--dry-run") == (
+            f"workflow {flow} ({day}): a, b (cancels the running b)\n"
+            "Dry run: a rerun would clear 2 steps in 1 workflow. Nothing was changed.\n"
+        )
+        assert "Cleared 1 step in" in await run("workflows", "rerun", flow, "--from", "b")

@@ -7,7 +7,7 @@ import sqlite3
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing
-from datetime import date
+from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +72,12 @@ async def test_an_sql_sensor_waits_for_a_true_value(tmp_path: Path) -> None:
         await check(sensors.sql(address, "SELECT 1 FROM missing"))
     with pytest.raises(NonRetryable, match="not a database address"):
         await check(sensors.sql("shop", "SELECT 1"))
+
+
+async def test_an_sql_sensor_reads_duckdb(tmp_path: Path) -> None:
+    pytest.importorskip("duckdb").connect(str(tmp_path / "warehouse.db")).close()
+    address = f"duckdb:///{tmp_path}/warehouse.db"
+    assert await check(sensors.sql(address, "SELECT ? > 1", [2])) == (True,)
 
 
 @pytest.fixture
@@ -162,8 +168,8 @@ def test_a_failed_run_of_the_other_schedule_can_end_the_wait(app: Scheduler) -> 
         raise OSError("broken")
 
     @app.task()
-    def awaits(day: date | None) -> None:
-        sensors.schedule_run(app, "up", day, fail_fast=True).wait_sync(timeout="1h")
+    def awaits(day: date | None, at: datetime | None = None) -> None:
+        sensors.schedule_run(app, "up", at or day, fail_fast=True).wait_sync(timeout="1h")
 
     with eager(app):
         client, thread = app.sync_parts()
@@ -173,3 +179,5 @@ def test_a_failed_run_of_the_other_schedule_can_end_the_wait(app: Scheduler) -> 
         for day, message in ((run.date, "status is failed"), (None, "Pass the date")):
             with pytest.raises(JobFailed, match=message):
                 awaits.submit_sync(day).result()
+        with pytest.raises(JobFailed, match="status is failed"):
+            awaits.submit_sync(None, run.nominal_at).result()

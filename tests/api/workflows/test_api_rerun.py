@@ -11,6 +11,7 @@ from tenants_rig import Tenants
 from test_api_workflows import anybody, begin, end
 
 from cluster.machine import snapshot
+from cluster.machine.levels import ISOLATION
 
 FAN_OUT = ({"id": "find"}, {"id": "shrink", "each": "find"}, {"id": "report", "after": ["shrink"]})
 
@@ -87,3 +88,14 @@ async def test_a_tenant_marks_its_own_step_encrypted_and_audited(tenants: Tenant
     )
     assert (rerun["action"], rerun["after"]["steps"]) == ("rerun", ["shrink"])
     assert entry["by"].startswith("ann ") and rerun["by"] == entry["by"]
+
+
+async def test_reruns_marks_and_the_cache_need_their_feature_level(api: Api) -> None:
+    flow = await begin(api, {"id": "find"})
+    api.node.raft.state.level = ISOLATION - 1
+    for path, body in (
+        (f"/v1/workflows/{flow}/rerun", {}),
+        (f"/v1/workflows/{flow}/mark", {"step": "find"}),
+        ("/v1/jobs", {"name": "t", "unique_key": "k", "on_conflict": "cache"}),
+    ):
+        assert (await api("POST", path, body)).code == "feature_level", path
