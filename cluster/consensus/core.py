@@ -398,9 +398,7 @@ class Core:
         return refusal
 
     def _is_replaying_earlier_generation(self) -> bool:
-        own = self.config.node_id
-        is_member = self.roster.current.has_bound(own, self.network.folder(own))
-        return self.regions.has_left_generation and not is_member
+        return self.regions.has_left_generation and not self.regions.is_bound
 
     def _note_stall(self) -> None:
         at = now()

@@ -13,8 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
+from cluster.backup.restore import restore
+from cluster.backup.unpacking import open_bundle
 from cluster.consensus.regions import failover, lease, placement
 from quorate import Client, QuorateError
 from quorate.cli import main
@@ -40,7 +43,7 @@ class Site:
         peers = tuple(node.settings.advertise for node in self.nodes)
         node = await self.run(
             Settings(
-                http=http, listen=raft, data=self.folder / f"n{len(peers)}", fsync=False,
+                http=http, listen=raft, data=self.folder / raft.replace(":", "-"), fsync=False,
                 region=region, peers=peers, join=bool(peers), drain_seconds=0.1, **more,
             )
         )  # fmt: skip
@@ -199,6 +202,24 @@ async def test_a_failover_needs_a_majority_of_the_standby(site: Site) -> None:
     await asyncio.gather(primary.stop(), other.stop())
     with pytest.raises(Conflict, match="only 1 of the 2 members of us answer"):
         await fail_over(site.client, "us")
+
+
+async def test_a_backup_of_a_later_generation_is_restored_and_takes_new_members(site: Site) -> None:
+    primary, standby = await site.start("eu"), await site.start("us")
+    await primary.stop()
+    await fail_over(site.client, "us")
+    job, file = await site.client.submit("t", "after"), site.folder / "backup.tar"
+    assert (await site.command("backup", str(file)))[0] == 0
+    await asyncio.gather(site.client.close(), standby.stop())
+    settings = replace(standby.settings, data=site.folder / "restored", peers=(), join=False)
+    with open_bundle(file) as bundle:
+        await asyncio.to_thread(restore, bundle, settings, None, 0)
+    site.nodes.clear()
+    await site.run(settings)
+    site.client = Client(settings.http, retry_seconds=60)
+    assert (await site.client.jobs.get(job.id)).payload == "after"
+    joined = await site.start("ap")
+    assert joined.raft.state.tables.jobs.get(int(job.id)) is not None
 
 
 RICH = {

@@ -21,7 +21,7 @@ from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from chaos.live.network.sockets import holds, inode_of
+from chaos.live.network.sockets import TABLE, holds
 from chaos.live.processes import ROOT, WORKER, Child, NodeAddress, NodeChild, free_ports
 from chaos.live.programs import region_tasks
 from quorate import Client
@@ -100,7 +100,9 @@ class Network:
     ) -> None:
         back, forth = await asyncio.open_connection("127.0.0.1", port)
         with closing(forth):
-            inode = inode_of(writer.get_extra_info("peername")[1])
+            inode = _dialling_socket(
+                *(writer.get_extra_info(n)[1] for n in ("peername", "sockname"))
+            )
             others = [pid for pid, own in self._region_of_pid().items() if own != region]
             is_far = any(holds(pid, inode) for pid in others)
             carry = self._carry_far if is_far else _carry
@@ -151,6 +153,17 @@ async def _until_first(*works: Awaitable[None]) -> None:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _dialling_socket(port: int, to: int) -> str:
+    """Return the inode of the socket that connects these ports. Other sockets, also closed ones,
+    may have the same local port."""
+    ends = f"0100007F:{port:04X} 0100007F:{to:04X} "
+    rows = [line.split() for line in TABLE.read_text().splitlines() if ends in line]
+    inode = next((row[9] for row in rows if row[9] != "0"), None)
+    if inode is None:  # The table changes while it is read. The dialler tries again.
+        raise ConnectionAbortedError
+    return inode
 
 
 def _port(address: str) -> int:

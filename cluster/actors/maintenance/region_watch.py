@@ -113,7 +113,7 @@ class RegionWatch(Actor):
         found = []
         if regions.obstacle:
             found.append(f"this node {regions.obstacle}: add it to encryption_key_file")
-        if regions.has_left_generation and self._raft.leader_id is None:
+        if regions.has_left_generation and regions.is_bound and self._raft.leader_id is None:
             found.append(
                 "this node has taken part in a failover and knows no leader since: repeat "
                 f"`quorate cluster failover --to {self._settings.region}`"

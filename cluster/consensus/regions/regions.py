@@ -95,8 +95,14 @@ class Regions(Side):
 
     @property
     def has_left_generation(self) -> bool:
-        """True between this node's vote for a founding and the arrival of that founding's entry."""
+        """True if this node's term is of a generation whose founding is not in its log yet."""
         return generation_of(self._engine.term) > self._roster.current.generation
+
+    @property
+    def is_bound(self) -> bool:
+        """False while a node that has joined replays the log from before its own membership."""
+        own = self._config.node_id
+        return self._roster.current.has_bound(own, self._network.folder(own))
 
     def voting_regions(self) -> list[str]:
         regions = map(self.placement.region_of, self._roster.current.voters)

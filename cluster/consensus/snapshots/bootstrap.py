@@ -13,6 +13,8 @@ import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from cluster.consensus.guards import ALL_ON
 from cluster.consensus.interface import ConsensusStartError
 from cluster.consensus.log.folder import UNFINISHED_FILE, DataFolder
@@ -20,8 +22,9 @@ from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import read_journal, settle
 from cluster.consensus.log.segments import SegmentFiles
 from cluster.consensus.log.storage import FILES, BufferedWriter
+from cluster.consensus.members.generations import Founding, Layout, generation_of
 from cluster.consensus.members.identity import cluster_id_of, cluster_key, new_identity
-from cluster.consensus.members.members import first_members
+from cluster.consensus.members.members import MemberList, first_members
 from cluster.consensus.network.listener import split_address
 
 from .file import write_content
@@ -84,7 +87,7 @@ def bootstrap(
             cluster=cluster_id,
             index=index,
             term=term,
-            members=first_members(names),
+            members=_first_members_at(names, index, term),
             chunks=chunks,
         )
         file.finish()
@@ -95,6 +98,15 @@ def bootstrap(
     files = SegmentFiles(FILES, folder.journal, cluster_id, found, SEGMENT_BYTES, fsync=True)
     folder.sign(new_identity(cluster_id, node_id, names), files, Journal(found, 1).opening())
     files.close()
+
+
+def _first_members_at(names: tuple[str, ...], index: int, term: int) -> MemberList:
+    """Return the first configuration. If the state comes from a cluster that had failed over, its
+    term belongs to a later generation, and the members must be that generation's founders."""
+    members = first_members(names)
+    if not generation_of(term):
+        return members
+    return replace(members, layout=Layout(foundings=(Founding(term, names, index, index),)))
 
 
 def _require_empty(data_dir: Path) -> None:
