@@ -42,6 +42,7 @@ from ..executors.process_pool import RecycleLimits
 from ..wire.outgoing.address_rules import AddressRules
 from ..wire.parsing.prices import PRICE
 from ..wire.parsing.releases import RELEASE
+from . import resource_labels
 from .built_in_tasks import (
     application_of,
     end_leftovers,
@@ -58,7 +59,6 @@ from .link import Identity, Link, LinkParts
 from .long_poll_link import PollLink
 from .output_store import OutputStore, require_store
 from .report_queue import ReportQueue
-from .resource_labels import price_labels, release_labels, resource_labels
 from .runner import Runner
 from .running_attempt import RunningAttempt
 from .secrets import SecretReader
@@ -209,9 +209,11 @@ class Worker:
         self.recycling = RecycleLimits(process_jobs_max, process_memory_max)
         self.queues = list(queues) if queues else queues_of(app)
         self.name = name or f"{socket.gethostname()}-{os.getpid()}"
-        priced = price_labels(price, regular_price, preemptible, off_peak, 1 + len(bound), protocol)
-        labels = {**release_labels(release), **(labels or {}), **priced}
-        self.labels = {**labels, **resource_labels(resources or {})}
+        priced = resource_labels.price_labels(
+            price, regular_price, preemptible, off_peak, 1 + len(bound), protocol
+        )
+        labels = {**resource_labels.release_labels(release), **(labels or {}), **priced}
+        self.labels = {**labels, **resource_labels.resource_labels(resources or {})}
         self.protocol = protocol
         self.grace_seconds = to_seconds(grace)
         self.registered = asyncio.Event()
