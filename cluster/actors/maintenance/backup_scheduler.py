@@ -31,6 +31,7 @@ from cluster.backup.take import take, write_file
 from cluster.backup.writable import describe_with_fix
 from cluster.clock import Clock
 from cluster.consensus import ReadError
+from cluster.consensus.members.generations import generation_of
 from cluster.consensus_settings import backup_name
 from cluster.history.transfer.gaps import between, without
 from cluster.machine.state import State
@@ -206,6 +207,8 @@ class BackupScheduler(Actor):
         self._moved_ms = self._clock.monotonic_ms()
         if self._place is not None and self._is_superseded(self._place):
             await self._leave_folder()
+        if generation_of(self._raft.state.epoch) < generation_of(self._raft.consensus.term):
+            return  # The owner mark would name the previous generation's members.
         loop, backup_folder = asyncio.get_running_loop(), self._backup_folder()
         if backup_folder is None:
             return

@@ -308,3 +308,18 @@ def test_a_log_goes_on_in_another_file_when_its_folder_is_gone(tmp_path: Path) -
     log.append([(2, 7, b"entry")])
     (file,) = kept_files(tmp_path / "shelf")
     assert [index for index, _, _ in read_entries(file.path)] == [2]
+
+
+async def test_a_failover_starts_a_new_folder_that_only_the_founders_own(tmp_path: Path) -> None:
+    rig = await lived(tmp_path)
+    before, new = rig.files(), Path(f"{rig.backup_folder.folder}-g1")
+    rig.raft.consensus.term = 10**10  # The node has voted, and still knows the old members.
+    rig.raft.apply(2)
+    await rig.turn()
+    assert not new.exists()
+    rig.raft.known, rig.raft.state.epoch, rig.raft.is_leader = {"c"}, 10**10 + 1, True
+    await rig.turn()
+    await rig.backup_scheduler.on_stop()
+    assert rig.files() == before
+    assert '"folders":["c"]' in (new / "life.json").read_text()
+    assert len([*new.glob("full-*.tar")]) == 1
