@@ -222,7 +222,9 @@ def test_jobs_that_came_together_end_like_lone_ones(
     with patch.object(job_tasks, "SLICE_SECONDS", slice_seconds):
         together = asyncio.run(Trial().run(deeds, together=True, typed=typed))
         alone = asyncio.run(Trial().run(deeds, together=False, typed=typed))
-    assert together == alone
+    for in_batch, by_itself in zip(together[0], alone[0], strict=True):
+        assert in_batch == by_itself
+    assert together[1:] == alone[1:]
 
 
 async def run_alike(count: int, act: Callable[[int], Awaitable[None]]) -> None:
