@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -9,12 +10,26 @@ from aiohttp import web
 from api_fakes import Api, FakeNode, serving
 from tenants_rig import Tenants
 
+from cluster.api.docs import Document
 from cluster.machine.apply import Strictness
+
+BUILD_DOCUMENT = Document._build
 
 
 @pytest.fixture(autouse=True)
 def bugs_are_loud(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Strictness, "raise_bugs", True)
+
+
+@cache
+def shared_document() -> bytes:
+    return BUILD_DOCUMENT(Document.__new__(Document))
+
+
+@pytest.fixture(autouse=True)
+def one_document(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every node has the same OpenAPI document, and building it costs as much as twenty tests."""
+    monkeypatch.setattr(Document, "_build", lambda self: shared_document())
 
 
 @pytest.fixture

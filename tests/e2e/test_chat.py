@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from chaos.live.chat import play
+
+pytestmark = pytest.mark.e2e
 
 
 async def test_every_reader_gets_every_word_once_while_the_leader_is_killed(tmp_path: Path) -> None:

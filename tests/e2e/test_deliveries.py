@@ -13,8 +13,11 @@ from signal import SIGKILL
 from typing import Any
 
 import aiohttp
+import pytest
 
 from chaos.live.processes import LocalCluster
+
+pytestmark = pytest.mark.e2e
 
 COUNT, SENDERS, KILLS = 300, 8, 2
 SECRET = "what only the sender knows"

@@ -34,6 +34,7 @@ from cluster.machine.workflows.commands import (
 from cluster.machine.workflows.graph import Graph
 from cluster.machine.workflows.step_readiness import Verdict
 from cluster.machine.workflows.table import Workflow
+from tests import nightly
 
 advance = running.advance
 
@@ -81,7 +82,7 @@ def move(state: State, rng: random.Random) -> list[c.Command]:
     return [c.AssignJobs(1, [job_id]), end]
 
 
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize("seed", nightly.first(50, range(150)))
 def test_a_step_that_ends_concerns_those_that_wait_for_it(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

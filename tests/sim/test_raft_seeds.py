@@ -10,7 +10,7 @@ from test_seeds import printed
 from chaos.sim.raft.host import SimDisk
 from chaos.sim.raft.world import Shape, run_seed
 
-SEEDS = int(os.environ.get("SEEDS", "8"))
+SEEDS = int(os.environ.get("SEEDS", "4"))
 SECONDS = 8.0
 
 

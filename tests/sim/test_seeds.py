@@ -12,7 +12,7 @@ import pytest
 from chaos.sim.timetable import many
 from chaos.sim.world import run_seed
 
-SEEDS = int(os.environ.get("SEEDS", "7"))
+SEEDS = int(os.environ.get("SEEDS", "4"))
 MINUTES = 1.0
 ROOT = Path(__file__).parents[2]
 

@@ -6,9 +6,10 @@ import pytest
 
 from chaos.sim.world import run_seed
 from cluster.plan import COUNT_MAX
+from tests import nightly
 
 
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", nightly.first(2, range(1, 5)))
 def test_no_limit_is_exceeded_and_every_job_ends(seed: int) -> None:
     report = run_seed(seed, 0.5, limits=True)
     assert not report.failures, report.failures[:3]
