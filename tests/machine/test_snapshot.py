@@ -35,6 +35,18 @@ RARE = (
 TRIES = 600  # after which a section that is always empty is one that no move fills
 
 
+def leave_a_job_stopping(state: State) -> None:
+    """Cancels a running job, which random moves seldom do without ending its attempt as well."""
+    worker_id, job_id = state.next_worker_id, state.next_job_id
+    commands: list[c.Command] = [
+        c.RegisterWorker(WorkerSpec("slow", 1, ("slow",), ("slow",))),
+        c.SubmitJobs([c.JobGroup(JobSpec("slow", "slow"), [b"1"])]),
+        c.AssignJobs(worker_id, [job_id]),
+        c.CancelJobs([job_id]),
+    ]
+    book(state, encode_batch(c.Batch(state.epoch, state.now_ms, commands, state.setbacks)))
+
+
 @functools.cache
 def busy() -> bytes:
     """With something in every section, made when the first test asks for it: of what may come next
@@ -60,6 +72,8 @@ def busy() -> bytes:
             return data
         state = snapshot.load([data])
         book(state, encode_batch(batch_of(state, 0, moves(4))))
+        if not state.tables.stopping:
+            leave_a_job_stopping(state)
         changed = dump(state)
         fills = {name for name, _ in records(changed)}
         if len(fills) >= len(filled):
