@@ -28,8 +28,7 @@ from bench import machine, past
 from bench.harness import QUIET, batch_body, post_batch
 from bench.usage import usage_of
 from chaos.live.processes import ROOT, LocalCluster, NodeChild, shown_key
-from cluster.history import totals
-from cluster.history import totals_writer as booking
+from cluster.history import totals, totals_writer
 from cluster.history.chunks import chunk
 from cluster.history.schema import transaction
 from cluster.history.store import Store
@@ -90,7 +89,7 @@ def sum_up(path: Path) -> None:
     for found in totals.Totals(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
-                booking.write_totals(store.db, *found)
+                totals_writer.write_totals(store.db, *found)
                 if found[1] == chunks // DAYS:
                     past.repeat_day(store.db, first_ms - first_ms % DAY_MS)
                     break

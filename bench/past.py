@@ -17,8 +17,7 @@ from typing import NamedTuple
 
 from msgspec import msgpack
 
-from cluster.history import totals
-from cluster.history import totals_writer as booking
+from cluster.history import totals, totals_writer
 from cluster.history.chunks import chunk, postings, signatures
 from cluster.history.chunks.chunk import Chunk, Values
 from cluster.history.chunks.inserts import Inserts
@@ -115,7 +114,7 @@ def sum_up(path: Path) -> None:
     for found in totals.Totals(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
-                booking.write_totals(store.db, *found)
+                totals_writer.write_totals(store.db, *found)
                 if _repeat_day(store.db):
                     break
     db, ids = store.db, store.db.execute("SELECT id FROM chunk ORDER BY id").fetchall()

@@ -37,7 +37,7 @@ def _saving(steps: int) -> Callable[[], Work]:
         runner = Runner(executors_for(app.tasks.values(), tools), outbox, FUNCTIONS)
         runner.steps = StepLink(["http://127.0.0.1:1"], Credentials(None), outbox.steps)
         ids, payloads = list(range(1, FUNCTIONS + 1)), [b"%d" % steps] * FUNCTIONS
-        runner.start_like(
+        runner.start_homogeneous(
             Like("save_steps", "default", 3_600_000, 3, ids, [1] * FUNCTIONS, [*payloads])
         )
         while runner.running:
@@ -65,7 +65,9 @@ def _running(jobs: int, at_once: int) -> Callable[[], Work]:
         for first in range(1, jobs + 1, at_once):
             ids = list(range(first, first + at_once))
             payloads: list[bytes | None] = [replay.PAYLOAD] * at_once
-            runner.start_like(Like("noop", "default", 3_600_000, 3, ids, [1] * at_once, payloads))
+            runner.start_homogeneous(
+                Like("noop", "default", 3_600_000, 3, ids, [1] * at_once, payloads)
+            )
             await runner.wait_idle()
             for _ in outbox.frames():  # one frame with all results
                 said += 1

@@ -42,7 +42,7 @@ class BatchWorker(SimWorker):
         self._batches = world.batches
         self._tools = Tools(spec.slots)
         self._tools.lend = self._lend
-        self._lent = 0
+        self._lent_slots = 0
         self._executors = self._make_executors()
         self._tasks: dict[Key, asyncio.Task[None]] = {}
         self._ends: dict[Key, str] = {}  # what is said of those that were told to stop
@@ -69,14 +69,14 @@ class BatchWorker(SimWorker):
         return items
 
     def _lend(self, count: int) -> None:
-        self._lent += count
+        self._lent_slots += count
         if not self.draining:
             self.results.credit += count
             self._flush_soon()
 
     @property
     def free_slots(self) -> int:
-        return 0 if self.draining else self.spec.slots + self._lent - len(self.running)
+        return 0 if self.draining else self.spec.slots + self._lent_slots - len(self.running)
 
     @property
     def is_full(self) -> bool:
@@ -151,7 +151,7 @@ class BatchWorker(SimWorker):
 
     def drain(self) -> None:
         super().drain()
-        self._tools.tell_leaving()
+        self._tools.notify_shutdown()
 
     def crash(self) -> None:
         super().crash()

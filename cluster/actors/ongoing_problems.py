@@ -16,9 +16,9 @@ class OngoingProblems:
     """The ongoing problems, by name. `now_ms` is a monotonic clock. `tell` is called once with each
     new reason."""
 
-    def __init__(self, now_ms: Callable[[], int], tell: Callable[[str], None]) -> None:
+    def __init__(self, now_ms: Callable[[], int], notify: Callable[[str], None]) -> None:
         self._now_ms = now_ms
-        self._tell = tell
+        self._notify = notify
         self._open: dict[str, _Problem] = {}
 
     def met(self, name: str, why: str) -> None:
@@ -27,14 +27,14 @@ class OngoingProblems:
         if before is None or before.why != why:
             since_ms = self._now_ms() if before is None else before.since_ms
             self._open[name] = _Problem(since_ms, why)
-            self._tell(why)
+            self._notify(why)
 
     def over(self, name: str) -> None:
         self._open.pop(name, None)
 
     def sentences(self) -> list[str]:
         """Return the reason for each ongoing problem."""
-        return [trouble.why for trouble in self._open.values()]
+        return [problem.why for problem in self._open.values()]
 
     def longest_s(self) -> float:
         """Return how long the oldest problem has lasted, or 0 if there is none."""

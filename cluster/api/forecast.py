@@ -64,8 +64,8 @@ class ForecastQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
 async def get_forecast(call: Call[None, ForecastQuery]) -> wire.ForecastAnswer:
     """The forecast assumes the job arrivals and workers of the last two days, and past run times
     and failure rates. A response may be up to 30 seconds old."""
-    told = await _compute(call, _question(call.query))
-    return _answer(told, call.query.limit)
+    result = await _compute(call, _question(call.query))
+    return _answer(result, call.query.limit)
 
 
 async def _compute(call: Call[None, ForecastQuery], question: ForecastParameters) -> ForecastResult:
@@ -126,50 +126,50 @@ def _left_out(text: str) -> tuple[str, str]:
 # -- the answer ------------------------------------------------------------------------------------
 
 
-def _answer(told: ForecastResult, limit: int) -> wire.ForecastAnswer:
-    pools = [wire.ForecastPool(name, *counts) for name, counts in sorted(told.pools.items())]
+def _answer(result: ForecastResult, limit: int) -> wire.ForecastAnswer:
+    pools = [wire.ForecastPool(name, *counts) for name, counts in sorted(result.pools.items())]
     return wire.ForecastAnswer(
-        time_field(told.at_ms),
-        time_field(round(told.at_ms + told.horizon_ms)),
-        [_queue(each) for each in told.queues[:limit]],
-        [_run(each) for each in told.runs[:limit]],
+        time_field(result.at_ms),
+        time_field(round(result.at_ms + result.horizon_ms)),
+        [_queue(each) for each in result.queues[:limit]],
+        [_run(each) for each in result.runs[:limit]],
         pools[:limit],
-        told.waiting,
-        _assumed(told),
+        result.waiting,
+        _assumed(result),
     )
 
 
-def _queue(told: QueueResult) -> wire.QueueForecast:
+def _queue(result: QueueResult) -> wire.QueueForecast:
     """Converts a queue's forecast to its API form. If only future arrivals are unknown, the drain
     time is still shown, with that caveat."""
-    unsure, is_known = [*told.unknown], told.unknown in ([], [COMING])
-    if told.unlike is not None:
-        came, usual = told.unlike
+    unsure, is_known = [*result.unknown], result.unknown in ([], [COMING])
+    if result.unlike is not None:
+        came, usual = result.unlike
         unsure.append(f"{came} jobs came in the last hour, and {usual} a day before")
-    left = told.left
-    if is_known and (told.empty_ms is not None or left):
-        unsure += told.few
+    left = result.left
+    if is_known and (result.empty_ms is not None or left):
+        unsure += result.few
     return wire.QueueForecast(
-        shown(told.queue), told.waiting,
-        _time(told.empty_ms) if is_known else None,
-        told.most, _time(told.most_ms), left,
-        round(told.growth, 1) if left and is_known else None,
-        told.held_by or None, told.more_slots if is_known else None, unsure,
+        shown(result.queue), result.waiting,
+        _time(result.empty_ms) if is_known else None,
+        result.most, _time(result.most_ms), left,
+        round(result.growth, 1) if left and is_known else None,
+        result.held_by or None, result.more_slots if is_known else None, unsure,
     )  # fmt: skip
 
 
-def _run(told: RunResult) -> wire.RunForecast:
-    unsure, is_known = [*told.unknown], not told.unknown
-    if told.waits_for:
-        unsure.append(told.waits_for)
-    elif is_known and (told.end_ms is not None or told.in_time is False):
-        unsure += [*told.guesses, *told.few]
+def _run(result: RunResult) -> wire.RunForecast:
+    unsure, is_known = [*result.unknown], not result.unknown
+    if result.waits_for:
+        unsure.append(result.waits_for)
+    elif is_known and (result.end_ms is not None or result.in_time is False):
+        unsure += [*result.guesses, *result.few]
     return wire.RunForecast(
-        told.what, shown(told.name), _time(told.start_ms),
-        _time(told.end_ms) if is_known else None,
-        _time(told.due_ms),
-        told.in_time if is_known else None, told.more_slots if is_known else None, unsure,
-        _time(told.late_ms) if is_known else None,
+        result.what, shown(result.name), _time(result.start_ms),
+        _time(result.end_ms) if is_known else None,
+        _time(result.due_ms),
+        result.in_time if is_known else None, result.more_slots if is_known else None, unsure,
+        _time(result.late_ms) if is_known else None,
     )  # fmt: skip
 
 
@@ -177,23 +177,23 @@ def _time(at_ms: float | None) -> Time | None:
     return None if at_ms is None else time_field(round(at_ms))
 
 
-def _assumed(told: ForecastResult) -> list[str]:
+def _assumed(result: ForecastResult) -> list[str]:
     found = ["run times, failures and retries stay as they were recently"]
-    if told.workers_change:
+    if result.workers_change:
         found.append("workers come and go as in the last two days")
     else:
         found.append("the number of workers stays as it is now, or as requested")
-    if told.knows_day:
+    if result.knows_day:
         found.append("in each hour as many new jobs come as in the same hour of the last two days")
     else:
         found.append(
             "no new jobs come except from schedules, because there is less than a day of history"
         )
-    if any(each.what == "schedule" for each in told.runs):
+    if any(each.what == "schedule" for each in result.runs):
         found.append(
             "a scheduled run waits only for the jobs that it calls, or whose unique key "
             "starts with its id"
         )
-    if told.is_cut:
+    if result.is_cut:
         found.append("there are too many schedules and workflows: some were left out")
     return found

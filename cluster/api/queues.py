@@ -179,7 +179,7 @@ async def purge_queue(call: Call[wire.PurgeQueueRequest, Query]) -> wire.PurgedQ
     undo = await open_undo(services, "purge queue", len(valid), call.body.undo)
     command = CancelJobs([], "its queue was purged", undo.id, only_pending=True)
     codes = await cancel_in_parts(services, command, valid)
-    return wire.PurgedQueue(codes.count(0), chosen.more, undo.told(codes))
+    return wire.PurgedQueue(codes.count(0), chosen.more, undo.response_id(codes))
 
 
 # -- saying it -----------------------------------------------------------------------------------

@@ -30,6 +30,6 @@ def __getattr__(name: str) -> Any:
     """Import the other public names lazily, because most nodes need only `BackupError`."""
     if name not in __all__:
         raise AttributeError(f"module 'cluster.backup' has no attribute {name!r}")
-    from . import unpacking as opening
+    from . import unpacking
 
-    return getattr(opening, name)
+    return getattr(unpacking, name)

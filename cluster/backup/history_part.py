@@ -20,8 +20,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from cluster.history import History
-from cluster.history import step_journals as functions
+from cluster.history import History, step_journals
 from cluster.history.entry_rows import rows_of_entry
 from cluster.history.finished_batch import FinishedBatch, finished_of
 from cluster.history.record import FinishedJob, HistoryError
@@ -209,7 +208,7 @@ class Past:
     def _add_steps(self, row: StoredSteps) -> None:
         self._steps.append(row)
         self._step_bytes += len(row.said)
-        if self._step_bytes >= functions.PAGE_BYTES:
+        if self._step_bytes >= step_journals.PAGE_BYTES:
             self._write(0)
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
@@ -228,7 +227,7 @@ class Past:
         ended = FinishedBatch.of(self._batches)
         self._store.write(
             ended, index, durable=bool(index), complete_to=index, new_gaps=lacks,
-            also=[partial(functions.take, rows=self._steps)],
+            also=[partial(step_journals.take, rows=self._steps)],
         )  # fmt: skip
         self._batches, self._steps, self._waiting, self._step_bytes = [], [], 0, 0
 

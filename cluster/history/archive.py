@@ -76,7 +76,7 @@ class History:
         self._index_added = 0
         self._missing = MissingHistory(standing)
         self.exchange = Exchange(path, self._writer_store, self._missing, self._notify_gap)
-        self._readers = Readers(path, self.exchange.mended)
+        self._readers = Readers(path, self.exchange.retry_after_repair)
         self.search = self._readers.search  # runs other modules' queries in the search thread
         self.functions, self.crews = StepJournalHistory(self._readers), WorkerCountHistory()
         self.ids = PastIds(self._readers)
@@ -537,8 +537,8 @@ class WriteBuffer:
     thread adds and queries. Another thread may read `lots` once adding has stopped.
     """
 
-    def __init__(self, lots: list[tuple[int, Sequence[Finished]]] | None = None) -> None:
-        self.lots = [] if lots is None else lots
+    def __init__(self, entries: list[tuple[int, Sequence[Finished]]] | None = None) -> None:
+        self.lots = [] if entries is None else entries
         self.rows = sum(len(finished) for _, finished in self.lots)
         self._by_id: dict[int, tuple[int, Finished]] = {}  # covers the first `_indexed` lists
         self._indexed = 0

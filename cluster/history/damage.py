@@ -53,7 +53,7 @@ class DamageLog:
     def __init__(self) -> None:
         self._last_message = ""
 
-    def tell(self, error: HistoryError) -> None:
+    def log(self, error: HistoryError) -> None:
         if self._last_message != str(error):
             self._last_message = str(error)
             log.error("%s: stop the node, move the file away and start the node", error)

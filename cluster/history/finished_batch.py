@@ -18,8 +18,7 @@ from msgspec.structs import replace
 from cluster.history.chunks.chunk import Values
 from cluster.history.chunks.columns import Blobs, Repeated
 from cluster.history.record import FinishedJob, PastAttempt
-from cluster.machine.effects import Ended as Lot
-from cluster.machine.effects import EndedRun, Finished
+from cluster.machine.effects import Ended, EndedRun, Finished
 from cluster.machine.jobs.keys.table import KeyRow, KeyUsage, SetRow
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.jobs.links.requests import Needs
@@ -50,13 +49,13 @@ class FinishedBatch:
         self.extras = [job.extra for job in self.jobs]
 
     @classmethod
-    def of(cls, lots: Collection[tuple[int, Sequence[Finished]]]) -> FinishedBatch:
+    def of(cls, entries: Collection[tuple[int, Sequence[Finished]]]) -> FinishedBatch:
         """Builds a batch from pairs of a log index and the jobs that the entry finished."""
-        if (parts := _parts_of(lots)) is not None:
+        if (parts := _parts_of(entries)) is not None:
             return PartitionedBatch(parts)
         finished: list[Finished] = []
         indexes: list[int] = []
-        for index, entry_jobs in lots:
+        for index, entry_jobs in entries:
             finished += entry_jobs
             indexes += [index] * len(entry_jobs)
         return cls(finished, indexes)._in_order()
@@ -236,12 +235,12 @@ class PartitionedBatch(FinishedBatch):
             start, stop = start - count, stop - count
 
 
-def _parts_of(lots: Collection[tuple[int, Sequence[Finished]]]) -> list[BatchPart] | None:
+def _parts_of(entries: Collection[tuple[int, Sequence[Finished]]]) -> list[BatchPart] | None:
     """Splits the jobs into parts in id order. Returns None if every job has a row, or if the ids
     are out of order or interleaved."""
-    if not any(isinstance(entry_jobs, Lot) and entry_jobs.unmade for _, entry_jobs in lots):
+    if not any(isinstance(entry_jobs, Ended) and entry_jobs.unmade for _, entry_jobs in entries):
         return None
-    parts = [part for index, entry_jobs in lots for part in _parts_of_entry(index, entry_jobs)]
+    parts = [part for index, entry_jobs in entries for part in _parts_of_entry(index, entry_jobs)]
     parts.sort(key=lambda part: part.ids[0])
     last = 0
     for part in parts:
@@ -256,7 +255,7 @@ def _parts_of(lots: Collection[tuple[int, Sequence[Finished]]]) -> list[BatchPar
 
 def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[BatchPart]:
     for rows, together in (
-        entry_jobs.pieces() if isinstance(entry_jobs, Lot) else [(entry_jobs, None)]
+        entry_jobs.pieces() if isinstance(entry_jobs, Ended) else [(entry_jobs, None)]
     ):
         if isinstance(together, EndedRun):
             yield BatchPart(index, together.ids, (), together)

@@ -31,9 +31,9 @@ class Readers:
     """The lookup and search threads. Call all methods from one event loop. They raise HistoryError
     when the file cannot be read."""
 
-    def __init__(self, path: Path, mended: RetryAfterRepair) -> None:
+    def __init__(self, path: Path, retry_after_repair: RetryAfterRepair) -> None:
         self._path = path
-        self._with_repair = mended
+        self._with_repair = retry_after_repair
         self.stores = (Store(path, LOOKUP_CACHE_BYTES), Store(path, SEARCH_CACHE_BYTES))
         self._threads = (
             ThreadPoolExecutor(1, thread_name_prefix="history-reader"),

@@ -12,11 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from cluster.history import schedule_runs, totals
-from cluster.history import step_journals as functions
-from cluster.history import worker_counts as crews
-from cluster.history.chunks import notes_index as noted
-from cluster.history.chunks import postings, signatures
+from cluster.history import schedule_runs, step_journals, totals, worker_counts
+from cluster.history.chunks import notes_index, postings, signatures
 from cluster.history.record import HistoryDamagedError, HistoryError
 from cluster.history.transfer import gaps
 
@@ -242,7 +239,8 @@ def _migrate(db: sqlite3.Connection, steps: list[str]) -> None:
     """Applies the migrations and creates missing tables in one transaction."""
     db.executescript(
         f"BEGIN IMMEDIATE; {';'.join([*steps, ''])} {SCHEMA} {gaps.SCHEMA} {schedule_runs.SCHEMA}"
-        f"{totals.SCHEMA} {signatures.SCHEMA} {noted.SCHEMA} {functions.SCHEMA}{crews.SCHEMA}"
+        f"{totals.SCHEMA} {signatures.SCHEMA} {notes_index.SCHEMA} "
+        f"{step_journals.SCHEMA}{worker_counts.SCHEMA}"
         f"{postings.SCHEMA}"
         f"{FIRST_ROW} PRAGMA application_id = {APPLICATION_ID};"
         f"PRAGMA user_version = {SCHEMA_VERSION}; COMMIT"

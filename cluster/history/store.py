@@ -30,10 +30,8 @@ from typing import Any, NamedTuple, Self
 
 import msgspec
 
-from cluster.history import schedule_runs, totals
-from cluster.history import step_journals as functions
-from cluster.history.chunks import notes_index as noted
-from cluster.history.chunks import postings, signatures
+from cluster.history import schedule_runs, step_journals, totals
+from cluster.history.chunks import notes_index, postings, signatures
 from cluster.history.chunks.cache import ChunkCache
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import BAND_BITS, OTHER_STATUS_BIT, STATUS_BITS, Inserts
@@ -298,14 +296,14 @@ class Store:
     def function(self, job_id: int) -> Function | None:
         """Returns the step journal of a finished durable function, if it is stored."""
         try:
-            return functions.read(self._db, job_id)
+            return step_journals.read(self._db, job_id)
         except (sqlite3.Error, msgspec.MsgspecError, zlib.error) as error:
             raise failure(self._path, "read", error) from error
 
-    def steps_after(self, job_id: int) -> list[functions.StoredSteps]:
+    def steps_after(self, job_id: int) -> list[step_journals.StoredSteps]:
         """The stored steps of the next jobs with higher ids. Empty at the end."""
         try:
-            return functions.page(self._db, job_id)
+            return step_journals.page(self._db, job_id)
         except sqlite3.Error as error:
             raise failure(self._path, "read", error) from error
 
@@ -326,7 +324,7 @@ class Store:
                 ).rowcount
                 events = schedule_runs.prune_events(self._db, finished_before_ms, chunks_max)
                 functions_before_ms = max(functions_before_ms, finished_before_ms)
-                events += functions.prune(self._db, functions_before_ms, chunks_max - events)
+                events += step_journals.prune(self._db, functions_before_ms, chunks_max - events)
                 if chunks:
                     self._db.execute(
                         "UPDATE progress SET pruned_ms = max(pruned_ms, ?)", (finished_before_ms,)
@@ -439,7 +437,7 @@ def _condition(query: Query) -> tuple[str, list[Any]]:
         arguments + signature_terms,
     )
     if query.notes is not None:
-        has_them, terms = noted.condition(query.notes)
+        has_them, terms = notes_index.condition(query.notes)
         fits, arguments = f"({has_them} AND {fits})", [*terms, *arguments]
     if query.queues is None or len(named := _labels_of(query.queues)) > QUEUES_MAX:
         return fits, arguments

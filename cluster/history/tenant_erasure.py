@@ -10,9 +10,7 @@ import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
-from cluster.history import schedule_runs, totals
-from cluster.history import step_journals as functions
-from cluster.history import worker_counts as crews
+from cluster.history import schedule_runs, step_journals, totals, worker_counts
 from cluster.history.chunks import chunk
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import Inserts
@@ -95,12 +93,12 @@ class TenantEraser:
         left, deletes its totals and worker counts and returns False."""
         names = f"{tenant}.", f"{tenant}/"  # half-open range of the tenant's names
         with self._writer.lock, transaction(self._writer.db):
-            if functions.forget(self._writer.db, names, until_ms):
+            if step_journals.forget(self._writer.db, names, until_ms):
                 return True
             if schedule_runs.forget(self._writer.db, names, until_ms):
                 return True
             totals.forget(self._writer.db, names, until_ms)
-            crews.forget(self._writer.db, names)
+            worker_counts.forget(self._writer.db, names)
         return False
 
 

@@ -22,8 +22,8 @@ from cluster.machine.base.registry import REDUCERS, reduces
 from cluster.machine.base.steps import Steps, at_once
 from cluster.machine.commands import Batch, Unreadable
 from cluster.machine.effects import Effects, new_effects
-from cluster.machine.jobs import lock_scheduling as turn_taking
-from cluster.machine.jobs.ending import after_stop as stopped
+from cluster.machine.jobs import lock_scheduling
+from cluster.machine.jobs.ending import after_stop
 from cluster.machine.jobs.links import next_jobs, watchers
 from cluster.machine.levels import BASE_LEVEL, HIGHEST_LEVEL, REPAIRS, SHARING, is_known
 from cluster.machine.locks import new_leader
@@ -239,7 +239,7 @@ def _notify_stopped(state: State, effects: Effects) -> Steps[None]:
         yield
         state.tables.undo_log.write_for_stopped(row.letter.job.id)
         try:
-            yield from stopped.start_waiting_work(state, row, effects)
+            yield from after_stop.start_waiting_work(state, row, effects)
         except MemoryError:
             raise
         except Exception as bug:
@@ -254,7 +254,7 @@ def _arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -
     if state.attempts_stopped:
         yield from _notify_stopped(state, effects)
     try:
-        yield from turn_taking.arrange(state, effects, ended_from, ready_from)
+        yield from lock_scheduling.arrange(state, effects, ended_from, ready_from)
     except MemoryError:
         raise
     except Exception as bug:

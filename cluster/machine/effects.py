@@ -256,7 +256,7 @@ def ready_rows(effects: Effects) -> Iterator[Job]:
         if isinstance(entry, Job):
             yield entry
         else:
-            yield from map(entry.look, entry.ids())
+            yield from map(entry.peek, entry.ids())
 
 
 def new_effects() -> Effects:

@@ -127,7 +127,7 @@ def _check_blocks(state: State) -> None:
             assert block.timer is None, f"{name}: ready with a timer"
             assert block.run_at_ms <= state.now_ms, f"{name}: ready before it is due"
         if block.extra is not None:
-            _check_extra(state, block.look(next(block.ids())), block.extra)
+            _check_extra(state, block.peek(next(block.ids())), block.extra)
         for row in (block.shown or {}).values():
             assert block.holds(row.id) and row.state in PENDING, f"{name}: has a stale row"
     assert jobs.in_blocks == sum(block.live for block in jobs.blocks.values()), "jobs in blocks"

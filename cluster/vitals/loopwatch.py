@@ -138,9 +138,9 @@ class LoopWatch:
         pause_s = self._warn_s or CHORES_S
         self._wakes_s = self._clock() + pause_s
         while not self._ended.wait(pause_s):
-            pause_s = self.look(self._clock())
+            pause_s = self.check(self._clock())
 
-    def look(self, now_s: float) -> float:
+    def check(self, now_s: float) -> float:
         """Run one check, and return the seconds to sleep until the next."""
         if now_s - self._chores_at >= CHORES_S:
             self._chores_at = now_s

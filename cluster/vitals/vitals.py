@@ -59,7 +59,7 @@ class Vitals:
         self.files = Level(
             "file descriptors", 1, descriptors.limit(), "raise the limit (ulimit -n)"
         )
-        self.loop = LoopWatch(observe_lag_ms, stall_warn_ms, stall_exit_s, on_stuck, self.look)
+        self.loop = LoopWatch(observe_lag_ms, stall_warn_ms, stall_exit_s, on_stuck, self.check)
 
     def start(self) -> None:
         logging.getLogger(LOGGERS).addHandler(self.recent)
@@ -80,7 +80,7 @@ class Vitals:
             files.note(number + 1)
         return not files.is_out
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Measure memory and descriptor use. Called about once a second, from any thread."""
         used = memory.used_bytes(self._bound)
         if used < WARN_SHARE * self._bound.limit:
@@ -123,7 +123,7 @@ class Vitals:
             self._taken += size
             self._filled += size
             if self._taken * KEPT_FACTOR > self.memory.limit * LOOK_SHARE:
-                self.look()
+                self.check()
 
     def refusal(self, live_jobs: int) -> str | None:
         """Return the reason to refuse new work, or None. The process keeps the memory of finished

@@ -33,7 +33,7 @@ from ..clients.sync import LoopThread, Runner, SyncHandle, blocking_view
 from ..clients.transport import node_list
 from ..errors import TaskDefinitionError
 from ..wire.schedules import ScheduleView
-from . import declaration_sync as declared
+from . import declaration_sync
 from .callables import as_function
 from .computed_keys import is_computed
 from .declared_rules import DeclaredRule, ReactionOptions, begun_by
@@ -429,7 +429,7 @@ class Scheduler:
     async def sync_schedules(self, client: Client | None = None) -> list[ScheduleView]:
         """Stores the declared schedules, templates and event rules in the cluster, and returns the
         schedules. The call is idempotent."""
-        return await declared.sync(self, client or self.client)
+        return await declaration_sync.sync(self, client or self.client)
 
     async def submit(
         self, name: str, payload: Any = UNSET, **options: Unpack[SubmitOptions]

@@ -75,7 +75,7 @@ class Port(Protocol):
 class InProcess(Protocol):
     """The worker's side of a durable function that runs in a pool process."""
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Tells the process to check whether one of its waits is over."""
 
 

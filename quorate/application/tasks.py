@@ -336,10 +336,10 @@ class Task(Undoable, Generic[R]):
         self, payload_list: Iterable[Any], options: SubmitOptions
     ) -> tuple[Sequence[JobRequest], Any]:
         task, given = self.with_options(**options), [*payload_list]
-        requests = task._alike(given) or [task._call((payload,), {}) for payload in given]
+        requests = task._homogeneous(given) or [task._call((payload,), {}) for payload in given]
         return requests, task._take_outbox({})
 
-    def _alike(self, given: Sequence[Any]) -> Sequence[JobRequest]:
+    def _homogeneous(self, given: Sequence[Any]) -> Sequence[JobRequest]:
         """The fast path: builds all requests at once. Returns () if each must be built
         separately."""
         signature = self.signature()

@@ -111,8 +111,10 @@ class _Placeholders(First):
 
 def _placeholders(task: Task[Any]) -> dict[str, Any]:
     signature = task.signature()
-    told = {name: {PARAM: name} for name in signature.names}
-    return told if signature.is_named or not told else told[signature.names[0]]
+    placeholders = {name: {PARAM: name} for name in signature.names}
+    return (
+        placeholders if signature.is_named or not placeholders else placeholders[signature.names[0]]
+    )
 
 
 def _root_tasks(flow: Flow) -> list[Task[Any]]:
@@ -120,8 +122,10 @@ def _root_tasks(flow: Flow) -> list[Task[Any]]:
     found: list[Task[Any]] = []
     for step in flow.steps.values():
         if isinstance(step, Pause) and callable(step.fields["wait_for"].get("event")):
-            told = f"step {step.id} waits for an event whose name depends on the run's input"
-            raise TaskDefinitionError(f"a template of {flow.name} cannot be made: {told}")
+            placeholders = (
+                f"step {step.id} waits for an event whose name depends on the run's input"
+            )
+            raise TaskDefinitionError(f"a template of {flow.name} cannot be made: {placeholders}")
         if isinstance(step, Whole) and not step.fields["after"]:
             found += _root_tasks(step.inner)
         elif isinstance(step, Step) and not step.fields["after"] and step.fields["each"] is None:

@@ -58,9 +58,9 @@ class Simple(NamedTuple):
     columns: str
 
     def declare(self, name: str, parser: argparse.ArgumentParser) -> None:
-        from . import generic_commands as simple
+        from . import generic_commands
 
-        simple.add(verbs_of(parser), name, self.columns.split())
+        generic_commands.add(verbs_of(parser), name, self.columns.split())
 
 
 class Extension(NamedTuple):

@@ -104,13 +104,13 @@ class JobThreads:
         except BaseException as raised:  # Any exception becomes the call's outcome.
             error = raised
         try:
-            ended.get_loop().call_soon_threadsafe(self._tell, ended, value, error, waiter)
+            ended.get_loop().call_soon_threadsafe(self._notify, ended, value, error, waiter)
         except RuntimeError:  # the event loop is closed: nobody waits
             pass
         finally:
             error = None  # its traceback holds this frame
 
-    def _tell(
+    def _notify(
         self, ended: Future, value: Any, error: BaseException | None, waiter: Future | None
     ) -> None:
         self._running -= 1

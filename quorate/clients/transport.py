@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
-from ..wire import lazy_certificates as late_certificates  # noqa: F401
+from ..wire import lazy_certificates  # noqa: F401
 
 # isort: split
 import aiohttp

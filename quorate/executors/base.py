@@ -153,13 +153,13 @@ class Tools:
         idle = self._processes.idle_groups if self._processes is not None else set()
         return self.process_groups - idle
 
-    def tell_leaving(self) -> None:
+    def notify_shutdown(self) -> None:
         """Notifies executors and pool processes of the shutdown. Threads see it by themselves."""
         self.is_leaving = True
         for callback in self.on_leaving:
             callback()
         if self._processes is not None:
-            self._processes.tell_leaving()
+            self._processes.notify_shutdown()
 
     def threads(self) -> JobThreads:
         """Returns the thread pool for plain functions."""
@@ -207,7 +207,7 @@ class Executor(ABC):
 
     # True if a stop first sets `ctx.cancelled` and gives the code time to notice. The coroutine is
     # cancelled after that, and returns when the work has ended.
-    looks_up = False
+    stops_cooperatively = False
     # True for a plain function, which an interruption can hit between its effect and its return.
     is_plain = False
     # False until one of its jobs has awaited something. Until then its jobs share an asyncio task.

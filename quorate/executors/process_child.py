@@ -109,11 +109,13 @@ class Port:
         self.store = PipeStore(context, self.send)
         return self.store
 
-    def hear(self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested) -> None:
+    def handle(
+        self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested
+    ) -> None:
         if isinstance(message, wire.ShutdownRequested):
             self.shutdown_requested = True
         if (store := self.store) is not None:
-            store.hear(message)
+            store.handle(message)
 
     def leave(self, context: Context, tasks: list[asyncio.Task[Any]]) -> None:
         """Tells the worker that the function is suspended, and cancels its tasks."""
@@ -209,7 +211,7 @@ class Process:
                     self._port.send(wire.TimeoutStack(safe(stack_of(threading.main_thread()))))
                 self._context.request_stop(message.reason)
             elif isinstance(message, wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested):
-                self._port.hear(message)
+                self._port.handle(message)
         self._jobs.put(None)
 
     def _function(self, task: Task[Any]) -> Callable[..., Any]:

@@ -166,7 +166,7 @@ class ProcessPool:
         """The process groups of the idle processes."""
         return {process.group for process in self._idle}
 
-    def tell_leaving(self) -> None:
+    def notify_shutdown(self) -> None:
         """Tells all processes that the worker is shutting down."""
         self._is_leaving = True
         for process in self._all:

@@ -30,7 +30,7 @@ HELD_SECONDS = 0.5  # After so long without a response, ownership of the job is 
 class PipeStore(Store):
     """The `Store` of one attempt in a pool process. It forwards each request to the worker."""
 
-    patience = IN_THREAD
+    suspend_timeouts = IN_THREAD
 
     def __init__(self, context: Context, send: Callable[[wire.StoreRequest], None]) -> None:
         self._context = context
@@ -48,8 +48,8 @@ class PipeStore(Store):
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         return await self._answer(StepsAnswer, self._ask(after=after, news=news))
 
-    def say(self, said: StepMove) -> Awaitable[MoveAnswer]:
-        return self._answer(MoveAnswer, self._ask(said=msgspec.json.encode(said)))
+    def send_move(self, move: StepMove) -> Awaitable[MoveAnswer]:
+        return self._answer(MoveAnswer, self._ask(said=msgspec.json.encode(move)))
 
     def _ask(self, **asked: Any) -> int:
         self._loop, number = asyncio.get_running_loop(), next(self._numbers)
@@ -72,14 +72,18 @@ class PipeStore(Store):
 
     # -- from the thread that listens ------------------------------------------------------------
 
-    def hear(self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested) -> None:
+    def handle(
+        self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested
+    ) -> None:
         if self._loop is not None:
             with suppress(RuntimeError):  # The loop has ended.
-                self._loop.call_soon_threadsafe(self._hear, message)
+                self._loop.call_soon_threadsafe(self._handle, message)
 
-    def _hear(self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested) -> None:
+    def _handle(
+        self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested
+    ) -> None:
         if isinstance(message, wire.CheckWaits):
-            self._polling = asyncio.ensure_future(self._context.function().look())
+            self._polling = asyncio.ensure_future(self._context.function().poll())
         elif isinstance(message, wire.ShutdownRequested):
             self._context.function().waits.consider()
         elif (future := self._asked.get(message.number)) is not None and not future.done():
@@ -108,7 +112,7 @@ class ProcessSteps:
         self._store: Store | None = None  # created at the first step
         self._answering: set[asyncio.Task[None]] = set()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Tells the process that one of its waits may have ended."""
         if self._store is not None:
             self._process.send(wire.CheckWaits())
@@ -129,9 +133,11 @@ class ProcessSteps:
         store = self._store = self._store or self._context.step_store()
         try:
             if message.said:
-                said = msgspec.json.decode(message.said, type=StepMove)
+                move = msgspec.json.decode(message.said, type=StepMove)
                 await settled(self._context)
-                answer = await (held(store, store.say) if said == ASKS else store.say(said))
+                answer = await (
+                    held(store, store.send_move) if move == ASKS else store.send_move(move)
+                )
             else:
                 answer = await store.read(message.after, news=message.news)
         except QuorateError as error:

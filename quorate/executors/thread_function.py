@@ -25,7 +25,7 @@ from .cpu_time import LoopMeter, OnLoop, in_thread
 class ThreadFunction(Executor):
     """The executor of a task that runs in a thread."""
 
-    looks_up = True
+    stops_cooperatively = True
     is_plain = True
     context = SyncContext
 

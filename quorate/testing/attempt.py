@@ -55,7 +55,7 @@ async def _awaited(work: Coroutine[Any, Any, Any]) -> Any:
 
 async def _run(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
     tools = Tools(1)
-    tools.tell_leaving()  # A batch must not wait for further jobs.
+    tools.notify_shutdown()  # A batch must not wait for further jobs.
     executor: Executor
     if task.kind in ELSEWHERE:  # Tests have no external engine.
         is_async = inspect.iscoroutinefunction(task.function)

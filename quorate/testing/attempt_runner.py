@@ -336,14 +336,14 @@ class EagerStore(MemoryStore):
         super().listen(listener)
         self._loop = asyncio.get_running_loop()
 
-    async def say(self, said: StepMove) -> MoveAnswer:
-        if said.kind == "leave":
+    async def send_move(self, move: StepMove) -> MoveAnswer:
+        if move.kind == "leave":
             ends = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
-            is_for_event = ends <= self.time() + said.seconds + CLOCK_SECONDS
+            is_for_event = ends <= self.time() + move.seconds + CLOCK_SECONDS
             self.idle = "leave" if is_for_event else "jump"
-        answer = await super().say(said)
-        if said.kind == "leave" and not answer.code:
-            self._loop, self._listeners, self.away_seconds = None, [], said.seconds
+        answer = await super().send_move(move)
+        if move.kind == "leave" and not answer.code:
+            self._loop, self._listeners, self.away_seconds = None, [], move.seconds
         return answer
 
     def hear_of_message(self) -> bool:

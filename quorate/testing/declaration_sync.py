@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ..application import declaration_sync as declared
+from ..application import declaration_sync
 from ..errors import QuorateError
 from ..wire.parsing.job_fields import TaskOptions
 from ..worker.declarations import NO_OPTIONS, TASKS_AT_ONCE, options_of
@@ -39,4 +39,4 @@ async def declare(app: Scheduler, client: Client) -> None:
             await client.rules.set(reaction.name, rule.event, rule.job, rule.when)
         except QuorateError as error:
             logger.error("rule %s is not stored: %s", reaction.name, error)
-    await declared._bring_templates(app, client)
+    await declaration_sync._bring_templates(app, client)

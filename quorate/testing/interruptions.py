@@ -72,10 +72,10 @@ class SavedStore(MemoryStore):
         made._listeners, made.snapshots, made.is_whole = [], [], False
         return made
 
-    async def say(self, said: StepMove) -> MoveAnswer:
-        answer = await super().say(said)
-        if self.is_whole and said.kind not in ("leave", "close"):
-            self.snapshots.append(Snapshot(said.name, self.copy()))
+    async def send_move(self, move: StepMove) -> MoveAnswer:
+        answer = await super().send_move(move)
+        if self.is_whole and move.kind not in ("leave", "close"):
+            self.snapshots.append(Snapshot(move.name, self.copy()))
         return answer
 
 

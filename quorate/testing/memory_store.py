@@ -51,7 +51,7 @@ class MemoryStore(Store):
     ) -> None:
         self.idle = idle
         self.retry_seconds = retry_seconds  # The delay between two tries of a step.
-        self.patience = IDLE if idle != "stay" else SuspendTimeouts()
+        self.suspend_timeouts = IDLE if idle != "stay" else SuspendTimeouts()
         self.ended: list[StepView] = []
         self.waiting: list[StepView] = []
         self.sent: list[Sent] = []
@@ -166,44 +166,44 @@ class MemoryStore(Store):
         status = "waiting" if item.kind == "sleep" else item.status
         return replace(item, status=status, ended_at=None, due_seconds=left)
 
-    async def say(self, said: StepMove) -> MoveAnswer:
-        self.said.append(said)
-        if said.value is not UNSET and (fault := size_fault(len(bytes(said.value)))):
+    async def send_move(self, move: StepMove) -> MoveAnswer:
+        self.said.append(move)
+        if move.value is not UNSET and (fault := size_fault(len(bytes(move.value)))):
             return MoveAnswer("payload_too_large", fault)
-        if said.kind == "leave":
-            return self._leave(said)
-        if said.kind in MOVES:
-            return self._give_back(said) if said.known else self.mailbox.apply(said)
-        if said.kind in ("wait", "receive"):
-            self._open(said)
-        elif said.kind == "missed":
-            found = [item for item in self.waiting if item.number == said.wait]
+        if move.kind == "leave":
+            return self._leave(move)
+        if move.kind in MOVES:
+            return self._give_back(move) if move.known else self.mailbox.apply(move)
+        if move.kind in ("wait", "receive"):
+            self._open(move)
+        elif move.kind == "missed":
+            found = [item for item in self.waiting if item.number == move.wait]
             if not found:
                 return MoveAnswer("news")
             self._end(found[0], "missed")
             return MoveAnswer(number=len(self.ended))
-        elif said.kind == "again":
-            self.ended, self.waiting, self.renewed_with = self.take_unclaimed(), [], said.value
+        elif move.kind == "again":
+            self.ended, self.waiting, self.renewed_with = self.take_unclaimed(), [], move.value
             self.restarts += 1
-        elif said.kind == "close":
-            self.waiting = [item for item in self.waiting if item.number != said.wait]
-        elif said.kind in ("sleep", "slept"):
-            value = said.value if said.value is not UNSET else NULL
-            number = self._add(said.name, "sleep", "completed", value, said.began)
-            self._due[number] = self.time() + said.seconds
+        elif move.kind == "close":
+            self.waiting = [item for item in self.waiting if item.number != move.wait]
+        elif move.kind in ("sleep", "slept"):
+            value = move.value if move.value is not UNSET else NULL
+            number = self._add(move.name, "sleep", "completed", value, move.began)
+            self._due[number] = self.time() + move.seconds
             return MoveAnswer(number=number)
         else:
-            value = said.value if said.value is not UNSET else NULL
-            number = self._add(said.name, "step", ENDS[said.kind], value, said.began)
-            if said.kind == "tried":
-                pause = said.pause if said.pause is not None else self.retry_seconds
+            value = move.value if move.value is not UNSET else NULL
+            number = self._add(move.name, "step", ENDS[move.kind], value, move.began)
+            if move.kind == "tried":
+                pause = move.pause if move.pause is not None else self.retry_seconds
                 self._due[number] = self.time() + pause
                 return MoveAnswer(seconds=pause, number=number)
             return MoveAnswer(number=number)
         return MoveAnswer()
 
-    def _give_back(self, said: StepMove) -> MoveAnswer:
-        self._unclaimed.add(said.known)
+    def _give_back(self, move: StepMove) -> MoveAnswer:
+        self._unclaimed.add(move.known)
         return MoveAnswer()
 
     def take_unclaimed(self) -> list[StepView]:
@@ -214,28 +214,28 @@ class MemoryStore(Store):
             for new, old in enumerate(numbers, 1)
         ]
 
-    def _leave(self, said: StepMove) -> MoveAnswer:
-        if said.known != sum(item.kind in WAITS and not _is_missed(item) for item in self.ended):
+    def _leave(self, move: StepMove) -> MoveAnswer:
+        if move.known != sum(item.kind in WAITS and not _is_missed(item) for item in self.ended):
             return MoveAnswer("news")
         if self.idle == "leave":
-            self.away_until = self.time() + said.seconds
+            self.away_until = self.time() + move.seconds
             return MoveAnswer()
         if self.idle == "jump":
-            self.jump(said.seconds)
+            self.jump(move.seconds)
         return MoveAnswer("news")
 
-    def _open(self, said: StepMove) -> None:
-        kind = "message" if said.kind == "receive" else "event"
+    def _open(self, move: StepMove) -> None:
+        kind = "message" if move.kind == "receive" else "event"
         wait = StepView(
-            msgspec.json.decode(said.name), kind, "waiting", said.wait, said.began,
-            event="\n".join(said.events),
+            msgspec.json.decode(move.name), kind, "waiting", move.wait, move.began,
+            event="\n".join(move.events),
         )  # fmt: skip
-        self._due[said.wait] = self.time() + said.seconds
+        self._due[move.wait] = self.time() + move.seconds
         self.waiting.append(wait)
-        if said.question is not None:
-            self.questions[said.wait] = said.question
-            if (value := self.answers.get(said.name)) is not None:
-                self.answer(said.wait, value)
+        if move.question is not None:
+            self.questions[move.wait] = move.question
+            if (value := self.answers.get(move.name)) is not None:
+                self.answer(move.wait, value)
         elif self._take_event(wait):
             self._notify()
 

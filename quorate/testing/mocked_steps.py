@@ -136,7 +136,7 @@ class Replay(Script):
             if item.kind == "step" and item.status != "retrying" and item.number > saved
             if decision_of(item) is None
         }
-        self._recall = ReplayQueue(self._ended)
+        self._replay_queue = ReplayQueue(self._ended)
 
     def _place(self, key: bytes) -> str:
         before = self._whole.asked.get(key)
@@ -155,7 +155,7 @@ class Replay(Script):
                 if key not in self._whole.asked:
                     raise Diverged
                 return await asyncio.Future()  # The step was cancelled in the uninterrupted run.
-            await self._recall.turn(found.number)
+            await self._replay_queue.turn(found.number)
             if found.status == "failed":
                 raise self._whole.raised[key]
             return found.result

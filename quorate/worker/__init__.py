@@ -492,7 +492,7 @@ class Worker:
     ) -> None:
         await self._stop.wait()
         runner.stop_accepting()
-        tools.tell_leaving()
+        tools.notify_shutdown()
         link.stop_taking()
         logger.info("the worker is shutting down, with %d jobs still running", len(runner.running))
         if not await self._finish(runner):

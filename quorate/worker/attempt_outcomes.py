@@ -137,7 +137,9 @@ class OutcomeReporter:
             masked_text = self._outbox.mask(text)
             notify_failed(run.context(), error_type, masked_text, error, is_final=is_final)
 
-    def tell(self, run: RunningAttempt, error: BaseException | None, seconds: float) -> None:
+    def notify_watchers(
+        self, run: RunningAttempt, error: BaseException | None, seconds: float
+    ) -> None:
         """Reports the attempt's outcome and duration to the watchers."""
         outcome: Outcome = "completed"
         if run.stop_reason not in (None, TIMEOUT) or _has_cleaned_up(run, error):

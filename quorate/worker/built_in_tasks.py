@@ -176,5 +176,5 @@ async def end_leftovers(
     executors: Collection[Executor], nodes: list[str], credentials: Credentials
 ) -> None:
     """While the worker runs, removes work at external engines that no job waits for any more."""
-    if any(getattr(each, "looks_after", False) for each in executors):
+    if any(getattr(each, "cleans_up_orphans", False) for each in executors):
         await extend.hook("engines.end_leftovers")(executors, nodes, credentials)

@@ -64,7 +64,7 @@ class CheckpointOutbox:
         self._next_at = 0.0
         self._wake.set()
 
-    def say_again(self) -> None:
+    def resend(self) -> None:
         """Marks all checkpoints as unsent after a reconnect."""
         self._unsent = dict.fromkeys(self._latest)
         self._next_at = 0.0

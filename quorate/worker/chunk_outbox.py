@@ -61,10 +61,10 @@ class ChunkOutbox:
         return found
 
     def _is_due(self, key: Key) -> None:
-        if (sending := self._by_key.get(key)) is None:
+        if (buffer := self._by_key.get(key)) is None:
             return  # it belongs to another worker by now
         self._due[key] = None
-        if not sending.is_over:
+        if not buffer.is_over:
             self._open[key] = None
         if self._timer is None:
             loop = asyncio.get_running_loop()
@@ -73,11 +73,11 @@ class ChunkOutbox:
     def _take_due(self) -> dict[Key, None]:
         """Takes the attempts that have new chunks or have just ended."""
         for key in [key for key in self._open if not self.is_running(key)]:
-            sending = self._by_key[key]
-            sending.is_over = True
+            buffer = self._by_key[key]
+            buffer.is_over = True
             self._due[key] = None
             del self._open[key]
-            self._ended[key] = sending.kept_bytes
+            self._ended[key] = buffer.kept_bytes
             asyncio.get_running_loop().call_later(KEPT_SECONDS, self._forget, key)
         while sum(self._ended.values()) > KEPT_BYTES_MAX:
             self._forget(next(iter(self._ended)))
@@ -93,8 +93,8 @@ class ChunkOutbox:
     def _forget(self, key: Key) -> None:
         self._ended.pop(key, None)
         self._open.pop(key, None)
-        if (sending := self._by_key.pop(key, None)) is not None:
-            sending.drop()
+        if (buffer := self._by_key.pop(key, None)) is not None:
+            buffer.drop()
 
     # -- the stream ------------------------------------------------------------------------------
 
@@ -104,50 +104,50 @@ class ChunkOutbox:
         """Yields the unsent chunks as frames. `next_number` supplies the numbers that `ack`
         receives."""
         items: list[tuple[object, ...]] = []
-        said: list[tuple[ChunkBuffer, int]] = []
+        sent: list[tuple[ChunkBuffer, int]] = []
         size = 0
         for key in self._take_due():
-            sending = self._by_key.get(key)
-            if sending is None:
+            buffer = self._by_key.get(key)
+            if buffer is None:
                 continue
             if not self.is_taken:
-                sending.drop()
+                buffer.drop()
                 continue
-            sending.number(mask)
-            for number, texts, step, restarts in sending.unsaid():
+            buffer.number(mask)
+            for number, texts, step, restarts in buffer.unsent():
                 items.append((*key, number, texts, step, restarts))
-                said.append((sending, sending.said - 1))
+                sent.append((buffer, buffer.next_to_send - 1))
                 size += sum(map(len, texts)) + ITEM_BYTES * len(texts)
                 if size > FRAME_BYTES_MAX:
-                    yield self._frame(next_number(), items, said)
-                    items, said, size = [], [], 0
-            if sending.is_over:
-                items.append((*key, sending.said, [], b"", False, True))
+                    yield self._frame(next_number(), items, sent)
+                    items, sent, size = [], [], 0
+            if buffer.is_over:
+                items.append((*key, buffer.next_to_send, [], b"", False, True))
         if items:
-            yield self._frame(next_number(), items, said)
+            yield self._frame(next_number(), items, sent)
 
     def _frame(
-        self, number: int, items: list[tuple[object, ...]], said: list[tuple[ChunkBuffer, int]]
+        self, number: int, items: list[tuple[object, ...]], sent: list[tuple[ChunkBuffer, int]]
     ) -> bytes:
-        self._unacked[number] = said
+        self._unacked[number] = sent
         return encode(("pieces", number, items))
 
     def ack(self, number: int) -> None:
         """Records that the node has acknowledged this frame."""
-        for sending, last in self._unacked.pop(number, ()):
-            sending.took(last)
+        for buffer, last in self._unacked.pop(number, ()):
+            buffer.took(last)
 
     def take(self) -> list[tuple[Key, ChunkBuffer]]:
         """Takes the attempts that have new chunks or have just ended, with their buffers."""
         return [(key, self._by_key[key]) for key in self._take_due() if key in self._by_key]
 
-    def say_again(self) -> None:
+    def resend(self) -> None:
         """Marks all kept chunks as unsent after a reconnect. That includes attempts that the node
         calls stale, because they may have ended with only the acknowledgement lost."""
         self._unacked = {}
         self._next_at = 0.0
-        for key, sending in self._by_key.items():
-            sending.say_again()
+        for key, buffer in self._by_key.items():
+            buffer.resend()
             self._is_due(key)
 
 
@@ -167,9 +167,9 @@ class ChunkPoster:
 
     def begin(self) -> None:
         """Starts sending all new chunks."""
-        for key, sending in self._outbox.take():
+        for key, buffer in self._outbox.take():
             if key not in self._under_way:
-                posting = asyncio.get_running_loop().create_task(self._post(key, sending))
+                posting = asyncio.get_running_loop().create_task(self._post(key, buffer))
                 self._under_way[key] = posting
 
     async def end(self, key: Key) -> None:
@@ -177,34 +177,34 @@ class ChunkPoster:
         if (posting := self._under_way.get(key)) is not None:
             await posting
 
-    async def _post(self, key: Key, sending: ChunkBuffer) -> None:
+    async def _post(self, key: Key, buffer: ChunkBuffer) -> None:
         try:
             is_over = False
             while not is_over:
-                sending.number(self._mask)
-                group = next(sending.unsaid(), None)
-                if group is None and not sending.is_over:
+                buffer.number(self._mask)
+                group = next(buffer.unsent(), None)
+                if group is None and not buffer.is_over:
                     return
-                number, texts, step, restarts = group or (sending.said, [], b"", False)
+                number, texts, step, restarts = group or (buffer.next_to_send, [], b"", False)
                 request = PiecesRequest(
-                    [*map(Raw, texts)], number, sending.oldest, Raw(step) if step else UNSET,
+                    [*map(Raw, texts)], number, buffer.oldest, Raw(step) if step else UNSET,
                     restarts, group is None, key[1],
                 )  # fmt: skip
                 try:
                     answer = await self._put(key[0], request)
                 except Unavailable:
-                    sending.say_again(number)
+                    buffer.resend(number)
                     continue
                 if answer.next < number + (group is not None):
-                    sending.say_again(answer.next)
+                    buffer.resend(answer.next)
                 else:
-                    sending.took(sending.said - 1)
+                    buffer.took(buffer.next_to_send - 1)
                     is_over = group is None
         except QuorateError:
-            sending.drop()  # another worker has the job by now, or the node is of an older release
-            if sending.is_over:  # A new leader needs to know where the attempt has ended.
+            buffer.drop()  # another worker has the job by now, or the node is of an older release
+            if buffer.is_over:  # A new leader needs to know where the attempt has ended.
                 with suppress(QuorateError):
-                    last = PiecesRequest([], sending.end, sending.end, UNSET, False, True, key[1])
+                    last = PiecesRequest([], buffer.end, buffer.end, UNSET, False, True, key[1])
                     await self._put(key[0], last)
         finally:
             del self._under_way[key]

@@ -25,16 +25,16 @@ class CostReporter:
 
     def __init__(self, nodes: list[str], credentials: Credentials) -> None:
         self._transport = Transport(nodes, retry_seconds=TELL_SECONDS, credentials=credentials)
-        self.telling: dict[Key, set[asyncio.Task[None]]] = {}
+        self.in_flight: dict[Key, set[asyncio.Task[None]]] = {}
 
-    def tell(self, key: Key, name: str, amount: int) -> None:
+    def report(self, key: Key, name: str, amount: int) -> None:
         """Sends a report in the background. Call it on the event loop."""
         task = asyncio.create_task(self._report_use(key, name, amount))
-        self.telling.setdefault(key, set()).add(task)
+        self.in_flight.setdefault(key, set()).add(task)
 
-    async def told(self, key: Key) -> None:
+    async def wait_sent(self, key: Key) -> None:
         """Waits until the reports of this attempt have been sent."""
-        if tasks := self.telling.pop(key, None):
+        if tasks := self.in_flight.pop(key, None):
             await asyncio.wait(tasks, timeout=TELL_SECONDS)
 
     async def _report_use(self, key: Key, name: str, amount: int) -> None:

@@ -24,7 +24,7 @@ class FunctionPort(JobPort):
     """The part of the runner that durable functions call through their Context."""
 
     _executors: Mapping[str, Executor]
-    _telling: set[asyncio.Task[None]]
+    _renewal_tasks: set[asyncio.Task[None]]
     steps: StepLink | None = None
 
     def store_of(self, context: Context) -> Store:
@@ -33,7 +33,7 @@ class FunctionPort(JobPort):
             return NoStore()
         store = self.steps.store_of(context.key)
         if isinstance(context, SyncContext):
-            store.patience = IN_THREAD
+            store.suspend_timeouts = IN_THREAD
         return store
 
     def non_retryable_of(self, context: Context) -> tuple[type[BaseException], ...]:
@@ -79,13 +79,15 @@ class FunctionPort(JobPort):
     def begin_again(self, context: Context, payload: Any) -> bool:
         """Asks the cluster to restart the job. The attempt counts as held until the cluster
         answers."""
-        telling = self._loop.create_task(self._tell_renewal(context, payload), context=Variables())
+        renewal = self._loop.create_task(
+            self._report_renewal(context, payload), context=Variables()
+        )
         self._outbox.held.add(context.key)
-        self._telling.add(telling)
-        telling.add_done_callback(self._telling.discard)
+        self._renewal_tasks.add(renewal)
+        renewal.add_done_callback(self._renewal_tasks.discard)
         return True
 
-    async def _tell_renewal(self, context: Context, payload: Any) -> None:
+    async def _report_renewal(self, context: Context, payload: Any) -> None:
         code = detail = ""
         try:
             answer = await context.function().begin_again(payload)

@@ -17,11 +17,11 @@ def wake(running: Mapping[Key, RunningAttempt], keys: Iterable[Key]) -> None:
     for key in [*keys]:
         run = running.get(key)
         if run is not None and run.made is not None and run.made.in_process is not None:
-            run.made.in_process.look()
+            run.made.in_process.poll()
         if run is None or run.made is None or not run.made.has_steps:
             continue
         task = asyncio.get_running_loop().create_task(
-            run.made.function().look(), context=Variables()
+            run.made.function().poll(), context=Variables()
         )
         _polling.add(task)
         task.add_done_callback(_polling.discard)

@@ -15,24 +15,24 @@ class JobLease:
 
     def __init__(self) -> None:
         self._doubt_seconds = math.inf  # Half the TTL. A longer silence puts the lease in doubt.
-        self._heard_at = 0.0
+        self._last_frame_at = 0.0
         self._lapsed_at = -math.inf  # the end of the last silence that was too long
 
     def heard(self, at: float) -> None:
         """Notes that a frame has arrived. The node may have sent it long ago."""
-        if at - self._heard_at > self._doubt_seconds:
+        if at - self._last_frame_at > self._doubt_seconds:
             self._lapsed_at = at
-        self._heard_at = at
+        self._last_frame_at = at
 
     def confirmed(self, asked_at: float, ttl_seconds: float) -> None:
         """Notes that the cluster has answered a request from `asked_at` with the list of lost
         jobs."""
         self._doubt_seconds = ttl_seconds / 2  # Heartbeats in both directions are more frequent.
-        self._heard_at, self._lapsed_at = asked_at, -math.inf
+        self._last_frame_at, self._lapsed_at = asked_at, -math.inf
 
     def lost(self) -> None:
         """Notes that the link is lost, so the jobs may be reassigned before the TTL."""
-        self._heard_at = -math.inf
+        self._last_frame_at = -math.inf
 
     def since(self) -> float:
         """Returns a conservative time of ownership for a job that arrives now, perhaps after a
@@ -42,4 +42,4 @@ class JobLease:
     def is_sure(self, held_at: float) -> bool:
         """Whether a job that was owned at `held_at` is certainly still owned."""
         since = get_running_loop().time() - self._doubt_seconds
-        return held_at >= self._lapsed_at and self._heard_at >= since
+        return held_at >= self._lapsed_at and self._last_frame_at >= since

@@ -53,7 +53,7 @@ class JobPort:
     def report_used(self, context: Context, name: str, amount: int) -> None:
         """Reports the job's actual cost; from any thread."""
         if (costs := self.costs) is not None:
-            self._on_loop(lambda: costs.tell(context.key, name, amount))
+            self._on_loop(lambda: costs.report(context.key, name, amount))
 
     def report_measured(self, context: Context, cpu_us: int, memory_bytes: int) -> None:
         """Queues the attempt's resource usage, just before its end; from any thread."""

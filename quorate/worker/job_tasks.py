@@ -17,7 +17,7 @@ from contextvars import Context as Variables
 from contextvars import copy_context
 from typing import Any, cast
 
-from ..application.attempts import forked_children as forks
+from ..application.attempts import forked_children
 from ..application.context import CURRENT, GetContext
 from ..application.observers import WATCHERS
 from ..clients import payloads
@@ -44,7 +44,7 @@ class JobTasks(FunctionPort):
         self._stopping: dict[
             Key, RunningAttempt
         ] = {}  # attempts that were told to stop and still run
-        self._endings = OutcomeReporter(outbox)
+        self._outcomes = OutcomeReporter(outbox)
         self._variables = copy_context()  # Every job starts with these context variables.
         self._queue: deque[RunningAttempt] = deque()
         # the next shared task, which is already scheduled
@@ -144,19 +144,19 @@ class JobTasks(FunctionPort):
             if self._is_collected(caught, run.task):
                 raise
             error = caught
-        if forks.is_child:
-            forks.end_child(error)
+        if forked_children.is_child:
+            forked_children.end_child(error)
         error = error if run.made is None else await self.finish(run, error)
         run.stop_at = 0.0  # Reporting does not count towards the timeout.
-        if self.costs is not None and self.costs.telling:
-            await self.costs.told(run.key)  # The cluster ignores the costs of a finished job.
+        if self.costs is not None and self.costs.in_flight:
+            await self.costs.wait_sent(run.key)  # The cluster ignores the costs of a finished job.
         if error is None and run.stop_reason is None:
             log = None if run.made is None else run.log_text()
             self._outbox.done(run.key, output, log, frees_slot=self.accepting)
         else:
             self._end_badly(run, output, error)
         if begun_at:
-            self._endings.tell(run, error, self._loop.time() - begun_at)
+            self._outcomes.notify_watchers(run, error, self._loop.time() - begun_at)
         del self._running[run.key]
         run.task = None  # breaks a reference cycle
         self.finished_count += 1
@@ -168,7 +168,7 @@ class JobTasks(FunctionPort):
     ) -> None:
         """Reports an attempt that has failed or was stopped, and frees its slot."""
         if not run.settled:
-            self._endings.settle(run, output, error)
+            self._outcomes.settle(run, output, error)
         if run.stop_reason is not None:
             del self._stopping[run.key]
             self._outbox.ended(run.key)
@@ -179,7 +179,7 @@ class JobTasks(FunctionPort):
         """Fetches what the job needs before it starts, and returns its payload."""
         if run.has_steps and isinstance(run.kind.executor, AsyncFunction):
             # Otherwise the function's own timers would run while its steps are fetched.
-            await run.context().function().read_past()
+            await run.context().function().read_journal()
         if not run.kind.has_references:
             return run.payload
         payload, run.origin = split_origin(run.payload)

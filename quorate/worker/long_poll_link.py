@@ -102,11 +102,11 @@ class PollLink:
 
     def __init__(self, parts: LinkParts) -> None:
         self._parts = parts
-        self._trouble = OutageLog()
+        self._outage_log = OutageLog()
         self._transport = Transport(
             parts.nodes,
             retry_seconds=30.0,
-            on_trouble=self._trouble.met,
+            on_trouble=self._outage_log.met,
             credentials=parts.credentials,
         )
         self._pieces = ChunkPoster(parts.outbox.pieces, parts.outbox.mask.json, self._put_pieces)
@@ -172,7 +172,7 @@ class PollLink:
             except Unavailable:
                 await asyncio.sleep(PAUSE_SECONDS)  # The transport has logged the reason.
             except AccessDenied as error:
-                self._trouble.met(error.message)  # jobs still run, and a key can be renewed
+                self._outage_log.met(error.message)  # jobs still run, and a key can be renewed
                 await asyncio.sleep(DENIED_PAUSE_SECONDS)
             except QuorateError as error:
                 logger.info("%s", error)
@@ -199,12 +199,12 @@ class PollLink:
                 except AccessDenied as error:
                     if before is None:
                         raise WorkerRefused(error.message, code=error.code) from error
-                    self._trouble.met(error.message)  # jobs still run, and a key can be renewed
+                    self._outage_log.met(error.message)  # jobs still run, and a key can be renewed
                     await asyncio.sleep(DENIED_PAUSE_SECONDS)
                 except QuorateError as error:
-                    self._trouble.met(str(error))
+                    self._outage_log.met(str(error))
                     await asyncio.sleep(PAUSE_SECONDS)
-            self._trouble.over()
+            self._outage_log.over()
             welcome = read(raw.body, RegisteredAnswer)
             identity.worker_id = self._parts.runner.worker_id = welcome.worker_id
             self._ttl_seconds = max(0.3, welcome.ttl_seconds)
@@ -278,7 +278,7 @@ class PollLink:
                 raise
             self._reports_overruns = False  # a node of an earlier release
             return
-        self._trouble.over()
+        self._outage_log.over()
         beat = read(response.body, HeartbeatAnswer)
         runner.cancel([(int(item.job_id), item.attempt) for item in beat.cancel])
         runner.stop(
@@ -288,7 +288,7 @@ class PollLink:
         outbox.steps.hold.confirmed(asked_at, self._ttl_seconds)
         wake(runner.running, [(int(item.job_id), item.attempt) for item in beat.woken])
         if beat.tell_again:
-            outbox.pieces.say_again()
+            outbox.pieces.resend()
             runner.report_again()
         if beat.drain:
             self._parts.on_drain()
@@ -339,7 +339,7 @@ class PollLink:
                 continue
             except AccessDenied as error:
                 # The key has expired, but the result is still valid.
-                self._trouble.met(error.message)
+                self._outage_log.met(error.message)
                 await asyncio.sleep(DENIED_PAUSE_SECONDS)
                 continue
             except (Conflict, NotFound):

@@ -115,8 +115,8 @@ async def require_store(outputs: LargeOutputs) -> None:
         async with asyncio.timeout(ANSWER_SECONDS):
             await run_apart(outputs.require_writable)
     except (Unavailable, TimeoutError) as error:
-        told = str(error) or "the store of large outputs gives no answer"
-        logger.warning("%s; until then jobs that need it are tried again", told)
+        message = str(error) or "the store of large outputs gives no answer"
+        logger.warning("%s; until then jobs that need it are tried again", message)
 
 
 def bounded(output: bytes) -> bytes:
@@ -129,8 +129,8 @@ def bounded(output: bytes) -> bytes:
 
 
 def _too_large(output: bytes, bytes_max: int, advice: str = "") -> PayloadInvalid:
-    told = f"the result has {len(output)} bytes of JSON; at most {bytes_max} are kept"
-    return PayloadInvalid(told + advice)
+    message = f"the result has {len(output)} bytes of JSON; at most {bytes_max} are kept"
+    return PayloadInvalid(message + advice)
 
 
 class StoreOutage:

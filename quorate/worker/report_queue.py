@@ -332,10 +332,10 @@ class ReportQueue:
         self.held = {(item[0], item[1]) for items in self._queued.values() for item in items}
         self._credit = credit
         self.checkpoints.forget(gone)
-        self.checkpoints.say_again()
+        self.checkpoints.resend()
         self.measures.forget(gone)
-        self.measures.say_again()
-        self.pieces.say_again()
+        self.measures.resend()
+        self.pieces.resend()
         self._overruns_reported = not self.overrunning
         self.wake.set()
         self._check_empty()
@@ -439,5 +439,5 @@ class MeasureOutbox:
             self._known.pop(key, None)
             self._unsent.pop(key, None)
 
-    def say_again(self) -> None:
+    def resend(self) -> None:
         self._unsent = dict.fromkeys(self._known)

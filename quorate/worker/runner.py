@@ -16,8 +16,7 @@ from pathlib import Path
 from types import FrameType
 
 from ..application.tasks import NO_TIMEOUT_SECONDS
-from ..executors import Executor
-from ..executors import cpu_time as measuring
+from ..executors import Executor, cpu_time
 from ..wire.frames.from_node import Assignment, Like
 from ..wire.logical_time import LogicalTime
 from ..wire.parsing.marker_search import any_has
@@ -49,7 +48,7 @@ HAND_OVER_SECONDS = 2.0  # If the loop is blocked so long, unstarted jobs are ha
 ALARM_SECONDS = 1.0
 WORKER_SOURCE_PATHS = (
     str(Path(__file__).parent),
-    measuring.__file__,
+    cpu_time.__file__,
 )  # `measuring` wraps each step of a job.
 
 
@@ -59,9 +58,9 @@ class Runner(JobTasks):
     def __init__(self, executors: Mapping[str, Executor], outbox: ReportQueue, slots: int) -> None:
         super().__init__(outbox, self.lend)
         self.slots = slots
-        self._telling = set()
+        self._renewal_tasks = set()
         outbox.pieces.is_running = lambda key: key in self.running
-        self._lent = 0
+        self._lent_slots = 0
         self._next_stop_at = math.inf  # No timeout expires before this time.
         self._executors = executors
         self._sweep_due = 0.0
@@ -84,7 +83,7 @@ class Runner(JobTasks):
         loop."""
         now = self._loop.time()
         if now - self._sweep_due > HAND_OVER_SECONDS:
-            self._give_away_waiting()
+            self._release_unstarted()
         for run in self.running.values():
             if run.task is task and run.started:
                 self._blocker = run.kind.name
@@ -94,7 +93,7 @@ class Runner(JobTasks):
                     return True
         return False
 
-    def _give_away_waiting(self) -> None:
+    def _release_unstarted(self) -> None:
         """Hands back the unstarted jobs for other workers. They end here without running."""
         waiting = [run for run in self.running.values() if not (run.started or run.stop_reason)]
         for run in waiting:
@@ -107,11 +106,11 @@ class Runner(JobTasks):
     @property
     def free_slots(self) -> int:
         """The number of free slots. It is negative if waiting jobs have resumed in reused slots."""
-        return self.slots - self.running_count + self._lent if self.accepting else 0
+        return self.slots - self.running_count + self._lent_slots if self.accepting else 0
 
     def lend(self, count: int) -> None:
         """Frees `count` slots of running jobs that are waiting. A negative count reclaims slots."""
-        self._lent += count
+        self._lent_slots += count
         if self.accepting:
             self._outbox.credit(count)
         if count > 0 and self._changed is not None:
@@ -124,7 +123,7 @@ class Runner(JobTasks):
             self._queue_up(job, *only, job.checkpoint, job.has_steps, job.logical)
         self._schedule()
 
-    def start_like(self, jobs: Like) -> None:
+    def start_homogeneous(self, jobs: Like) -> None:
         """Starts a homogeneous batch: jobs with the same task and options."""
         keys = zip(jobs.job_ids, jobs.attempts, strict=True)
         self._queue_up(jobs, keys, jobs.payloads, jobs.failures or repeat(0))
@@ -185,7 +184,7 @@ class Runner(JobTasks):
     def _refuse_unknown(self, keys: Sequence[Key], name: str) -> None:
         for key in keys:
             if key not in self._outbox.held:
-                self._endings.refuse_unknown(key, name, self._executors)
+                self._outcomes.refuse_unknown(key, name, self._executors)
         if self.accepting:
             self._outbox.credit(len(keys))
 
@@ -228,7 +227,7 @@ class Runner(JobTasks):
                 run.stop_reason = reason
             return
         is_listening = self._begin_stop(run, reason)
-        if not is_listening and not run.kind.executor.looks_up:
+        if not is_listening and not run.kind.executor.stops_cooperatively:
             self._interrupt(run)
 
     def _begin_stop(self, run: RunningAttempt, reason: str) -> bool:
@@ -255,9 +254,9 @@ class Runner(JobTasks):
             return
         if run.stop_reason == RELEASED:
             run.settled = True
-            self._endings.hand_back(run)
+            self._outcomes.hand_back(run)
         else:
-            self._endings.settle(run, None, asyncio.CancelledError())
+            self._outcomes.settle(run, None, asyncio.CancelledError())
 
     def abandon_all(self) -> None:
         """Abandons all attempts that have not stopped, because the process is about to exit."""
@@ -276,7 +275,7 @@ class Runner(JobTasks):
                 self._outbox.overrun(run.key)
                 self._interrupt(run)
             elif now - run.insisted_at >= STUBBORN_SECONDS:
-                self._insist(run, now)
+                self._interrupt_again(run, now)
         if now >= self._next_stop_at:
             self._stop_timed_out(now)
         if self._alarm is not None:
@@ -311,7 +310,7 @@ class Runner(JobTasks):
         self._blocker = ""
         self._sweep_due = now + SWEEP_SECONDS
 
-    def _insist(self, run: RunningAttempt, now: float) -> None:
+    def _interrupt_again(self, run: RunningAttempt, now: float) -> None:
         """Interrupts an attempt again. It still counts as running, so that no retry runs
         concurrently."""
         if run.key[0] in run.kind.executor.staying:

@@ -94,7 +94,7 @@ class StepOutbox:
             self._begun[seq] = new
             yield encode(("begin", seq, [key for key, _ in new]))
         ready, self._ready = self._ready, {}
-        says, items, size = list[PendingMove](), list[Item](), 0
+        pending_moves, items, size = list[PendingMove](), list[Item](), 0
         for store in ready:
             if store.is_busy:  # A request has taken its moves since. Its answer wakes it again.
                 continue
@@ -106,23 +106,23 @@ class StepOutbox:
                 result = bytes(said.value)
                 if len(result) > RESULT_BYTES_MAX:
                     break
-                says.append(store.take())
+                pending_moves.append(store.take())
                 took_ms = round(said.seconds * 1000)
                 items.append(
                     (job_id, attempt, store.number, said.name, result, said.began, took_ms)
                 )
                 size += len(said.name) + len(result)
                 if len(items) == STEPS_AT_ONCE or size > FRAME_BYTES_MAX:
-                    yield self._frame(next_number(), says, items)
-                    says, items, size = [], [], 0
+                    yield self._frame(next_number(), pending_moves, items)
+                    pending_moves, items, size = [], [], 0
                     break  # The store's further moves wait for the response.
             if not store.is_busy:
                 self.link.ask(store)
         if items:
-            yield self._frame(next_number(), says, items)
+            yield self._frame(next_number(), pending_moves, items)
 
-    def _frame(self, seq: int, says: list[PendingMove], items: list[Item]) -> bytes:
-        self._unacked[seq] = says
+    def _frame(self, seq: int, pending_moves: list[PendingMove], items: list[Item]) -> bytes:
+        self._unacked[seq] = pending_moves
         return encode(("steps", seq, items))
 
     def take(self, frame: Saved | Begun) -> None:
@@ -137,15 +137,19 @@ class StepOutbox:
 
     def _saved(self, frame: Saved) -> None:
         """Resolves the saved steps. Those that got no number are resent by HTTP."""
-        says, left = self._unacked.pop(frame.seq, ()), []
+        pending_moves, left = self._unacked.pop(frame.seq, ()), []
         if 0 in frame.numbers:
-            left = [each for each, number in zip(says, frame.numbers, strict=False) if not number]
-        asked, free = {saying.store for saying in left}, self.link.free
-        for saying, number in zip(says, frame.numbers, strict=False):
-            if number and not saying.answer.done():
-                saying.answer.set_result(MoveAnswer(number=number))
-            if saying.store not in asked:
-                free(saying.store)
+            left = [
+                each
+                for each, number in zip(pending_moves, frame.numbers, strict=False)
+                if not number
+            ]
+        asked, free = {pending.store for pending in left}, self.link.free
+        for pending, number in zip(pending_moves, frame.numbers, strict=False):
+            if number and not pending.answer.done():
+                pending.answer.set_result(MoveAnswer(number=number))
+            if pending.store not in asked:
+                free(pending.store)
         if left:
             self.link.ask_again(left)
 
@@ -159,8 +163,8 @@ class StepOutbox:
             if not answer.done():
                 answer.set_result(None)
         unacked, self._unacked = self._unacked, {}
-        for says in unacked.values():
-            self.link.ask_again(says)
+        for pending_moves in unacked.values():
+            self.link.ask_again(pending_moves)
         ready, self._ready = self._ready, {}
         for store in ready:
             self.link.ask(store)

@@ -82,9 +82,9 @@ class StepStore(Store):
     async def keep_output(self, output: bytes) -> bytes:
         return await self._link.keep(self.key, output) if self._link.keep else output
 
-    def say(self, said: StepMove) -> asyncio.Future[MoveAnswer]:
+    def send_move(self, move: StepMove) -> asyncio.Future[MoveAnswer]:
         answer: asyncio.Future[MoveAnswer] = self._loop.create_future()
-        self.waiting.append((said, answer))
+        self.waiting.append((move, answer))
         if not self.is_busy:
             self._link.wake(self)
         return answer
@@ -93,8 +93,8 @@ class StepStore(Store):
         """Takes the next move, numbers it, and marks it as in flight."""
         self.is_busy = True
         self.number += 1
-        said, answer = self.waiting.popleft()
-        return PendingMove(self, said, answer, self.number)
+        move, answer = self.waiting.popleft()
+        return PendingMove(self, move, answer, self.number)
 
 
 class StepLink:
@@ -136,10 +136,10 @@ class StepLink:
                 return read(answer.body, StepsAnswer)
             except NotFound as error:
                 if not self._is_taken:
-                    told = (
+                    answered = (
                         f"the leader runs a release without durable functions: upgrade it ({error})"
                     )
-                    raise RetryLater(UPGRADE_SECONDS, told) from None
+                    raise RetryLater(UPGRADE_SECONDS, answered) from None
                 return StepsAnswer([])  # The job is gone, which its next move will reveal.
             except QuorateError as error:
                 if error.code == "feature_level":
@@ -176,12 +176,14 @@ class StepLink:
     def _begin(self) -> None:
         self._is_due = False
         while self._ready and len(self._requests) < REQUESTS_MAX:
-            if says := self._take():
-                self.ask_again(says)
+            if pending_moves := self._take():
+                self.ask_again(pending_moves)
 
-    def ask_again(self, says: list[PendingMove]) -> None:
+    def ask_again(self, pending_moves: list[PendingMove]) -> None:
         """Sends these moves by HTTP. They keep their numbers, so the cluster ignores duplicates."""
-        task = asyncio.get_running_loop().create_task(self._send(says), context=Variables())
+        task = asyncio.get_running_loop().create_task(
+            self._send(pending_moves), context=Variables()
+        )
         self._requests.add(task)
         task.add_done_callback(self._ended)
 
@@ -191,44 +193,50 @@ class StepLink:
 
     def _take(self) -> list[PendingMove]:
         """Takes the moves for the next request."""
-        says = list[PendingMove]()
+        pending_moves = list[PendingMove]()
         size = 0
-        while self._ready and len(says) < MOVES_MAX and size < BYTES_MAX:
+        while self._ready and len(pending_moves) < MOVES_MAX and size < BYTES_MAX:
             store = next(iter(self._ready))
             del self._ready[store]
             # The node takes a move that a later one has overtaken for a repetition, and drops it.
             if store.is_busy:
                 continue
-            while store.waiting and len(says) < MOVES_MAX and (size < BYTES_MAX or not says):
-                says.append(store.take())
-                value = says[-1].said.value
+            while (
+                store.waiting
+                and len(pending_moves) < MOVES_MAX
+                and (size < BYTES_MAX or not pending_moves)
+            ):
+                pending_moves.append(store.take())
+                value = pending_moves[-1].said.value
                 size += len(bytes(value)) if isinstance(value, msgspec.Raw) else 0
-        return says
+        return pending_moves
 
-    async def _send(self, says: list[PendingMove]) -> None:
-        moves = [_move(each.store.key, each.number, self._masked(each.said)) for each in says]
+    async def _send(self, pending_moves: list[PendingMove]) -> None:
+        moves = [
+            _move(each.store.key, each.number, self._masked(each.said)) for each in pending_moves
+        ]
         try:
             answers = await self._post(moves)
-            told = [*zip(says, answers, strict=True)]
-            for saying, answer in reversed(told):
+            answered = [*zip(pending_moves, answers, strict=True)]
+            for pending, answer in reversed(answered):
                 if answer.code == AGAIN:
-                    saying.store.waiting.appendleft((saying.said, saying.answer))
-            for saying, answer in told:
-                if answer.code != AGAIN and not saying.answer.done():
-                    saying.answer.set_result(answer)
+                    pending.store.waiting.appendleft((pending.said, pending.answer))
+            for pending, answer in answered:
+                if answer.code != AGAIN and not pending.answer.done():
+                    pending.answer.set_result(answer)
         except QuorateError as error:
-            for saying in says:
-                if not saying.answer.done():
-                    saying.answer.set_exception(error)
+            for pending in pending_moves:
+                if not pending.answer.done():
+                    pending.answer.set_exception(error)
         finally:
-            for store in dict.fromkeys(saying.store for saying in says):
+            for store in dict.fromkeys(pending.store for pending in pending_moves):
                 self.free(store)
 
-    def _masked(self, said: StepMove) -> StepMove:
-        is_shown = said.is_shown or said.kind in ("failed", "tried")
-        if not is_shown or not isinstance(said.value, msgspec.Raw):
-            return said
-        return replace(said, value=msgspec.Raw(self.outbox.mask.json(bytes(said.value))))
+    def _masked(self, move: StepMove) -> StepMove:
+        is_shown = move.is_shown or move.kind in ("failed", "tried")
+        if not is_shown or not isinstance(move.value, msgspec.Raw):
+            return move
+        return replace(move, value=msgspec.Raw(self.outbox.mask.json(bytes(move.value))))
 
     async def _post(self, moves: list[Move]) -> list[MoveAnswer]:
         """Posts the moves, retrying on transient errors. If the request is invalid, each move is
@@ -264,10 +272,10 @@ def _is_transient(error: QuorateError) -> bool:
     return isinstance(error, Unavailable | AccessDenied | QueueFull) or error.status >= SERVER_ERROR
 
 
-def _move(key: Key, number: int, said: StepMove) -> Move:
+def _move(key: Key, number: int, move: StepMove) -> Move:
     job_id, attempt = key
     return Move(
-        str(job_id), attempt, number, said.kind, msgspec.Raw(said.name), said.value,
-        said.began, said.seconds, list(said.events), said.wait, said.known, said.pause,
-        said.question,
+        str(job_id), attempt, number, move.kind, msgspec.Raw(move.name), move.value,
+        move.began, move.seconds, list(move.events), move.wait, move.known, move.pause,
+        move.question,
     )  # fmt: skip

@@ -60,7 +60,7 @@ class StreamLink:
         self._registered = False
         self._shown_key: str | None = None
         self._shown_labels: dict[str, str] = {}
-        self._trouble = OutageLog()
+        self._outage_log = OutageLog()
         self._closing: set[asyncio.Task[bool]] = set()
 
     # -- lifetime ------------------------------------------------------------------------------
@@ -81,11 +81,11 @@ class StreamLink:
                         raise WorkerRefused(str(error), code="unauthorized") from error
                     if self._leaving:
                         break
-                    self._trouble.met(str(error))  # jobs still run, and a key can be renewed
+                    self._outage_log.met(str(error))  # jobs still run, and a key can be renewed
                 except (LinkLost, aiohttp.ClientError, TimeoutError, OSError) as error:
                     if self._leaving:
                         break
-                    self._trouble.met(str(error) or type(error).__name__)
+                    self._outage_log.met(str(error) or type(error).__name__)
                 tries = 0 if self._registered else tries + 1
                 pause = min(BACKOFF_MAX_SECONDS, BACKOFF_FIRST_SECONDS * 2 ** min(tries, 8))
                 await asyncio.sleep(random.uniform(pause / 4, pause))
@@ -194,7 +194,7 @@ class StreamLink:
         if frames.WHOLE_LOGS in answer.speaks:
             parts.runner.report_again()
         wake(parts.runner.running, parts.runner.running)  # Wake-ups may have been missed.
-        self._trouble.over()
+        self._outage_log.over()
         logger.info("worker %s serves %s", answer.worker_id, masked(url))
         parts.on_registered()
 
@@ -204,7 +204,7 @@ class StreamLink:
             loop.create_task(self._read(socket, way.url)),
             loop.create_task(self._write(socket)),
             loop.create_task(self._watch(way)),
-            loop.create_task(self._doubt(way.leader)),
+            loop.create_task(self._check_leader(way.leader)),
         ]
         try:
             done, _ = await asyncio.wait(parts, return_when=asyncio.FIRST_COMPLETED)
@@ -250,7 +250,7 @@ class StreamLink:
         while True:
             frame = await self._next(socket)
             if isinstance(frame, from_node.Like):
-                runner.start_like(frame)
+                runner.start_homogeneous(frame)
             elif isinstance(frame, from_node.Jobs):
                 runner.start(frame.jobs)
             elif isinstance(frame, from_node.Ack):
@@ -322,7 +322,7 @@ class StreamLink:
                 self._heartbeat_due = True
                 self._parts.outbox.wake.set()
 
-    async def _doubt(self, url: str) -> None:
+    async def _check_leader(self, url: str) -> None:
         """Asks other nodes who leads when this node is silent although a response is due.
 
         A host that has vanished closes no connection, and waiting for the TTL would delay jobs. The

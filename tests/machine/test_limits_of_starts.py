@@ -199,7 +199,7 @@ class Starter:
         limit = tables.limits.of_key(self.subject) or tables.limits.find(self.subject)
         count = limit.room(0, tables.starts.free_ns(self.subject, limit.rate), now_ns)
         if count:
-            tables.starts.book(self.subject, limit.rate, count, now_ns)
+            tables.starts.record(self.subject, limit.rate, count, now_ns)
             self.starts += [self.now_ms] * count
         return count
 

@@ -84,7 +84,9 @@ class Trial:
         texts = [form % (number, deed.encode()) for number, deed in enumerate(deeds, 1)]
         ids = [*range(1, len(texts) + 1)]
         if together:
-            self.runner.start_like(Like("act", "mail", 60_000, 3, ids, [2] * len(ids), texts))
+            self.runner.start_homogeneous(
+                Like("act", "mail", 60_000, 3, ids, [2] * len(ids), texts)
+            )
         else:
             row = {"attempt": 2, "name": "act", "queue": "mail", "timeout_ms": 60_000}
             self.runner.start(
@@ -235,7 +237,7 @@ async def run_alike(count: int, act: Callable[[int], Awaitable[None]]) -> None:
     texts = [b"%d" % number for number in range(count)]
     for first in (1, 1 + count):
         ids = [*range(first, first + count)]
-        runner.start_like(Like("act", "mail", 60_000, 3, ids, [1] * count, texts))
+        runner.start_homogeneous(Like("act", "mail", 60_000, 3, ids, [1] * count, texts))
     async with asyncio.timeout(30):
         await runner.wait_idle()
 

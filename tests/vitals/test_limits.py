@@ -77,7 +77,7 @@ def test_what_the_heap_keeps_is_not_in_use(monkeypatch: pytest.MonkeyPatch) -> N
     for rss, free, used in ((50, 30, 50), (95, 30, 65), (95, 30, 65), (70, 30, 70)):
         monkeypatch.setattr(heap, "free_bytes", lambda free=free: free << 20)
         monkeypatch.setattr(memory, "used_bytes", lambda bound, rss=rss: rss << 20)
-        vitals.look()
+        vitals.check()
         assert vitals.memory.used == used << 20
 
 

@@ -47,7 +47,7 @@ class Watched:
     def wake(self, late_s: float = 0.0) -> None:
         """The thread wakes when it wanted to, or later."""
         self.now_s += self._pause_s + late_s
-        self._pause_s = self.watch.look(self.now_s)
+        self._pause_s = self.watch.check(self.now_s)
 
 
 def test_what_was_slow_before_the_watch_began_is_no_stall() -> None:
@@ -73,7 +73,7 @@ def test_the_thread_sleeps_until_the_loop_would_be_late() -> None:
     watched = Watched()
     watched.now_s += 0.4
     watched.turn()
-    assert watched.watch.look(watched.now_s) == pytest.approx(WARN_S)
+    assert watched.watch.check(watched.now_s) == pytest.approx(WARN_S)
 
 
 def test_a_stall_is_one_line_with_the_stack_and_one_count(caplog: pytest.LogCaptureFixture) -> None:

@@ -73,12 +73,12 @@ class Sender:
     async def close(self) -> None:
         await self._outgoing.close()
 
-    async def test(self, channel: Channel, told: Message) -> str:
+    async def test(self, channel: Channel, notification: Message) -> str:
         """Send a test message. On PagerDuty, also resolve the incident that the test opens."""
-        response_text = await self.send(channel, told)
+        response_text = await self.send(channel, notification)
         if channel.kind == "pagerduty":
             try:
-                await self.send(channel, told._replace(event="over"))
+                await self.send(channel, notification._replace(event="over"))
             except NotSent as error:
                 return (
                     f"{response_text}; resolve the test incident in PagerDuty yourself, because "
@@ -88,15 +88,17 @@ class Sender:
         is_read = channel.kind != "webhook" or not secret or library_key(secret)
         return response_text if is_read else f"{response_text}; but {UNREADABLE}"
 
-    async def send(self, channel: Channel, told: Sendable, taken: Sequence[str] = ()) -> str:
+    async def send(
+        self, channel: Channel, notification: Sendable, taken: Sequence[str] = ()
+    ) -> str:
         """Send a message and return a short description of the response. `taken` lists recipients
         to skip. Raises NotSent, whose text contains no secrets."""
         channel = self._decrypted(channel)
         if channel.kind == "email":
-            return await self._mail(channel, told, taken)
+            return await self._mail(channel, notification, taken)
         url, secret = filled_url(channel.url, self._secret), filled(channel.secret, self._secret)
         full = Channel(channel.name, channel.kind, url, secret)
-        request = request_of(full, told, self._clock.now_ms())
+        request = request_of(full, notification, self._clock.now_ms())
         try:
             answer = await self._outgoing.send(
                 "POST", request.url, data=request.body, headers=request.headers,
@@ -117,14 +119,20 @@ class Sender:
             after_s = min(after_s, WAIT_SECONDS_MAX)
         raise NotSent(text, answer.status == GONE, after_s=after_s)
 
-    async def _mail(self, channel: Channel, told: Sendable, taken: Sequence[str]) -> str:
+    async def _mail(self, channel: Channel, notification: Sendable, taken: Sequence[str]) -> str:
         from quorate.wire.outgoing.mail import Delivery, MailNotSent, message
 
         try:
             server = MailAddress.parse(channel.url, self._secret)
         except ValueError as error:
             raise NotSent(f"the mail server cannot be used: {error}") from None
-        mail = message(channel.sender, channel.receivers, told.title, told.text, told.id)
+        mail = message(
+            channel.sender,
+            channel.receivers,
+            notification.title,
+            notification.text,
+            notification.id,
+        )
         delivery = Delivery(server, channel.sender, channel.receivers, mail, self._rules, taken)
         try:
             async with asyncio.timeout(self._mail_seconds):

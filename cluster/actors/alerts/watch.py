@@ -143,14 +143,14 @@ class AlertWatch(Actor):
         try:
             await expect_unheard(self._raft, self._proposer, self._clock)
             if len(self._raft.state.tables.alerts):
-                await self.look()
+                await self.evaluate()
         except (NotLeader, OutcomeUnknown, Overloaded):
             pass  # The next round finds out whether the proposal was committed.
         finally:
             took_s = time.thread_time() - start_s
             self._schedule_check(max(LOOK_S, min(REST * took_s, REST_S_MAX)))
 
-    async def look(self) -> None:
+    async def evaluate(self) -> None:
         """Evaluate every alert once."""
         now_ms, slices = self._now_ms(), Slices(self._clock)
         before_ms, self._evaluated_ms = self._evaluated_ms - OVERLAP_MS, now_ms

@@ -112,12 +112,12 @@ class Pool:
         """Return the lanes that this pool's workers serve."""
         if self._served is None or self._served_version != ready.version:
             is_patient = self.is_preemptible and self.capacity.is_mixed
-            patience_ms = self.capacity.patience_ms if is_patient else None
+            overtake_window_ms = self.capacity.overtake_window_ms if is_patient else None
             if self.many is not None and not self.any_queue:
                 # Do not cache these, because every cached instance is notified of every change.
                 lanes = ready.with_jobs(self.queues, self.names)
-                return LaneHeaps(ready, lanes, patience_ms=patience_ms)
-            self._served = ready.serve(self.queues, self.tasks, patience_ms)
+                return LaneHeaps(ready, lanes, overtake_window_ms=overtake_window_ms)
+            self._served = ready.serve(self.queues, self.tasks, overtake_window_ms)
             self._served_version = ready.version
         return self._served
 
@@ -236,11 +236,11 @@ class Capacity:
         free, able = self._free_pools(lane, 1)
         return _most_free(free)[0] if able else None
 
-    def patience_ms(self, lane: tuple[str, str], priority: float) -> int:
+    def overtake_window_ms(self, lane: tuple[str, str], priority: float) -> int:
         """Return how long this lane's jobs let newer jobs overtake them on preemptible workers."""
         if all(pool.is_preemptible for pool in self._pools_serving(lane)):
             return 0
-        return self.stakes.patience_ms(lane, priority)
+        return self.stakes.overtake_window_ms(lane, priority)
 
     def takers(
         self, queue: str, name: str, count: int, jobs_max: int, takers_max: int,

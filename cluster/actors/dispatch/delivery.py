@@ -35,13 +35,13 @@ class Delivery:
         proposer: Proposer,
         registry: WorkerRegistry,
         spawn: Callable[[Coroutine[Any, Any, None]], None],
-        look_again: Callable[[], None],
+        wake_dispatcher: Callable[[], None],
     ) -> None:
         self._raft = raft
         self._proposer = proposer
         self._registry = registry
         self._spawn = spawn
-        self._look_again = look_again
+        self._wake_dispatcher = wake_dispatcher
         self.total = 0  # jobs that were sent
 
     def deliver(self, session: Session, jobs: Sequence[Job], reserved: int) -> None:
@@ -65,7 +65,7 @@ class Delivery:
             held = self._readable(data_keys, session, held)
         if len(held) < reserved:
             session.refund(reserved - len(held))
-            self._look_again()
+            self._wake_dispatcher()
         if not held:
             return
         if session.sink is None or self._registry.sessions.get(session.worker_id) is not session:

@@ -144,11 +144,11 @@ class Dispatcher(Actor):
         self._proposer.overload.clear()
 
     async def receive(self, message: Any) -> None:
-        self._room.look()
+        self._room.begin_round()
         is_overloaded = self._proposer.overload.stage > 0
         self._ready.held_from = HELD_FROM if is_overloaded else None
         try:
-            self._ready.look(self._raft.now_ms)
+            self._ready.begin_round(self._raft.now_ms)
             await self._round()
             later_ms = self._raft.now_ms + LOOK_AGAIN_MS if is_overloaded else 0
             opening = (
@@ -336,7 +336,7 @@ class _AssignmentCallback:
         self._dispatcher = dispatcher
         self._shares = shares
 
-    def booked(self, result: Result) -> None:
+    def on_applied(self, result: Result) -> None:
         self._dispatcher.given(self._shares, result)
 
     def failed(self, error: Exception) -> None:

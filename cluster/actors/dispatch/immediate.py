@@ -230,7 +230,7 @@ class _AssignmentCallback:
         self._reserved = reserved
         immediate.under_way += reserved
 
-    def booked(self, result: Result) -> None:
+    def on_applied(self, result: Result) -> None:
         self._immediate.under_way -= self._reserved
         self._immediate.settle(self._session, self._reserved, result)
 

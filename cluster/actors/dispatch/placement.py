@@ -17,8 +17,7 @@ from operator import itemgetter
 
 from cluster.actors.dispatch.affinity import sticky_value
 from cluster.actors.dispatch.capacity import Share
-from cluster.actors.dispatch.parked_lanes import ParkedLanes
-from cluster.actors.dispatch.parked_lanes import Resting as RestingLane
+from cluster.actors.dispatch.parked_lanes import ParkedLanes, Resting
 from cluster.actors.dispatch.queues.keyed import KeyedLane
 from cluster.actors.dispatch.queues.lane_heaps import (
     ALL,
@@ -78,8 +77,8 @@ class Placement:
         self._resting = ParkedLanes()
         self._numbers = count()  # Rotates the order of equally good workers.
         # Workers to check against parked lanes, each with the lane after which to resume.
-        self._news: dict[Session, RestingLane | None] = {}
-        self._later: dict[Session, RestingLane | None] = {}
+        self._news: dict[Session, Resting | None] = {}
+        self._later: dict[Session, Resting | None] = {}
         self._changed: set[int] = set()  # Workers whose in-flight resources were settled.
         self._failed: dict[
             DemandKey, Amounts
@@ -168,7 +167,7 @@ class Placement:
         while self._news and self._budget > 0:
             self._wake_for(*self._news.popitem())
 
-    def _wake_for(self, session: Session, after: RestingLane | None) -> None:
+    def _wake_for(self, session: Session, after: Resting | None) -> None:
         """Wake parked lanes that fit this worker, up to one per free slot. Any further lanes are
         woken in the next pass."""
         row, pool = self._tables.workers.get(session.worker_id), session.pool
@@ -384,7 +383,7 @@ class Placement:
         taken: list[Job] = []
         placed: list[Job] = []
         crowded: set[AnyLane] = set()  # plain lanes that need this worker's slots
-        is_contested = plain.look()
+        is_contested = plain.begin_round()
         while len(taken) < count and len(placed) < most and (head := lane.head()) is not None:
             rival = self._first_plain(plain, lane) if is_contested else None
             if rival is not None and rival[0] < head:

@@ -182,7 +182,7 @@ class PoolIndex:
         if self._version != ready.version:
             self._version = ready.version
             ready.follow(self)
-        ready.tell_news()
+        ready.publish_changes()
         found: dict[Pool, None] = {}
         for lane in [*self.news]:
             groups = [group for group in self.serving(lane.key) if group.free]

@@ -47,7 +47,7 @@ class Stakes:
         if self.run_times is not None:
             self.run_times.look()
 
-    def patience_ms(self, lane: LaneKey, priority: float) -> int:
+    def overtake_window_ms(self, lane: LaneKey, priority: float) -> int:
         return overtake_window_ms(self._usual_s(lane), priority)
 
     def prefer_new(self, group: JobGroup) -> bool | None:

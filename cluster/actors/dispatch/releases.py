@@ -82,14 +82,14 @@ class ReleaseWatch(Actor):
                 await self._give_up(lane, release)
 
     async def _give_up(self, lane: KeyedLane, release: str) -> None:
-        told = (
+        message = (
             f"no worker of release {release} was connected for {self._wait_s / 60:g} min: "
             "`quorate jobs retry ID` runs the job on any release"
         )
         due_ms = self._clock.now_ms() - round(self._wait_s * 1000)
         while job_ids := [*islice(_due_by(lane, due_ms), JOBS_AT_ONCE)]:
             try:
-                result = await self._proposer.propose(ExpireOfRelease(release, job_ids, told))
+                result = await self._proposer.propose(ExpireOfRelease(release, job_ids, message))
             except (NotLeader, OutcomeUnknown, Overloaded):
                 return  # The next check finds these jobs again.
             if not isinstance(result, PerJob) or 0 not in result.codes:

@@ -31,7 +31,7 @@ class _Pass:
             kept = capacity.many.candidate_pools(ready, shares_max, is_last=is_last)
         else:
             kept = [(each, each.served(ready)) for each in capacity.pools(is_last=is_last)]
-        self._pools = [(pool, served) for pool, served in kept if served.look()]
+        self._pools = [(pool, served) for pool, served in kept if served.begin_round()]
         self._sharers: dict[AnyLane, int] = {}  # By lane, the workers that still get a share of it.
         self._served: list[tuple[Session, Pool]] = []
         self._taken = 0  # jobs

@@ -36,11 +36,11 @@ class LeaderWatch:
         self._since_s: float | None = None  # Since when there is no leader, in loop time.
         self._has_warned = False
         self._timer: asyncio.TimerHandle | None = None
-        raft.on_leader(lambda _: self._look())
+        raft.on_leader(lambda _: self._check())
         raft.on_leadership(lambda leads: None if leads else self._explain())
 
     def start(self) -> None:
-        self._look()
+        self._check()
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -53,7 +53,7 @@ class LeaderWatch:
             return 0.0
         return asyncio.get_running_loop().time() - self._since_s
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         leader_id = self._raft.leader_id
         if leader_id is None:
             if self._since_s is None:

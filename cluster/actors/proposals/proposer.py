@@ -49,7 +49,7 @@ T = TypeVar("T")
 class Caller(Protocol):
     """A callback that receives the outcome of a proposed command exactly once."""
 
-    def booked(self, result: Result, /) -> None: ...
+    def on_applied(self, result: Result, /) -> None: ...
     def failed(self, error: Exception, /) -> None:
         """The proposal failed. After NotLeader or Overloaded it is not in the log. After
         OutcomeUnknown it may be."""
@@ -63,7 +63,7 @@ class FutureCaller(Generic[T]):
     def __init__(self) -> None:
         self.future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
-    def booked(self, result: T) -> None:
+    def on_applied(self, result: T) -> None:
         if not self.future.done():
             self.future.set_result(result)
 
@@ -307,7 +307,7 @@ class Proposer:
             if result is Rejected.STALE_EPOCH:
                 caller.failed(NotLeader(self._raft.leader_http))
             else:
-                caller.booked(result)
+                caller.on_applied(result)
 
     def _error(self, outcome: ProposalOutcome, reason: object) -> Exception:
         if outcome is not ProposalOutcome.REFUSED:

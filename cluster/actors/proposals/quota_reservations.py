@@ -29,10 +29,10 @@ class QuotaReservations:
         self._ended = asyncio.Event()
 
     @asynccontextmanager
-    async def booked(self, quotas: Sequence[Quota]) -> AsyncIterator[None]:
+    async def reserved(self, quotas: Sequence[Quota]) -> AsyncIterator[None]:
         """Wait for the quotas and reserve them for the block. A caller that already holds a
         reservation must not use this, because it could wait for itself."""
-        while not self.book(quotas):
+        while not self.try_reserve(quotas):
             self._ended.clear()
             await self._ended.wait()
         try:
@@ -47,7 +47,7 @@ class QuotaReservations:
                 return False
         return True
 
-    def book(self, quotas: Sequence[Quota]) -> bool:
+    def try_reserve(self, quotas: Sequence[Quota]) -> bool:
         """Reserve the quotas if they all fit, and return whether they did."""
         if not self.has_room(quotas):
             return False

@@ -89,20 +89,22 @@ class Submissions:
     def submit_alone(
         self,
         command: SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated,
-        *beside: KeyCommand | NoteJobs | AdvanceFunctions,
+        *attachments: KeyCommand | NoteJobs | AdvanceFunctions,
     ) -> asyncio.Future[Result]:
         """Submit a command without merging it. Errors are the same as for `Proposer.propose`.
 
-        The commands in `beside` follow it in the same entry, and carry the jobs' keys, notes or
-        initial steps. Jobs with keys skip immediate dispatch, because the dispatcher enforces
+        The commands in `attachments` follow it in the same entry, and carry the jobs' keys, notes
+        or initial steps. Jobs with keys skip immediate dispatch, because the dispatcher enforces
         per-key limits.
         """
         # The record of a marked request has to stand directly before the request's own command.
-        may_share = not beside and self._immediate.shares_assignments and not REQUEST_MARK.get()
+        may_share = (
+            not attachments and self._immediate.shares_assignments and not REQUEST_MARK.get()
+        )
         if may_share and type(command) is SubmitJobs and _is_single(command):
             return self._submit_single(command)
-        extra_parts: list[Part] = [(each, None) for each in beside]
-        if any(isinstance(each, KeyCommand) for each in beside):
+        extra_parts: list[Part] = [(each, None) for each in attachments]
+        if any(isinstance(each, KeyCommand) for each in attachments):
             return self._propose(command, extra_parts)
         return self._propose(command, [*extra_parts, *self._immediate.parts(command.groups)])
 
@@ -169,7 +171,7 @@ class _OpenCommand:
         self._leave()
         return [(SubmitJobs(self._groups), self), *self._owner.assignments(self._groups)]
 
-    def booked(self, result: Result) -> None:
+    def on_applied(self, result: Result) -> None:
         # Answer in the next turn of the event loop, so that workers get their jobs first.
         asyncio.get_running_loop().call_soon(self._answer_waiting, result)
 

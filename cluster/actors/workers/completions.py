@@ -34,7 +34,7 @@ Logs = list[str | None] | None
 class ReportCallback(Protocol):
     """A callback for the outcome of a report. It is called exactly once, after `add` returns."""
 
-    def booked(self, refused: list[int], /) -> None:
+    def on_applied(self, refused: list[int], /) -> None:
         """The successes were committed, except for the job ids in `refused`, which were stale."""
 
     def failed(self, error: Exception, /) -> None:
@@ -50,17 +50,17 @@ class Report(NamedTuple):
     attempts: list[int]
     outputs: Outputs
     logs: Logs
-    teller: ReportCallback
+    callback: ReportCallback
 
     def command(self) -> CompleteJobs:
         return CompleteJobs(self.worker_id, self.job_ids, self.attempts, self.outputs, self.logs)
 
-    def told(self, result: Result) -> None:
+    def deliver_result(self, result: Result) -> None:
         """Pass the result of `command` to the callback."""
         if isinstance(result, Settled):
-            self.teller.booked(result.refused)
+            self.callback.on_applied(result.refused)
         else:
-            self.teller.failed(Overloaded(f"the job's result was not recorded: {result!r}"))
+            self.callback.failed(Overloaded(f"the job's result was not recorded: {result!r}"))
 
 
 class Completions:
@@ -114,7 +114,7 @@ class Completions:
                 parts: list[Part] = [(report.command(), _SingleReport(report))]
                 self._proposer.propose_together(parts, is_sealed=True)
             except Exception as error:  # The caller must get an answer after any error.
-                report.teller.failed(error)
+                report.callback.failed(error)
 
 
 class _OpenCommand:
@@ -150,7 +150,7 @@ class _OpenCommand:
         self._is_followed = bool(following)
         return [(_command(self._reports), self), *following]
 
-    def booked(self, result: Result) -> None:
+    def on_applied(self, result: Result) -> None:
         if self._is_followed:  # Send the new assignments before the acknowledgements.
             asyncio.get_running_loop().call_soon(self._acknowledge, result)
         else:
@@ -159,10 +159,10 @@ class _OpenCommand:
     def _acknowledge(self, result: Result) -> None:
         reports = self._reports
         if len(reports) == 1:
-            reports[0].told(result)
+            reports[0].deliver_result(result)
         elif isinstance(result, Settled):
             for report in reports:
-                report.teller.booked([])
+                report.callback.on_applied([])
         elif isinstance(result, PerJob):
             self._answer_reports(result.codes)
         else:
@@ -172,12 +172,14 @@ class _OpenCommand:
         ends = accumulate(len(report.job_ids) for report in self._reports)
         for report, end in zip(self._reports, ends, strict=True):
             own = zip(report.job_ids, codes[end - len(report.job_ids) : end], strict=True)
-            report.teller.booked([job_id for job_id, code in own if code == Rejected.STALE_ATTEMPT])
+            report.callback.on_applied(
+                [job_id for job_id, code in own if code == Rejected.STALE_ATTEMPT]
+            )
 
     def failed(self, error: Exception) -> None:
         self._leave()
         for report in self._reports:
-            report.teller.failed(error)
+            report.callback.failed(error)
 
     def _leave(self) -> None:
         self._owner.close(self)
@@ -193,11 +195,11 @@ class _SingleReport:
     def __init__(self, report: Report) -> None:
         self._report = report
 
-    def booked(self, result: Result) -> None:
-        self._report.told(result)
+    def on_applied(self, result: Result) -> None:
+        self._report.deliver_result(result)
 
     def failed(self, error: Exception) -> None:
-        self._report.teller.failed(error)
+        self._report.callback.failed(error)
 
 
 def _size(report: Report) -> int:

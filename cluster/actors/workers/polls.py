@@ -82,7 +82,7 @@ class PollSink:
             self.fetched_ms[job.job_id] = now_ms
         return taken
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """Wake the waiting poll, so that it checks its conditions again."""
         self._arrived.set()
 
@@ -121,7 +121,7 @@ class PollingWorkers:
         is_gone: Callable[[], bool] = lambda: False,
     ) -> list[Assignment]:
         """Return up to `maximum` jobs, and wait up to `wait_s` for the first. If `is_gone`
-        reports that the client has disconnected, return no jobs. Call `look` to have that
+        reports that the client has disconnected, return no jobs. Call `wake` to have that
         checked at once."""
         session, sink = self._session(worker_id)
         session.seen_ms = self._clock.monotonic_ms()
@@ -138,11 +138,11 @@ class PollingWorkers:
         session.seen_ms = self._clock.monotonic_ms()
         return sink.fetch(maximum, session.seen_ms)
 
-    def look(self, worker_id: int) -> None:
+    def wake(self, worker_id: int) -> None:
         """Wake the worker's poll, so that it checks whether its client has disconnected."""
         session = self._registry.sessions.get(worker_id)
         if session is not None and isinstance(session.sink, PollSink):
-            session.sink.look()
+            session.sink.wake()
 
     async def _give_back(self, worker_id: int, sink: PollSink) -> None:
         jobs, sink.jobs = sink.jobs, []

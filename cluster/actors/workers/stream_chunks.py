@@ -139,11 +139,11 @@ class BufferedStream:
             return b"", place
         if self._cached_range[:2] != (place, tail) or self._cached_range[2] != self.last:
             events = bytearray()
-            reached = self._tell(events, place, tail)
+            reached = self._notify(events, place, tail)
             self._text, self._cached_range = bytes(events), (place, tail, reached)
         return self._text, self._cached_range[2]
 
-    def _tell(self, events: bytearray, place: Place, tail: bytes) -> Place:
+    def _notify(self, events: bytearray, place: Place, tail: bytes) -> Place:
         at = len(self._parts)
         while at and self._parts[at - 1].last > place:
             at -= 1
@@ -244,7 +244,7 @@ class StreamBuffers:
         if self._news and self._timer is None:
             loop = asyncio.get_running_loop()
             pause_s = max(PAUSE_S, PAUSE_FOR_EACH_S * self._readers_count)
-            self._timer = loop.call_at(max(self._woken_s + pause_s, loop.time()), self._tell)
+            self._timer = loop.call_at(max(self._woken_s + pause_s, loop.time()), self._notify)
 
     def note_end(self, job_id: int, attempt: int, count: int) -> None:
         """Record how many chunks an attempt sent. This is ignored unless the attempt has ended."""
@@ -321,7 +321,7 @@ class StreamBuffers:
         """Whether this leader is so new that workers may still be resending chunks."""
         return asyncio.get_running_loop().time() - self._leads_since_s < YOUNG_S
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self._timer = None
         self._woken_s = asyncio.get_running_loop().time()
         news, self._news = self._news, set()

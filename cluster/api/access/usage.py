@@ -69,7 +69,7 @@ async def room_for_schedule(services: Services) -> AsyncIterator[None]:
     if not maximum:
         yield
         return
-    async with services.under_way.booked([Quota(f"schedules {tenant}", 1, room)]):
+    async with services.under_way.reserved([Quota(f"schedules {tenant}", 1, room)]):
         yield
 
 

@@ -212,7 +212,7 @@ class Acceptor:
         self._submissions.require(services, who, head.length)
         key, fingerprint = request_key_of(head.request_key), fingerprint_of(_POST_BATCH, body)
         command = SubmitJobs([group], key, fingerprint, head.key_ttl_ms(self._key_ttl_max_s))
-        if quotas and not services.under_way.book(quotas):
+        if quotas and not services.under_way.try_reserve(quotas):
             return False
         try:
             future = services.submissions.submit_alone(command)

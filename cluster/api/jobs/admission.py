@@ -81,7 +81,7 @@ def room_for_jobs(
     through a retry, undo or rollback, because a queue never rejects a job that it accepted
     before.
     """
-    return services.under_way.booked(quotas_of(services, jobs, wanted or {}))
+    return services.under_way.reserved(quotas_of(services, jobs, wanted or {}))
 
 
 def _room(services: Services, queue: str, count: int) -> int:

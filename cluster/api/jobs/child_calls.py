@@ -162,7 +162,7 @@ async def call_again(services: Services, worker_id: int, move: wire.Move) -> wir
             move = await with_data_quoted(services, caller.kind.spec, caller.payload, move)
             command, quotas = await call_of(services, caller.kind.spec.queue, move)
             command = replace(command, end=await _end_of_holder(services, command))
-            async with services.under_way.booked(quotas):
+            async with services.under_way.reserved(quotas):
                 result: PerJob = await propose(services, AdvanceFunctions(worker_id, [command]))
         except ProblemError as problem:
             return wire.MoveAnswer(problem.code, problem.detail)

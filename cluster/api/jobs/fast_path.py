@@ -122,7 +122,7 @@ def submit_fast(services: Services, few: FastSubmission) -> Submitting:
     quotas = quotas_of(services, sum(wanted.values()), wanted)
     if not quotas:
         return _propose(services, few)
-    if not services.under_way.book(quotas):  # The ordinary route waits for the quota.
+    if not services.under_way.try_reserve(quotas):  # The ordinary route waits for the quota.
         raise ProblemError(
             "quota_exceeded", "concurrent submissions have reserved the remaining quota; try again"
         )
@@ -141,8 +141,8 @@ def _propose(services: Services, few: FastSubmission) -> Submitting:
         require_notes(services)
     elif not key and len(groups) == 1 and may_gather(groups[0]):
         return services.submissions.submit(groups[0])
-    command, beside = SubmitJobs(groups), () if few.notes is None else (few.notes,)
+    command, attachments = SubmitJobs(groups), () if few.notes is None else (few.notes,)
     if key:
         ttl_ms = few.head.key_ttl_ms(services.settings.idempotency_ttl_seconds)
         command = SubmitJobs(groups, request_key_of(key), few.fingerprint, ttl_ms)
-    return cast("Submitting", services.submissions.submit_alone(command, *beside))
+    return cast("Submitting", services.submissions.submit_alone(command, *attachments))

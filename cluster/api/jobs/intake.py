@@ -374,8 +374,8 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
     """
     grouped = Grouped()
     errors, unchecked_max = grouped.errors, min(settings.payload_max_bytes, SHALLOW_BYTES)
-    if (alike := (yield from take_homogeneous(grouped, requests, unchecked_max))) is not None:
-        return _group_homogeneous(grouped, *alike, now_ms, settings)
+    if (homogeneous := (yield from take_homogeneous(grouped, requests, unchecked_max))) is not None:
+        return _group_homogeneous(grouped, *homogeneous, now_ms, settings)
     requests = requests.apart() if isinstance(requests, CompactBatch) else requests
     head: JobRequest | None = None
     payloads: list[bytes] = []

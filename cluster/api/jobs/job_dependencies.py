@@ -49,7 +49,7 @@ async def submit_linked(
     services: Services,
     groups: Sequence[JobGroup],
     key: tuple[str, int, int],
-    beside: AttachCommands,
+    attachments: AttachCommands,
 ) -> Result:
     """Create the jobs of all groups in one command. Raises ProblemError."""
     require_links(services)
@@ -68,7 +68,7 @@ async def submit_linked(
         if unknown:
             raise UnknownJobs(unknown)
         command = _command(services, groups, resolved, key)
-        result = await services.submissions.submit_alone(command, *beside)
+        result = await services.submissions.submit_alone(command, *attachments)
         if result is not Rejected.FINISHED:
             return result
     raise ProblemError(

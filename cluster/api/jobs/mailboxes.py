@@ -184,7 +184,7 @@ async def _submit_or_send(
             admit(services, wanted_by([group]))
             quotas = quotas_of(services, 1, wanted_by([group]))
             sent = replace(command, queue=group.spec.queue, groups=[group], keys=keys, notes=notes)
-        async with services.under_way.booked(quotas):
+        async with services.under_way.reserved(quotas):
             result = await services.proposer.propose(sent)
         now = recipient(services.raft.state, group)
         if not isinstance(result, Rejected) or now == holder:

@@ -36,8 +36,8 @@ def fault_of(output: bytes | None, bytes_max: int) -> Fault | None:
     if output is None:
         return None
     if len(output) > bytes_max:
-        told = f"the output has {len(output)} bytes; {bytes_max} are allowed (output_max_bytes)"
-        return Fault(TOO_LARGE, f"{told}: start the worker with --large-outputs")
+        message = f"the output has {len(output)} bytes; {bytes_max} are allowed (output_max_bytes)"
+        return Fault(TOO_LARGE, f"{message}: start the worker with --large-outputs")
     if is_too_deep_if_json(output):
         return Fault(TOO_DEEP, f"the output is nested too deeply: {NESTED_MAX} levels are allowed")
     return None

@@ -63,11 +63,11 @@ def require_askable(services: Services, asked: wire.Asked) -> None:
             )
             raise ProblemError("unknown_channel", f"{lacks} {asked.to!r}: {advice}")
         if 0 < asked.remind_seconds < wire.REMIND_SECONDS_MIN:
-            told = f"the reminder interval must be {wire.REMIND_SECONDS_MIN:.0f} s or more"
-            raise ProblemError("validation", told)
+            message = f"the reminder interval must be {wire.REMIND_SECONDS_MIN:.0f} s or more"
+            raise ProblemError("validation", message)
     if len(schema) > wire.SCHEMA_BYTES_MAX or is_too_deep(schema):
-        told = "the type of the answer is too large: ask for less at a time"
-        raise ProblemError("validation", told)
+        message = "the type of the answer is too large: ask for less at a time"
+        raise ProblemError("validation", message)
     if unknown := unknown_part(_read(schema, "/question/schema")):
         raise ProblemError(
             "validation", f"the cluster cannot validate this part of the answer's type: {unknown}"
@@ -167,8 +167,8 @@ async def _give(call: Call[wire.AnswerRequest, Any], row: Question, by: str) -> 
     services, value = call.services, bytes(call.body.value)
     _require_open(services, row)
     if len(value) > wire.ANSWER_BYTES_MAX:
-        told = f"an answer has at most {wire.ANSWER_BYTES_MAX} bytes, not {len(value)}"
-        raise ProblemError("payload_too_large", told)
+        message = f"an answer has at most {wire.ANSWER_BYTES_MAX} bytes, not {len(value)}"
+        raise ProblemError("payload_too_large", message)
     if is_too_deep(value):
         raise ProblemError("validation", "this is nested too deeply", pointer="/value")
     if found := misfit(msgspec.json.decode(plain(services, row.schema)), _read(value, "/value")):
@@ -186,10 +186,10 @@ def _require_open(services: Services, row: Question) -> None:
     if row.end == ANSWERED:
         raise ProblemError("answered", f"{row.by} answered at {time_text(row.ended_ms)}")
     if row.end or (row.due_ms and row.due_ms <= services.raft.now_ms):
-        told = (
+        message = (
             "nobody waits for an answer any more: the job has ended, or the question has timed out"
         )
-        raise ProblemError("question_over", told)
+        raise ProblemError("question_over", message)
 
 
 # -- by link -------------------------------------------------------------------------------------

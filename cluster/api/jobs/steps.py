@@ -96,10 +96,10 @@ _rng = random.SystemRandom()
 )
 async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
     """The response has one result for each move, in the order of the request."""
-    services, said = call.services, call.body
+    services, body = call.services, call.body
     require_level(services.raft.feature_level, RELAYS, "steps of functions need")
-    worker_id = 0 if said.worker_id is None else parse_worker_id(said.worker_id)
-    booked, answers = list[tuple[int, Says]](), [wire.MoveAnswer()] * len(said.moves)
+    worker_id = 0 if body.worker_id is None else parse_worker_id(body.worker_id)
+    booked, answers = list[tuple[int, Says]](), [wire.MoveAnswer()] * len(body.moves)
     faulty = set[int]()  # Jobs with a rejected move. Their later moves are rejected too.
     codes, now_ms = list[int](), services.raft.now_ms
 
@@ -113,7 +113,7 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
         await rooms.aclose()
 
     async with AsyncExitStack() as rooms:
-        for place, move in enumerate(said.moves):
+        for place, move in enumerate(body.moves):
             # A call is checked even after a rejection. Otherwise, if a thousand calls found the
             # queue full, all but the first would be resent at once, a thousand times over.
             if (job_id := parse_job_id(move.job_id)) in faulty and move.kind != "call":
@@ -124,7 +124,7 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
                 if quotas:
                     if not services.under_way.has_room(quotas):
                         await propose_so_far()  # Otherwise it may wait for quota that it holds.
-                    await rooms.enter_async_context(services.under_way.booked(quotas))
+                    await rooms.enter_async_context(services.under_way.reserved(quotas))
             except ProblemError as problem:
                 if problem.code not in NO_ROOM or not _is_already_saved(services, job_id, move):
                     answers[place] = wire.MoveAnswer(problem.code, problem.detail)
@@ -139,7 +139,7 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
     saved = dict[int, list[int]]()  # the positions of the saved records, by job
     for (place, operation), code in zip(booked, codes, strict=True):
         if code == Rejected.JOB_OVER:
-            answers[place] = await call_again(services, worker_id, said.moves[place])
+            answers[place] = await call_again(services, worker_id, body.moves[place])
         elif code:
             answers[place] = refused(code)
         elif isinstance(operation, Save):

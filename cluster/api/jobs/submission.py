@@ -218,7 +218,7 @@ async def submit_admitted(
     if not quotas and not WHO.get().queues:
         return await _create(services, groups, key, keys, steps)
     try:
-        async with services.under_way.booked(quotas):
+        async with services.under_way.reserved(quotas):
             return await _create(services, [*map(apart, groups)], key, keys, steps)
     except ProblemError as problem:
         if (answered := await earlier_result_if_full(services, key, problem)) is None:
@@ -233,11 +233,11 @@ async def _create(
     keys: Sequence[Said],
     steps: AdvanceFunctions | None,
 ) -> Submitted:
-    beside = (
+    attachments = (
         await Slices(services.clock).run(key_and_note_commands(services, keys)) if any(keys) else []
     )
     if steps is not None:
-        beside.append(steps)
+        attachments.append(steps)
     if len(keys) > PART_JOBS:
         await asyncio.sleep(0)  # Encoding the keys takes as long again, so yield.
     result: Result
@@ -248,11 +248,11 @@ async def _create(
     if is_linked or services.raft.feature_level < COMMAND_LEVELS[SubmitMixed]:
         groups = _by_priority(groups)
     if is_linked:
-        result = await submit_linked(services, groups, key, beside)
-    elif not (key.key or beside) and len(groups) == 1 and may_gather(groups[0]):
+        result = await submit_linked(services, groups, key, attachments)
+    elif not (key.key or attachments) and len(groups) == 1 and may_gather(groups[0]):
         result = await services.submissions.submit(groups[0])
     else:
-        result = await services.submissions.submit_alone(command_of(groups, key), *beside)
+        result = await services.submissions.submit_alone(command_of(groups, key), *attachments)
     if isinstance(result, Rejected):
         raise refusal(result)
     assert isinstance(result, Submitted)

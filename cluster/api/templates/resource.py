@@ -20,7 +20,7 @@ from cluster.api.access.tenants import own, shown
 from cluster.api.access.usage import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.codec import escape
-from cluster.api.jobs import job_routes as single
+from cluster.api.jobs import job_routes
 from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.jobs.submission import IDEMPOTENCY_KEY, KEY_TTL, propose
 from cluster.api.pagination import NamesQuery, page_by_name
@@ -340,7 +340,7 @@ async def submit_template(call: Call[wire.FillRequest, Query]) -> web.StreamResp
     as_asked: Call[Any, Query] = Call(call.services, call.request, call.raw, request, call.query)
     as_asked.proof = call.proof
     if kind == "job":
-        return await single.submit_job(as_asked)
+        return await job_routes.submit_job(as_asked)
     if kind == "schedule":
         return await schedules.create_schedule(as_asked)
     return await workflows.submit_workflow(as_asked)

@@ -42,7 +42,7 @@ class Opened(NamedTuple):
 
     id: int
 
-    def told(self, codes: Collection[int]) -> str | None:
+    def response_id(self, codes: Collection[int]) -> str | None:
         """Returns the id for the response, or None if the operation changed nothing."""
         return str(self.id) if self.id and 0 in codes else None
 

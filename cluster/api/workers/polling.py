@@ -143,7 +143,7 @@ async def poll(call: Call[PollRequest, Query]) -> PollAnswer:
     worker_id = parse_own(call)
     try:
         wait_s = max(call.body.wait, POLL_SECONDS_MIN)
-        when_left(call.request, partial(call.services.polls.look, worker_id))
+        when_left(call.request, partial(call.services.polls.wake, worker_id))
         jobs = await call.services.polls.poll(worker_id, call.body.max, wait_s, call.is_gone)
     except KeyError:
         raise unknown_worker(worker_id) from None

@@ -125,7 +125,7 @@ class ReportIntake:
         logs = done.logs and [frames.cut_log(text) for text in done.logs]
         return Report(self._worker_id, done.job_ids, done.attempts, done.outputs, logs, self)
 
-    def booked(self, refused: list[int]) -> None:
+    def on_applied(self, refused: list[int]) -> None:
         """Acknowledges the committed frames and starts the next. `refused` lists stale job ids."""
         taken, self._taken = self._taken, ()
         if self.has_ended:
@@ -182,7 +182,7 @@ class ReportIntake:
         except Exception as error:  # The worker waits for a response, whatever the error.
             self.failed(error)
         else:
-            self.booked(refused)
+            self.on_applied(refused)
 
     async def _commit(self, taken: Sequence[Results]) -> list[int]:
         """Commits frames of one type and returns the ids of the rejected jobs."""

@@ -123,7 +123,7 @@ class Connection:
         self._credential = credential_in(request.headers)
         self._prefix = WHO.get().prefix
         self._why_leaving = ""  # set when the worker's API key is no longer valid
-        self._said_bye = False
+        self._sent_goodbye = False
         self._columns = False  # The worker accepts columnar job frames.
         self._nulls = False  # The worker distinguishes a null payload from none.
         self._wakes = False  # The worker accepts `woken` frames for durable functions.
@@ -331,7 +331,7 @@ class Connection:
                 await asyncio.sleep(0)
             if frame is not None:
                 await self._handle(frame)
-                if self._said_bye:
+                if self._sent_goodbye:
                     return
 
     async def _handle(self, frame: Incoming) -> None:
@@ -363,7 +363,7 @@ class Connection:
             case from_worker.Drain():
                 await self._registry.drain(worker_id)
             case from_worker.Heartbeat() | from_worker.Bye():  # A heartbeat only needs to arrive.
-                self._said_bye = isinstance(frame, from_worker.Bye)
+                self._sent_goodbye = isinstance(frame, from_worker.Bye)
             case from_worker.Register():
                 raise BadFrame("a connection may send only one register frame")
 
@@ -425,7 +425,7 @@ class Connection:
         worker resends them when it reconnects to the leader."""
         match error:
             case NotLeader() | OutcomeUnknown():
-                self._send_away()
+                self._redirect_to_leader()
             case Overloaded():
                 self._outbox.close(encode(from_node.Error("try_again", str(error))))
             case _:
@@ -442,7 +442,7 @@ class Connection:
                     )
                 )
 
-    def _send_away(self) -> None:
+    def _redirect_to_leader(self) -> None:
         """Redirects the worker to the leader, after a short wait if no leader is known yet."""
         leader_http = self.services.raft.leader_http
         if leader_http is not None:
@@ -463,7 +463,7 @@ class Connection:
             # Disconnect first. Otherwise the registry would send `moved`, which makes a departing
             # worker reconnect.
             self._registry.disconnected(self.worker_id, self)
-            if self._said_bye:
+            if self._sent_goodbye:
                 with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
                     await self._registry.leave(self.worker_id)
         self._outbox.close(None)

@@ -9,9 +9,7 @@ import sqlite3
 import zlib
 
 from cluster.history import schedule_runs
-from cluster.history.chunks import chunk, signatures
-from cluster.history.chunks import notes_index as noted
-from cluster.history.chunks import recent_chunks as fresh
+from cluster.history.chunks import chunk, notes_index, recent_chunks, signatures
 from cluster.history.chunks.chunk import Chunk, Values
 from cluster.history.finished_batch import FinishedBatch
 
@@ -45,7 +43,7 @@ class Inserts:
             self.ended(ended, middle, stop)
             return
         self._insert(values, *chunk.compressed(encoded))
-        if (found := fresh.of_sums(packed, stop - start)) is not None:
+        if (found := recent_chunks.of_sums(packed, stop - start)) is not None:
             self.fresh[self._chunk_last] = found
 
     def chunk(self, rows: Chunk, form: int, blob: bytes) -> None:
@@ -122,7 +120,7 @@ class Inserts:
             ),
         )
         if "notes" in values:
-            noted.write(self._db, self._chunk_last, values["notes"])
+            notes_index.write(self._db, self._chunk_last, values["notes"])
 
 
 def _with_defaults(values: Values) -> Values:

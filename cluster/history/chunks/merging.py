@@ -22,8 +22,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from cluster.history import totals
-from cluster.history import totals_writer as booking
+from cluster.history import totals, totals_writer
 from cluster.history.chunks import chunk, postings
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import Inserts
@@ -93,7 +92,7 @@ class Merger:
         for found in self._totals.steps():
             if found is not None:
                 with self._writer.lock, transaction(self._writer.db):
-                    booking.write_totals(self._writer.db, *found)
+                    totals_writer.write_totals(self._writer.db, *found)
             yield
 
     def _post(self) -> Iterator[None]:

@@ -20,8 +20,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from cluster.history import damage, schedule_runs
-from cluster.history import step_journals as functions
+from cluster.history import damage, schedule_runs, step_journals
 from cluster.history.chunks import chunk, merging
 from cluster.history.chunks.chunk import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS, Inserts
@@ -29,8 +28,7 @@ from cluster.history.file_recovery import is_broken, renew
 from cluster.history.record import HistoryDamagedError, HistoryError
 from cluster.history.schema import failure, transaction
 from cluster.history.store import Store, WriteProgress
-from cluster.history.transfer import gaps
-from cluster.history.transfer import piece_builder as cutting
+from cluster.history.transfer import gaps, piece_builder
 from cluster.history.transfer.gaps import Gap, LogPlace
 from cluster.history.transfer.missing import MissingHistory
 from cluster.history.transfer.piece import Piece, PieceCodec, PieceError
@@ -89,7 +87,7 @@ class Exchange:
 
     async def standing(self) -> WriteProgress:
         """Returns the file's progress and gaps, which determine what peers can request."""
-        return await self.mended(lambda: self._run(lambda store: store.standing()))
+        return await self.retry_after_repair(lambda: self._run(lambda store: store.standing()))
 
     async def offer(
         self, seal: PieceCodec, start: LogPlace, last_index: int, since_ms: int
@@ -102,7 +100,7 @@ class Exchange:
             raise BusyError("this node is busy sending history to other nodes; try again later")
         self._offers += 1
         try:
-            rows, sealed = await self.mended(
+            rows, sealed = await self.retry_after_repair(
                 lambda: self._run(lambda store: self._cut(store, seal, start, last_index, since_ms))
             )
         finally:
@@ -117,7 +115,9 @@ class Exchange:
         written.
         """
         pending = self._missing.pending()
-        taken = await self.mended(lambda: self._in_thread(lambda: self._take(seal, start, sealed)))
+        taken = await self.retry_after_repair(
+            lambda: self._in_thread(lambda: self._take(seal, start, sealed))
+        )
         self._missing.learn(taken.gaps, pending)
         self.counts["rows_fetched"] += taken.rows
         self.counts["bytes_fetched"] += len(sealed)
@@ -130,7 +130,7 @@ class Exchange:
             pending = [gap for gap in self._missing.pending() if gap not in expired]
             self._missing.learn(await self._change(lambda store: _drop(store, expired)), pending)
 
-    async def mended(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry_after_repair(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Runs `attempt` and retries it after repairing damage. A damaged chunk or an unreadable
         file is set aside, and its rows become a gap. Raises HistoryError if repair is
         impossible."""
@@ -147,7 +147,7 @@ class Exchange:
                     continue
                 if isinstance(error, HistoryDamagedError):
                     self.counts["reads_damaged"] += 1
-                    self._unrepaired.tell(error)
+                    self._unrepaired.log(error)
                 raise
 
     async def _renew(self) -> bool:
@@ -238,7 +238,7 @@ class Exchange:
             for first, last in gaps.between(standing.complete_to, lacking):
                 if first <= start.entry <= last:
                     end = min(last, last_index)
-                    piece = cutting.cut(store.db, store.chunk, start, end, since_ms)
+                    piece = piece_builder.cut(store.db, store.chunk, start, end, since_ms)
                     return piece.rows, seal.close(piece)
         raise LackingError(f"this node's history lacks log entry {start.entry}")
 
@@ -265,7 +265,7 @@ def _write(store: Store, piece: Piece, chunks: Checked) -> StoreResult:
             for form, blob, read in chunks:
                 rows += insert_new(store, inserts, form, blob, read)
             schedule_runs.write(store.db, [], piece.events)
-            functions.take(store.db, piece.steps)
+            step_journals.take(store.db, piece.steps)
             inserts.done()
             kept_from_ms = (piece.kept_from_ms,)
             store.db.execute("UPDATE progress SET pruned_ms = max(pruned_ms, ?)", kept_from_ms)

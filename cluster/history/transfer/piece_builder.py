@@ -9,8 +9,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from cluster.history import schedule_runs
-from cluster.history import step_journals as functions
+from cluster.history import schedule_runs, step_journals
 from cluster.history.chunks import chunk
 from cluster.history.chunks.chunk import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS
@@ -40,7 +39,7 @@ def cut(
     ).fetchall()
     chunks = [read_chunk(chunk_id) for (chunk_id,) in found]
     rows = sorted(_picks(chunks, start, reach, since_ms))
-    step_bytes = functions.sizes(db, [job_id for _, job_id, _, _ in rows[:ROWS_MAX]])
+    step_bytes = step_journals.sizes(db, [job_id for _, job_id, _, _ in rows[:ROWS_MAX]])
     taken = _fitting(chunks, rows, step_bytes)
     whole = len(taken) == len(rows)
     end = LogPlace(reach + 1) if whole else LogPlace(*taken[-1][:2])
@@ -51,7 +50,9 @@ def cut(
         kept_from_ms=pruned_ms,
         chunks=list(_packed(chunks, taken)),
         events=[each for each in events if whole or schedule_runs.index_of(each) <= end.entry],
-        steps=functions.stored(db, [job_id for _, job_id, _, _ in taken if job_id in step_bytes]),
+        steps=step_journals.stored(
+            db, [job_id for _, job_id, _, _ in taken if job_id in step_bytes]
+        ),
     )
 
 

@@ -185,11 +185,11 @@ def _count(trace: RunTrace, rows: Chunk, last_ms: int) -> None:
             origin = _origin(trace, (queues[low], tasks[low]), tags[low], keys[low])
             if origin is not None:
                 dues, ends = due[low:high], ended[low:high]
-                brood = ChildJobStats(
+                child_stats = ChildJobStats(
                     high - low, min(dues), max(dues), min(ends), max(ends),
                     sum(ends) - sum(started[low:high]), sum(ends) - sum(dues),
                 )  # fmt: skip
-                trace.broods.setdefault(origin, ChildJobStats()).add(brood)
+                trace.broods.setdefault(origin, ChildJobStats()).add(child_stats)
 
 
 def _origin(trace: RunTrace, lane: Lane, tags: Sequence[str], key: str) -> Origin | None:

@@ -243,11 +243,13 @@ class ChildWaits:
         return tuple({*head, *(part for some in ends for part in some)})
 
     def _expect(self, run: TrackedRun, routine: RunPattern, stage: Stage) -> None:
-        brood = stage.brood
-        first_ms = run.start_ms + brood.first_due_ms - routine.start_ms
-        count = (brood.last_due_ms - brood.first_due_ms) // STEP_MS + 1
+        child_stats = stage.brood
+        first_ms = run.start_ms + child_stats.first_due_ms - routine.start_ms
+        count = (child_stats.last_due_ms - child_stats.first_due_ms) // STEP_MS + 1
         for step in range(count):
-            self.usual.append((stage.lane, first_ms + step * STEP_MS, -(-brood.jobs // count)))
+            self.usual.append(
+                (stage.lane, first_ms + step * STEP_MS, -(-child_stats.jobs // count))
+            )
 
 
 def _head_ms(routine: RunPattern) -> float:

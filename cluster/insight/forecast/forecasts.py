@@ -23,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.consensus.snapshots.child import ERROR_BYTES, run_child
-from cluster.history import worker_counts as crews
+from cluster.history import worker_counts
 from cluster.history.finished_batch import finished_of
 from cluster.history.record import Query
 from cluster.history.totals import DAY_MS, HOUR_MS, HOURS_KEPT, EncodedTotals, stored
@@ -98,10 +98,10 @@ def forecast(
     usual = RunStatistics(past.hours, past.days, now_ms)
     require_known(state, usual, question.without, question.viewer)
     horizon_ms, without = question.horizon_ms, question.without
-    sight = build_input(
+    forecast_input = build_input(
         state, usual, force, now_ms, horizon_ms, without, past.priorities, past.traces
     )
-    return seen(run_forecast(sight, now_ms), question.viewer)
+    return seen(run_forecast(forecast_input, now_ms), question.viewer)
 
 
 def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> HistoryInput:
@@ -110,7 +110,9 @@ def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> Histor
     hours = stored(store.db, HOUR_MS, now_ms - HOURS_KEPT * HOUR_MS, "task")
     days = stored(store.db, DAY_MS, now_ms - DAYS * DAY_MS, "task")
     traces = read_traces(store, live)
-    return HistoryInput(hours, days, _priorities(store, hours), crews.read(store.db), traces)
+    return HistoryInput(
+        hours, days, _priorities(store, hours), worker_counts.read(store.db), traces
+    )
 
 
 def _priorities(store: Store, hours: list[EncodedTotals]) -> dict[Lane, int]:
@@ -156,9 +158,9 @@ class Forecasts:
     ) -> ForecastResult:
         """Returns a forecast. Raises ForecastError and the errors of `forecast`. Cancelling the
         last waiting caller kills the child process."""
-        until_s, told = self._made.get(question, (0.0, None))
-        if told is not None and asyncio.get_running_loop().time() < until_s:
-            return told
+        until_s, result = self._made.get(question, (0.0, None))
+        if result is not None and asyncio.get_running_loop().time() < until_s:
+            return result
         pending = self._pending.get(question)
         if pending is None:
             if self._pending:
@@ -184,13 +186,13 @@ class Forecasts:
         live = live_runs(raft.state)
         past = await history.search(partial(read_past, now_ms=raft.now_ms, live=live))
         await raft.before_fork()
-        told = await _in_child(raft.state, past, raft.now_ms, question)
+        result = await _in_child(raft.state, past, raft.now_ms, question)
         while len(self._made) >= KEPT_MAX:
             del self._made[next(iter(self._made))]
         self._made.pop(question, None)
         made_s = clock()
-        self._made[question] = made_s + min(KEPT_TIMES * (made_s - begun_s), KEPT_S), told
-        return told
+        self._made[question] = made_s + min(KEPT_TIMES * (made_s - begun_s), KEPT_S), result
+        return result
 
 
 async def _in_child(
@@ -256,18 +258,18 @@ def _write(answer: bytes, pipe: int) -> None:
 
 def _read_answer(reader: int, child: int) -> bytes:
     with os.fdopen(reader, "rb") as answer:
-        told = answer.read()
+        result = answer.read()
     os.waitpid(child, 0)
-    return told
+    return result
 
 
-def seen(told: ForecastResult, viewer: Viewer) -> ForecastResult:
+def seen(result: ForecastResult, viewer: Viewer) -> ForecastResult:
     """Returns the queues and runs that the viewer may see, most urgent first and truncated, with
     their total backlog. This runs in the child process, so the event loop never handles tens of
     thousands of queues."""
     sees = viewer.sees
-    queues = [each for each in told.queues if sees is None or sees.have(each.queue)]
-    runs = [each for each in told.runs if sees is None or all(map(sees.have, each.queues))]
+    queues = [each for each in result.queues if sees is None or sees.have(each.queue)]
+    runs = [each for each in result.runs if sees is None or all(map(sees.have, each.queues))]
     for run in runs:
         # the texts would reveal hidden task names
         if sees is not None and not all(map(sees.have, run.needs)):
@@ -280,7 +282,7 @@ def seen(told: ForecastResult, viewer: Viewer) -> ForecastResult:
     runs.sort(key=lambda each: (each.in_time is not False, each.start_ms))
     for each in queues[:LISTED_MAX]:
         each.left, each.waits, each.delayed = each.waits[-1], [], []
-    return replace(told, queues=queues[:LISTED_MAX], runs=runs[:LISTED_MAX], waiting=waits)
+    return replace(result, queues=queues[:LISTED_MAX], runs=runs[:LISTED_MAX], waiting=waits)
 
 
 def _urgency(each: QueueResult) -> tuple[bool, int, int]:

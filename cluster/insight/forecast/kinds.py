@@ -76,12 +76,12 @@ class JobKinds:
     def _new(self, queue: str, task: str, priority: float, apart: Apart) -> Kind:
         tables, force = self._state.tables, self._force
         asks, wants, locks = apart
-        habit = self._usual.habit(queue, task)
-        if not habit.runs_ms:
+        statistics = self._usual.habit(queue, task)
+        if not statistics.runs_ms:
             self.unknown.setdefault(queue, set()).add(task)
-            habit = TaskStatistics((ASSUMED_MS,) * SAMPLES)
-        elif habit.is_vague:
-            self.few[queue, task] = habit.ran
+            statistics = TaskStatistics((ASSUMED_MS,) * SAMPLES)
+        elif statistics.is_vague:
+            self.few[queue, task] = statistics.ran
         pools = force.takers(queue, task, wants)
         is_paused = tables.controls.pauses(queue, task)
         gate = next(shut(Facts(*is_paused, is_offered=bool(pools))), "")
@@ -100,8 +100,8 @@ class JobKinds:
             limits.append((self._shared_limit(lock(name), "lock"), 0))
         tenant, share = self._fair_shares(queue)
         return Kind(
-            queue, task, priority, habit.runs_ms, tuple(pools), tuple(limits), gate, tenant, share,
-            habit.again, habit.pause_ms,
+            queue, task, priority, statistics.runs_ms, tuple(pools), tuple(limits), gate, tenant,
+            share, statistics.again, statistics.pause_ms,
         )  # fmt: skip
 
     def _add(self, limit: Limit) -> int:

@@ -47,7 +47,7 @@ class RunStatistics:
         self._recent: dict[Lane, Total] = defaultdict(Total)
         self._long: dict[Lane, Total] = defaultdict(Total)
         self._tasks: dict[str, Total] = defaultdict(Total)
-        self._habits: dict[Lane, TaskStatistics] = {}
+        self._by_lane: dict[Lane, TaskStatistics] = {}
         self.arrivals = Arrivals(now_ms)
         for step in hours:
             for lane, total in _lanes(step):
@@ -68,15 +68,15 @@ class RunStatistics:
         """Returns a lane's statistics for the last two days if it had ENOUGH runs, or else for
         recent weeks."""
         lane = queue, task
-        if lane not in self._habits:
+        if lane not in self._by_lane:
             recent = self._recent.get(lane)
             is_enough = recent is not None and recent.ran >= ENOUGH
             known = (recent if is_enough else None, self._long.get(lane), recent)
             found = next((total for total in (*known, self._tasks.get(task)) if total), None)
-            self._habits[lane] = (
+            self._by_lane[lane] = (
                 _statistics_of(found) if found is not None and found.ran else TaskStatistics()
             )
-        return self._habits[lane]
+        return self._by_lane[lane]
 
 
 def _lanes(step: EncodedTotals) -> Iterator[tuple[Lane, Total]]:

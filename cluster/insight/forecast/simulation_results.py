@@ -81,47 +81,54 @@ class ForecastResult(Struct, array_like=True):
 Fits = Callable[[Answer], bool]
 
 
-def run_forecast(sight: ForecastInput, now_ms: int) -> ForecastResult:
+def run_forecast(forecast_input: ForecastInput, now_ms: int) -> ForecastResult:
     """Runs the simulation and returns a self-contained result."""
-    outlook = sight.outlook
-    more, doubts = _SlotSearch(outlook), Uncertainties(sight)
+    outlook = forecast_input.outlook
+    more, uncertainties = _SlotSearch(outlook), Uncertainties(forecast_input)
     answer = more.answer
     queues = [
-        _queue(sight, name, course, now_ms, more, doubts)
+        _queue(forecast_input, name, course, now_ms, more, uncertainties)
         for name, course in sorted(answer.queues.items())
     ]
-    runs = [_run(sight, group, answer, now_ms, more, doubts) for group in _grouped(sight.named)]
+    runs = [
+        _run(forecast_input, group, answer, now_ms, more, uncertainties)
+        for group in _grouped(forecast_input.named)
+    ]
     pools: dict[str, tuple[int, int]] = {}
     for pool in outlook.pools:
         if pool.name:
             workers, slots = pools.get(pool.name, (0, 0))
             pools[pool.name] = workers + pool.workers, slots + pool.slots
     return ForecastResult(
-        now_ms, outlook.horizon_ms, queues, runs, pools, sight.knows_day, sight.is_cut,
+        now_ms, outlook.horizon_ms, queues, runs, pools, forecast_input.knows_day,
+        forecast_input.is_cut,
         workers_change=any(pool.changes for pool in outlook.pools),
     )  # fmt: skip
 
 
 def _queue(
-    sight: ForecastInput,
+    forecast_input: ForecastInput,
     name: str,
     course: QueueProjection,
     now_ms: int,
     more: _SlotSearch,
-    doubts: Uncertainties,
+    uncertainties: Uncertainties,
 ) -> QueueResult:
-    waits, hours = course.waits, sight.outlook.horizon_ms / HOUR_MS
+    waits, hours = course.waits, forecast_input.outlook.horizon_ms / HOUR_MS
     back = len(waits) // LAST_PART
     growth = (waits[-1] - waits[-1 - back]) / (hours * back / (len(waits) - 1))
     held = course.held.most_common(1)
     result = QueueResult(
-        name, sight.waiting[name],
+        name, forecast_input.waiting[name],
         None if course.empty_ms is None else now_ms + course.empty_ms,
         course.most, now_ms + course.most_ms, waits, growth if waits[-1] else 0.0,
         held[0][0] if held and course.most else "",
-        unknown=doubts.before(course.empty_ms, (name,)), unlike=sight.unlike.get(name),
-        delayed=_delayed(sight.later.get(name, {}), sight.outlook.horizon_ms, len(waits)),
-        few=doubts.few_before(course.empty_ms, (name,)),
+        unknown=uncertainties.before(course.empty_ms, (name,)),
+        unlike=forecast_input.unlike.get(name),
+        delayed=_delayed(
+            forecast_input.later.get(name, {}), forecast_input.outlook.horizon_ms, len(waits)
+        ),
+        few=uncertainties.few_before(course.empty_ms, (name,)),
     )  # fmt: skip
     if course.empty_ms is None and course.waiting:
         result.more_slots = more.find(name, lambda a: a.queues[name].empty_ms is not None)
@@ -167,14 +174,14 @@ def _first(group: list[TrackedRun], answer: Answer, horizon_ms: float) -> Tracke
 
 
 def _run(
-    sight: ForecastInput,
+    forecast_input: ForecastInput,
     group: list[TrackedRun],
     answer: Answer,
     now_ms: int,
     more: _SlotSearch,
-    doubts: Uncertainties,
+    uncertainties: Uncertainties,
 ) -> RunResult:
-    horizon_ms = sight.outlook.horizon_ms
+    horizon_ms = forecast_input.outlook.horizon_ms
     each = _first(group, answer, horizon_ms)
     ended_ms = answer.ended_ms[each.part]
     is_late = _is_late(each, answer, horizon_ms)
@@ -187,9 +194,9 @@ def _run(
         None if ended_ms is None or each.waits_for else now_ms + ended_ms,
         None if each.due_ms is None else now_ms + each.due_ms,
         None if is_open else not is_late, each.waits_for,
-        unknown=doubts.before(ended_ms, queues),
+        unknown=uncertainties.before(ended_ms, queues),
         workflows=len(group) if each.what == "workflow" else 0,
-        few=doubts.few_before(ended_ms, queues), needs=each.needs, guesses=[*each.guesses],
+        few=uncertainties.few_before(ended_ms, queues), needs=each.needs, guesses=[*each.guesses],
     )  # fmt: skip
     if result.end_ms is not None:
         result.late_ms = result.end_ms + UNSEEN * answer.later_ms[each.part]

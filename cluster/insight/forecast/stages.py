@@ -41,9 +41,11 @@ class Stage(NamedTuple):
     @property
     def least_ms(self) -> float:
         """The stage's duration with unlimited slots, given that its jobs become due gradually."""
-        brood = self.brood
-        busy = min(brood.busy_ms / max(brood.open_ms, 1), 1.0)
-        return busy * (brood.last_end_ms - brood.first_due_ms) if self.is_gradual else 0.0
+        child_stats = self.brood
+        busy = min(child_stats.busy_ms / max(child_stats.open_ms, 1), 1.0)
+        return (
+            busy * (child_stats.last_end_ms - child_stats.first_due_ms) if self.is_gradual else 0.0
+        )
 
 
 class RunPattern(NamedTuple):
@@ -70,7 +72,7 @@ class TracedJobs:
         self.flows = defaultdict[Source, set[int]](set)
         self.jobs = defaultdict[Source, int](int)
         self.only_calls = True
-        for origin, brood in trace.broods.items():
+        for origin, child_stats in trace.broods.items():
             if not counts(origin.lane):
                 continue
             flow = state.tables.workflows.by_id.get(origin.workflow)
@@ -80,14 +82,14 @@ class TracedJobs:
                 self.flows[source].add(flow.id)
             elif origin.is_own:
                 source = origin.lane
-                self.jobs[source] += brood.jobs
+                self.jobs[source] += child_stats.jobs
             else:
                 if maker not in trace.others:
-                    self.strangers[origin.lane].add(brood)
+                    self.strangers[origin.lane].add(child_stats)
                     if origin.is_deeper or maker > trace.job_id:
                         self.deeper.add(origin.lane)
                 continue
-            self.own[source, origin.lane, origin.step].add(brood)
+            self.own[source, origin.lane, origin.step].add(child_stats)
             self.only_calls &= origin.is_called
 
     def made(self, source: Source) -> int:
@@ -116,21 +118,29 @@ def routine_of(
     left_alone = frozenset(alive).union(
         source
         for trace, work in zip(traces, works, strict=True)
-        for (source, _, _), brood in work.own.items()
-        if brood.last_end_ms > trace.end_ms
+        for (source, _, _), child_stats in work.own.items()
+        if child_stats.last_end_ms > trace.end_ms
     )
     with_them = [
-        {lane for lane, brood in work.strangers.items() if _ends_with(trace, brood.last_end_ms)}
+        {
+            lane
+            for lane, child_stats in work.strangers.items()
+            if _ends_with(trace, child_stats.last_end_ms)
+        }
         for trace, work in zip(traces, works, strict=True)
     ]
     trace, work, stages = traces[0], works[0], list[Stage]()
-    for (source, lane, _), brood in sorted(work.own.items(), key=lambda at: at[1].last_end_ms):
+    for (source, lane, _), child_stats in sorted(
+        work.own.items(), key=lambda at: at[1].last_end_ms
+    ):
         if source not in left_alone:
             ends_ms = [each.brood.last_end_ms for each in stages]
-            before = bisect_right(ends_ms, brood.first_due_ms)
-            gap_ms = brood.first_due_ms - (ends_ms[before - 1] if before else trace.start_ms)
+            before = bisect_right(ends_ms, child_stats.first_due_ms)
+            gap_ms = child_stats.first_due_ms - (ends_ms[before - 1] if before else trace.start_ms)
             after = tuple(range(before)[-BEFORE_MAX:])
-            stages.append(Stage(source, lane, brood, work.made(source), after, max(gap_ms, 0)))
+            stages.append(
+                Stage(source, lane, child_stats, work.made(source), after, max(gap_ms, 0))
+            )
     last_ms = stages[-1].brood.last_end_ms if stages else trace.end_ms
     is_sure = bool(stages) and (work.only_calls or _ends_with(trace, last_ms))
     strangers = set.intersection(*with_them) if len(traces) > 1 else set()

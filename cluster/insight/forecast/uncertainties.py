@@ -17,21 +17,25 @@ NAMED_MAX = 3  # tasks with few runs that one warning names
 class Uncertainties:
     """The forecast's uncertainties by queue, each with the time from which it applies."""
 
-    def __init__(self, sight: ForecastInput) -> None:
+    def __init__(self, forecast_input: ForecastInput) -> None:
         self._first_ms: dict[str, dict[str, float]] = {}
-        for queue in sight.steady:
+        for queue in forecast_input.steady:
             self._add(queue, COMING, 0.0)
-        if sight.doubts_ms:
-            for kind in sight.outlook.kinds:
-                for pool in sight.doubts_ms.keys() & set(kind.pools):
-                    self._add(kind.queue, WORKERS, sight.doubts_ms[pool])
-        if any(sight.unknown.values()):
-            unknown = {(queue, task) for queue, tasks in sight.unknown.items() for task in tasks}
-            for queue, task, due_ms in _due(sight, unknown):
+        if forecast_input.doubts_ms:
+            for kind in forecast_input.outlook.kinds:
+                for pool in forecast_input.doubts_ms.keys() & set(kind.pools):
+                    self._add(kind.queue, WORKERS, forecast_input.doubts_ms[pool])
+        if any(forecast_input.unknown.values()):
+            unknown = {
+                (queue, task) for queue, tasks in forecast_input.unknown.items() for task in tasks
+            }
+            for queue, task, due_ms in _due(forecast_input, unknown):
                 self._add(queue, NO_RUN_TIME.format(task=task), due_ms)
-        self._runs = sight.few
+        self._runs = forecast_input.few
         self._few_ms: dict[str, dict[str, float]] = {}
-        for queue, task, due_ms in _due(sight, sight.few) if sight.few else ():
+        for queue, task, due_ms in (
+            _due(forecast_input, forecast_input.few) if forecast_input.few else ()
+        ):
             firsts = self._few_ms.setdefault(queue, {})
             firsts[task] = min(due_ms, firsts.get(task, due_ms))
 
@@ -66,11 +70,11 @@ class Uncertainties:
 
 
 def _due(
-    sight: ForecastInput, wanted: Container[tuple[str, str]]
+    forecast_input: ForecastInput, wanted: Container[tuple[str, str]]
 ) -> Iterator[tuple[str, str, float]]:
     """Yields (queue, task, due time) for the jobs in the `wanted` lanes. Omits waiting jobs that
     are paused or that no worker accepts, because they hold no slot."""
-    outlook = sight.outlook
+    outlook = forecast_input.outlook
     lanes = {
         number: (kind.queue, kind.task)
         for number, kind in enumerate(outlook.kinds)

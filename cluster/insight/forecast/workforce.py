@@ -95,33 +95,33 @@ class Workforce:
             found[key].rows.append(row)
         self.crews = [*found.values()]
         self.of_worker = {
-            row.id: place for place, crew in enumerate(self.crews) for row in crew.rows
+            row.id: place for place, group in enumerate(self.crews) for row in group.rows
         }
         factors = self._factors(wanted)
-        self.crews += [] if wanted else _gone(state, {crew.queues for crew in self.crews})
+        self.crews += [] if wanted else _gone(state, {group.queues for group in self.crews})
         present = Counter[Queues]()
-        for crew in self.crews:
-            present[crew.queues] += len(crew.rows)
+        for group in self.crews:
+            present[group.queues] += len(group.rows)
         self.doubts_ms: dict[int, float] = {}
         self.pools: list[Pool] = []
-        for place, crew in enumerate(self.crews):
-            slots, workers = sum(row.spec.slots for row in crew.rows), len(crew.rows)
+        for place, group in enumerate(self.crews):
+            slots, workers = sum(row.spec.slots for row in group.rows), len(group.rows)
             if place in factors:
                 slots, workers = round(slots * factors[place]), round(workers * factors[place])
-                self.pools.append(Pool(crew.name, slots, workers))
+                self.pools.append(Pool(group.name, slots, workers))
                 continue
-            there = present[crew.queues]
-            shift = shifts.of(crew.queues, there, horizon_ms)
+            there = present[group.queues]
+            shift = shifts.of(group.queues, there, horizon_ms)
             if shift.doubt_ms is not None:
                 self.doubts_ms[place] = shift.doubt_ms
-            each = slots / there if there else crew.slots
+            each = slots / there if there else group.slots
             changes = tuple((at_ms, count * each) for at_ms, count in shift.changes)
-            self.pools.append(Pool(crew.name, slots, workers, changes))
+            self.pools.append(Pool(group.name, slots, workers, changes))
 
     def _factors(self, wanted: Sequence[RequestedSize]) -> dict[int, float]:
         """Returns the scale factor for each resized group of workers, by index."""
         factors: dict[int, float] = {}
-        named = [place for place, crew in enumerate(self.crews) if crew.name]
+        named = [place for place, group in enumerate(self.crews) if group.name]
         for pool, workers in sorted(wanted):
             places = [place for place in named if pool in ("", self.crews[place].name)]
             there = sum(len(self.crews[place].rows) for place in places)
@@ -139,11 +139,11 @@ class Workforce:
         """Returns the indexes of the pools that accept such jobs, most specialised first."""
         found = [
             n
-            for n, crew in enumerate(self.crews)
-            if (crew.rows or self.pools[n].changes) and crew.takes(queue, task, wants)
+            for n, group in enumerate(self.crews)
+            if (group.rows or self.pools[n].changes) and group.takes(queue, task, wants)
         ]
-        crews = self.crews
-        found.sort(key=lambda n: ("*" in crews[n].queues, len(crews[n].queues)))
+        groups = self.crews
+        found.sort(key=lambda n: ("*" in groups[n].queues, len(groups[n].queues)))
         return found
 
 

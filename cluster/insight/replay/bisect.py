@@ -210,7 +210,7 @@ class _Watch:
             at_ms = None if self._holds else self._waited_until(min(step.batch.now_ms, to_ms))
             if at_ms is not None:
                 self._began(step.index, max(at_ms, self._state.now_ms), [])
-        self._acts.look(step)
+        self._acts.observe(step)
 
     def after(self, step: Step) -> None:
         did = self._acts.take(step)

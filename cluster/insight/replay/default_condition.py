@@ -25,7 +25,7 @@ class _Worst:
         self.first_waits, self.first_dead = _waits_ms(state), _dead(state)
         self.waits, self.dead = self.first_waits.copy(), self.first_dead.copy()
 
-    def look(self, state: State) -> None:
+    def observe(self, state: State) -> None:
         self.waits |= _waits_ms(state)
         self.dead |= _dead(state)
 
@@ -63,12 +63,12 @@ def guess(record: RecordedLog, wanted: Range) -> str:
         if worst is None:
             worst, began_ms = _Worst(state), state.now_ms
         else:
-            worst.look(state)
+            worst.observe(state)
         end_ms = wanted.to_ms if wanted.to_ms < float("inf") else state.now_ms
         next_ms = state.now_ms + max(LOOK_MS, (end_ms - began_ms) / LOOKS)
     else:
         if worst is not None:
-            worst.look(state)
+            worst.observe(state)
     if worst is None:
         raise BackupError(f"the log in {record.where} has nothing of that time")
     return worst.trouble()

@@ -138,7 +138,7 @@ class _Copy:
         chunks = snapshot.dump(self._source) if self._shadow is None else self._shadow.chunks
         _write_state(self._folder, self._source, chunks, index, at_ms)
 
-    def look(self, batch: Batch) -> None:
+    def observe(self, batch: Batch) -> None:
         """Prepares a batch for the file. Call it before applying the batch to the original
         state."""
         self._batch = batch if self._shadow is None else self._shadow.masked(batch)
@@ -195,7 +195,7 @@ def _write(
             since_ms = state.now_ms or step.batch.now_ms
             copy.begin(last, since_ms)
         if copy.begun:
-            copy.look(step.batch)
+            copy.observe(step.batch)
 
     for step in replay(record, start, state, look):
         if step.batch.now_ms > wanted.to_ms:

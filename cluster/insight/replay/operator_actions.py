@@ -89,7 +89,7 @@ class _PendingCommand(Struct):
 
 
 class ActionCollector:
-    """Collects actions during a replay. Call `look` before each entry and `take` after it."""
+    """Collects actions during a replay. Call `observe` before each entry and `take` after it."""
 
     def __init__(self, state: State) -> None:
         self.found: deque[OperatorAction] = deque(maxlen=ACTS_MAX)
@@ -102,7 +102,7 @@ class ActionCollector:
         }
         self.found.extend(_of_trail(entry, 0, ()) for entry in state.tables.audit.rows())
 
-    def look(self, step: Step) -> None:
+    def observe(self, step: Step) -> None:
         """Captures the state that the entry's audited commands are about to change."""
         self._seen = []
         for command in step.batch.commands:

@@ -74,18 +74,18 @@ def replay(
     record: RecordedLog,
     start: StartingState,
     state: State,
-    look: Callable[[Step], None] = lambda step: None,
+    observe: Callable[[Step], None] = lambda step: None,
     following: StartingState | None = None,
 ) -> Iterator[Step]:
     """Applies the entries after `start` to `state`, up to `following` or the end, and yields each.
-    Calls `look` before each entry. Raises BackupError if an entry is missing or, in strict mode, a
-    digest differs."""
+    Calls `observe` before each entry. Raises BackupError if an entry is missing or, in strict mode,
+    a digest differs."""
     last = start.index
     for index, digest, entry in with_progress(record.entries(start.index)):
         if following is not None and index > following.index:
             break
         step = Step(index, decode_batch(entry), digest)
-        look(step)
+        observe(step)
         apply(state, step.batch)
         if digest is not None and state.digest != digest:
             if record.is_strict:

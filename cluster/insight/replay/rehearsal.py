@@ -117,13 +117,13 @@ def rehearse(record: RecordedLog, reported: Iterable[DigestMark]) -> RehearsalRe
     bugs: list[str] = []
     Strictness.report = lambda bug: bugs.append(f"{type(bug).__name__}: {bug}")
 
-    def look(step: Step) -> None:
+    def observe(step: Step) -> None:
         if not result.differs:
             marks.pass_by(step.index, state.digest)
         whole.pass_by(step.index, state)
 
     reached = start.index
-    for step in replay(record._replace(is_strict=False), start, state, look):
+    for step in replay(record._replace(is_strict=False), start, state, observe):
         reached = step.index
         if whole.found or bugs or (result.differs and not whole.is_left):
             break
@@ -200,9 +200,9 @@ class _ObservedCommands(list[Any]):
     """An entry's commands. Iterating calls `look` with each command's name after it has been
     applied."""
 
-    def __init__(self, commands: Iterable[Any], look: Callable[[str], None]) -> None:
+    def __init__(self, commands: Iterable[Any], observe: Callable[[str], None]) -> None:
         super().__init__(commands)
-        self._look = look
+        self._look = observe
 
     def __iter__(self) -> Iterator[Any]:
         applied = TIMER

@@ -68,14 +68,16 @@ def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[D
             seen[row] += 1
             weights[row] += entry.live / len(ids)  # type: ignore[assignment]
         yield
-    lots, scale = list[DemandGroup](), jobs / (sum(weights.values()) or 1)
+    groups, scale = list[DemandGroup](), jobs / (sum(weights.values()) or 1)
     for row, much in weights.items():
         share = much * scale
-        lots.append(DemandGroup(Kind.of(lane.key, row), share, 0, share if seen[row] == 1 else 1.0))
-        if not len(lots) % PORTION:
+        groups.append(
+            DemandGroup(Kind.of(lane.key, row), share, 0, share if seen[row] == 1 else 1.0)
+        )
+        if not len(groups) % PORTION:
             yield
     yield
-    return lots
+    return groups
 
 
 class Limits:
@@ -90,10 +92,10 @@ class Limits:
         self._slots: dict[Subject, float] = {}
         self._starts: dict[Subject, float] = {}  # per second
 
-    def let(self, lot: DemandGroup, slots: float, run_s: float) -> tuple[float, str]:
+    def let(self, group: DemandGroup, slots: float, run_s: float) -> tuple[float, str]:
         """Reserves up to `slots` for a group. Returns the slots that it can use and the gate that
         blocks the rest."""
-        kind, tables = lot.kind, self._tables
+        kind, tables = group.kind, self._tables
         queue_paused, task_paused = tables.controls.pauses(kind.queue, kind.name)
         if not may_start(Facts(queue_paused, task_paused)):
             return 0.0, "queue_paused" if queue_paused else "task_paused"
@@ -102,16 +104,16 @@ class Limits:
             asked += key_demands(tables, kind.asks)
         least, gate = slots, ""
         for demand in asked:
-            room = self._room(demand, kind.name, run_s) * lot.values
+            room = self._room(demand, kind.name, run_s) * group.values
             if room < least:
                 least = room
                 is_breaker = demand.subject.kind == "breaker"
                 gate = "breaker_open" if is_breaker else f"{demand.subject.kind}_limit"
         for limit, subject, _, cost in asked:
             if limit.concurrency:
-                self._slots[subject] -= least / lot.values
+                self._slots[subject] -= least / group.values
             if limit.rate.count:
-                self._starts[subject] -= least / lot.values / run_s * cost
+                self._starts[subject] -= least / group.values / run_s * cost
         return least, gate
 
     def _room(self, demand: Demand, name: str, run_s: float) -> float:

@@ -59,51 +59,51 @@ def kept_part(run_s: float, target_s: float) -> float:
 
 def needs(
     state: State,
-    crews: WorkerPools,
-    lots: Iterable[DemandGroup],
+    pools: WorkerPools,
+    groups: Iterable[DemandGroup],
     times: RunTimes,
     target_s: float,
     now_ms: int,
     lead_ms: Callable[[PoolKey], int],
 ) -> Steps[dict[PoolKey, SlotDemand]]:
-    found = {pool: SlotDemand(pool, lead_ms(key)) for key, pool in crews.pools.items()}
-    held = yield from _keep(state, crews, found, times, target_s)
+    found = {pool: SlotDemand(pool, lead_ms(key)) for key, pool in pools.pools.items()}
+    held = yield from _keep(state, pools, found, times, target_s)
     limits = Limits(state, held)
     shared = Counter[tuple[Pool, Pool]]()  # the first pool's demand that the second could serve
-    for count, lot in enumerate(lots, 1):
+    for count, group in enumerate(groups, 1):
         if not count % PORTION:
             yield
-        kind = lot.kind
-        taker = crews.taker(kind)
+        kind = group.kind
+        taker = pools.taker(kind)
         if taker is None:
             continue
         pool = taker.pool
         need = found.get(pool)
         if need is None:
             need = found[pool] = SlotDemand(pool, lead_ms(pool.key))
-        if lot.due_ms > now_ms + need.lead_ms:
+        if group.due_ms > now_ms + need.lead_ms:
             continue
         run_s = times.usual_s(kind.queue, kind.name)
-        asked = min(lot.jobs * run_s / target_s, lot.jobs)
-        let, gate = limits.let(lot, asked, run_s)
+        asked = min(group.jobs * run_s / target_s, group.jobs)
+        let, gate = limits.let(group, asked, run_s)
         need.slots += let * taker.slots_for(kind.wants)
         if kind.wants is None:
-            for other in crews.others(kind, taker):
+            for other in pools.others(kind, taker):
                 shared[pool, other] += let  # type: ignore[assignment]
-        need.work_s += lot.jobs * run_s
-        if lot.due_ms:
-            need.due += lot.jobs
+        need.work_s += group.jobs * run_s
+        if group.due_ms:
+            need.due += group.jobs
         else:
-            need.waiting += lot.jobs
+            need.waiting += group.jobs
         if gate:
-            need.held[gate] += round(lot.jobs * (1 - let / asked))
+            need.held[gate] += round(group.jobs * (1 - let / asked))
     _share(found, shared)
     return {pool.key: need for pool, need in found.items()}
 
 
 def expect(
     state: State,
-    crews: WorkerPools,
+    pools: WorkerPools,
     found: Mapping[PoolKey, SlotDemand],
     expected: Mapping[tuple[str, str], Mapping[int, float]],
     times: RunTimes,
@@ -117,7 +117,7 @@ def expect(
         if not count % PORTION:
             yield
         kind = Kind(*lane)
-        taker = crews.known_taker(kind)
+        taker = pools.known_taker(kind)
         need = None if taker is None else found.get(taker.pool.key)
         if need is None:
             continue
@@ -147,7 +147,7 @@ def _share(found: dict[Pool, SlotDemand], shared: Mapping[tuple[Pool, Pool], flo
 
 def _keep(
     state: State,
-    crews: WorkerPools,
+    pools: WorkerPools,
     found: dict[Pool, SlotDemand],
     times: RunTimes,
     target_s: float,
@@ -161,7 +161,7 @@ def _keep(
         if not row.running:
             continue
         part = held[row.name] = kept_part(times.of_task(row.name), target_s)
-        for pool in {*crews.of_task(row.name)}:
+        for pool in {*pools.of_task(row.name)}:
             running[pool] += row.running
             kept[pool] = kept.get(pool, 0.0) + row.running * part
     for pool, jobs in running.items():

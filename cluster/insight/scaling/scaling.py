@@ -161,13 +161,13 @@ class Scaling:
 
     async def _find(self, slices: Slices, target_s: float, expected: Expected) -> Needs:
         state, now_ms = self._raft.state, self._raft.now_ms
-        lots = await slices.run(waiting(self._ready, state))
+        groups = await slices.run(waiting(self._ready, state))
         soon = await slices.run(coming(state, now_ms + MAX_MS))
-        lots += [DemandGroup(kind, jobs, due_ms) for (kind, due_ms), jobs in soon.items()]
-        there = await slices.run(build_pools(state, _asked(lot.kind for lot in lots), now_ms))
+        groups += [DemandGroup(kind, jobs, due_ms) for (kind, due_ms), jobs in soon.items()]
+        there = await slices.run(build_pools(state, _asked(group.kind for group in groups), now_ms))
         self.times.running_s = there.running_s
         found = await slices.run(
-            needs(state, there, lots, self.times, target_s, now_ms, self._lead.of)
+            needs(state, there, groups, self.times, target_s, now_ms, self._lead.of)
         )
         if expected:
             await slices.run(expect(state, there, found, expected, self.times, now_ms))

@@ -216,7 +216,7 @@ class _Admission:
         tables = self._tables
         for limit, subject, _, cost in asked:
             if limit.rate.count and (cost or not self._knows_free):
-                if tables.starts.book(subject, limit.rate, cost * len(begin), self._now_ns):
+                if tables.starts.record(subject, limit.rate, cost * len(begin), self._now_ns):
                     tables.job_keys.freed.append(subject)
                 if subject.kind == "breaker":
                     tables.breakers.try_with(subject, begin[0])

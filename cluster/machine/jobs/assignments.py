@@ -13,8 +13,7 @@ from cluster.machine.base.registry import reduces
 from cluster.machine.base.steps import Steps
 from cluster.machine.commands import AssignJobs, AssignMany, CompleteJobs, CompleteMany
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.jobs import lifecycle, spending
-from cluster.machine.jobs import lock_scheduling as turn_taking
+from cluster.machine.jobs import lifecycle, lock_scheduling, spending
 from cluster.machine.jobs.admission import admission
 from cluster.machine.jobs.ending.cancel_while_running import has_stopped
 from cluster.machine.jobs.ending.finished_side_data import finder, take_notes
@@ -98,7 +97,7 @@ def _start_all(
             _start(state, job, holders[at], watch)
             effects.jobs_assigned.append(job)
             if state.tables.turns.by_job:
-                turn_taking.start(state, job, effects)
+                lock_scheduling.start(state, job, effects)
         else:
             refused.append(ids[at])
         at += 1

@@ -16,7 +16,7 @@ from cluster.machine.commands import (
     SubmitJobs,
     SubmitMixed,
 )
-from cluster.machine.durable import retrying_steps as repeating
+from cluster.machine.durable import retrying_steps
 from cluster.machine.durable.cancel_cleanup import begin_clean_up, cleans_up
 from cluster.machine.durable.stopping_calls import ask_to_stop, must_report
 from cluster.machine.effects import Effects
@@ -107,7 +107,7 @@ def _create_one_unique(
         old = state.tables.jobs.row(held.job_id)
         if old is not None:
             is_in_line = state.tables.dependents.before(old.id) > 0
-            is_running = old.state == lifecycle.RUNNING or repeating.has_begun(state, old.id)
+            is_running = old.state == lifecycle.RUNNING or retrying_steps.has_begun(state, old.id)
             if is_running or (is_in_line and is_linked) or key.endswith(unique.CACHED):
                 # Never replace a started job, a queued one by a job with dependencies, or a job
                 # whose result other callers share.

@@ -188,7 +188,7 @@ def fail_by_outage(state: State, job: Job) -> bool:
 def _pause(state: State, row: Breaker, now_ns: int) -> None:
     """Make the next probe wait for a full pause."""
     state.tables.starts.forget(row.subject)
-    state.tables.starts.book(row.subject, row.limit.rate, 1, now_ns)
+    state.tables.starts.record(row.subject, row.limit.rate, 1, now_ns)
     state.tables.job_keys.freed.append(row.subject)
 
 

@@ -135,7 +135,7 @@ class Starts:
         debt = self._debts.get(subject)
         return 0 if debt is None else debt.next_ns(rate)
 
-    def book(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> bool:
+    def record(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> bool:
         """Record `units` starts. Returns whether they were late enough that the next start may come
         much sooner than one interval from now."""
         before = self._debts.get(subject)

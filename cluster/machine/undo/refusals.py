@@ -48,16 +48,23 @@ class SideData(NamedTuple):
     cancelled: set[int]  # replayed jobs that another undo brings back
 
     @classmethod
-    def of(cls, state: State, page: UndoPage, former: Former, completed: list[int]) -> SideData:
+    def of(
+        cls, state: State, page: UndoPage, before_image: Former, completed: list[int]
+    ) -> SideData:
         is_cancellation = page.kind == "cancelled" and state.level >= BILLS
         since_ms = state.tables.undo_log.entries[page.undo_id].at_ms if is_cancellation else None
-        waits = {i: row for row in former.waits for i in range(row.first, row.first + row.count)}
-        callbacks = {i: r for r in former.callbacks for i in range(r.first, r.first + r.count)}
+        waits = {
+            i: row for row in before_image.waits for i in range(row.first, row.first + row.count)
+        }
+        callbacks = {
+            i: r for r in before_image.callbacks for i in range(r.first, r.first + r.count)
+        }
         return cls(
-            former, frozenset(completed), frozenset(former.called), since_ms, waits, callbacks,
-            {each.job_id: each for each in former.checkpoints},
-            {each.job_id: each for each in former.functions},
-            {each.job_id: each for each in former.callers}, [], [], set(),
+            before_image, frozenset(completed), frozenset(before_image.called), since_ms, waits,
+            callbacks,
+            {each.job_id: each for each in before_image.checkpoints},
+            {each.job_id: each for each in before_image.functions},
+            {each.job_id: each for each in before_image.callers}, [], [], set(),
         )  # fmt: skip
 
     def wait_of(self, state: State, job: Job) -> Dependents | None:
@@ -79,26 +86,26 @@ def foreseen(state: State, page: UndoPage) -> dict[int, int]:
         return dict.fromkeys(have_begun(state, page.named()), int(Rejected.NOT_READY))
     if page.kind not in ("cancelled", "replayed"):
         return {}
-    former, why = (
+    before_image, why = (
         page.former(),
         why_not_restorable if page.kind == "cancelled" else why_replay_not_revertible,
     )
-    beside = SideData.of(state, page, former, [])
-    codes = {each.job.id: why(state, each, beside) for each in former.jobs()}
+    side_data = SideData.of(state, page, before_image, [])
+    codes = {each.job.id: why(state, each, side_data) for each in before_image.jobs()}
     return {job_id: code for job_id, code in codes.items() if code and code not in NOT_YET}
 
 
-def why_not_restorable(state: State, letter: DeadJob, beside: SideData) -> Rejected | None:
+def why_not_restorable(state: State, letter: DeadJob, side_data: SideData) -> Rejected | None:
     """Return why a cancelled job cannot be restored, or None."""
     job, extra, tables = letter.job, letter.job.extra, state.tables
     if job.id in tables.jobs or job.id in tables.dead:
         return Rejected.STALE_VERSION
-    if job.id in beside.called:  # Its caller no longer waits, and may be compensating.
+    if job.id in side_data.called:  # Its caller no longer waits, and may be compensating.
         return Rejected.CALLED
-    wait = beside.wait_of(state, job)
+    wait = side_data.wait_of(state, job)
     if job.id in tables.stopping.by_job:
         return Rejected.IN_USE
-    if not _can_rejoin(state, job.id, beside):
+    if not _can_rejoin(state, job.id, side_data):
         return Rejected.UNDONE
     if extra is not None:
         expires_ms = extra.expires_at_ms
@@ -112,7 +119,7 @@ def why_not_restorable(state: State, letter: DeadJob, beside: SideData) -> Rejec
             return Rejected.CONFLICT
     if wait is not None and tables.dependents.of(job.id) is None and not wait.in_order:
         over = [each for each in wait.open if each not in tables.jobs]
-        if any(each not in beside.completed for each in over):
+        if any(each not in side_data.completed for each in over):
             return Rejected.JOB_OVER
     return None
 
@@ -128,39 +135,41 @@ def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | 
     return holder == live_before(state, extra.unique_key, job_id)
 
 
-def _can_rejoin(state: State, job_id: int, beside: SideData) -> bool:
+def _can_rejoin(state: State, job_id: int, side_data: SideData) -> bool:
     """Whether the job's workflow or durable function can continue if the job is restored."""
-    if job_id in beside.callers:
+    if job_id in side_data.callers:
         undos = state.tables.undo_log.undos_of(job_id)
-        if not undos or _is_begun(state, undos, beside):
+        if not undos or _is_begun(state, undos, side_data):
             return False
-    if job_id not in beside.former.steps:
+    if job_id not in side_data.former.steps:
         return True
-    flow_id, place = beside.former.steps[job_id]
+    flow_id, place = side_data.former.steps[job_id]
     if can_rejoin(state, job_id, flow_id, place):
         return True
     flow = state.tables.workflows.by_id.get(flow_id)
     if flow is not None and flow.undoes and place >= 0:
-        _is_begun(state, undos_of(flow), beside)
+        _is_begun(state, undos_of(flow), side_data)
     return False
 
 
-def _is_begun(state: State, undos: Sequence[int], beside: SideData) -> bool:
+def _is_begun(state: State, undos: Sequence[int], side_data: SideData) -> bool:
     """Whether any of these compensation jobs has started. Those are added to `beside.begun`."""
     begun = have_begun(state, undos)
-    beside.begun.extend(begun)
+    side_data.begun.extend(begun)
     return bool(begun)
 
 
-def why_replay_not_revertible(state: State, letter: DeadJob, beside: SideData) -> Rejected | None:
+def why_replay_not_revertible(
+    state: State, letter: DeadJob, side_data: SideData
+) -> Rejected | None:
     """Return why a replayed job cannot become a dead letter again, or None."""
     job_id, tables = letter.job.id, state.tables
     job = tables.jobs.row(job_id)
-    if job_id in beside.cancelled:
+    if job_id in side_data.cancelled:
         return Rejected.FINISHED
     if job is None or job.state not in PENDING or job.attempt != letter.job.attempt:
         return Rejected.NOT_READY
-    if mark(job) != beside.former.marks.get(job_id):
+    if mark(job) != side_data.former.marks.get(job_id):
         return Rejected.STALE_VERSION
     if any(watcher.kind not in (CALLBACKS, MAILBOXES) for watcher in tables.watched.of(job_id)):
         return Rejected.UNDONE

@@ -80,30 +80,32 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
     if page.kind == "followed":
         codes = yield from _stop_followers(state, page.named(), effects)
         return _result_of(log, page, codes)
-    former = page.former()
+    before_image = page.former()
     if page.kind == "cancelled":
-        effects.jobs_returning = effects.jobs_returning.union(former.letters.jobs.ids)
-        if ids := bulk.restore(state, former, effects):
+        effects.jobs_returning = effects.jobs_returning.union(before_image.letters.jobs.ids)
+        if ids := bulk.restore(state, before_image, effects):
             log.count_undone(page.undo_id, len(ids))
             return Undone(ids, [0] * len(ids))
-    beside = SideData.of(state, page, former, command.completed)
-    return (yield from _one_by_one(state, page, beside, effects))
+    side_data = SideData.of(state, page, before_image, command.completed)
+    return (yield from _one_by_one(state, page, side_data, effects))
 
 
-def _one_by_one(state: State, page: UndoPage, beside: SideData, effects: Effects) -> Steps[Result]:
-    log, former, restorer = state.tables[UndoLog], beside.former, _RESTORERS[page.kind]
-    codes, letters = dict[int, int](), sorted(former.jobs(), key=lambda letter: letter.job.id)
+def _one_by_one(
+    state: State, page: UndoPage, side_data: SideData, effects: Effects
+) -> Steps[Result]:
+    log, before_image, restorer = state.tables[UndoLog], side_data.former, _RESTORERS[page.kind]
+    codes, letters = dict[int, int](), sorted(before_image.jobs(), key=lambda letter: letter.job.id)
     if restorer is _revert_replay and state.level >= BILLS:
         gone = {letter.job.id for letter in letters if letter.job.id not in state.tables.jobs}
         if gone:
-            beside.cancelled.update((yield from log.cancelled(gone)))
-    if restorer is _restore_cancelled and bulk.restore_rows(state, former, letters, effects):
+            side_data.cancelled.update((yield from log.cancelled(gone)))
+    if restorer is _restore_cancelled and bulk.restore_rows(state, before_image, letters, effects):
         codes, letters = {letter.job.id: 0 for letter in letters}, []
     for letter in letters:
-        codes[letter.job.id] = int(restorer(state, letter, beside, effects) or 0)
-        if beside.needless:
-            yield from _stop_followers(state, beside.needless, effects)
-            beside.needless.clear()
+        codes[letter.job.id] = int(restorer(state, letter, side_data, effects) or 0)
+        if side_data.needless:
+            yield from _stop_followers(state, side_data.needless, effects)
+            side_data.needless.clear()
         if len(codes) % AT_ONCE == 0:
             yield
     _report_undone(page, codes, effects)
@@ -111,8 +113,8 @@ def _one_by_one(state: State, page: UndoPage, beside: SideData, effects: Effects
     undone = [*codes.values()].count(0)
     log.count_undone(page.undo_id, undone, len(codes) - undone - len(left))
     if left:
-        log.put_back(page, former, left)
-    return _result_of(log, page, codes | dict.fromkeys(beside.begun, int(Rejected.NOT_READY)))
+        log.put_back(page, before_image, left)
+    return _result_of(log, page, codes | dict.fromkeys(side_data.begun, int(Rejected.NOT_READY)))
 
 
 def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> None:
@@ -165,17 +167,17 @@ def _forget_callbacks(state: State, job_id: int) -> None:
 
 
 def _restore_cancelled(
-    state: State, letter: DeadJob, beside: SideData, effects: Effects
+    state: State, letter: DeadJob, side_data: SideData, effects: Effects
 ) -> Rejected | None:
     job, tables = letter.job, state.tables
-    wait = beside.wait_of(state, job)
-    if refused := why_not_restorable(state, letter, beside):
+    wait = side_data.wait_of(state, job)
+    if refused := why_not_restorable(state, letter, side_data):
         return refused
     gone_ms = state.now_ms - letter.finished_ms
     due_ms = job.run_at_ms if job.state != lifecycle.RUNNING else state.now_ms
     if due_ms == lifecycle.FOR_JOBS_MS:  # It waited for a lock or for other jobs.
         due_ms = wait.run_at_ms if wait is not None else 0
-    function = beside.functions.get(job.id)
+    function = side_data.functions.get(job.id)
     if function is not None and function.waits and function.away == job.attempt:
         due_ms = 0  # It was suspended, and only its next attempt can reopen its waits.
     since_ms = due_again_ms(state, _due_since_ms(state, job, gone_ms)) if due_ms else state.now_ms
@@ -193,7 +195,7 @@ def _restore_cancelled(
         _restore_timers(state, job, job.extra, gone_ms)
     job.state = lifecycle.CANCELLED
     tables.jobs.add_restored(job)
-    _restore_side_tables(state, job.id, beside)
+    _restore_side_tables(state, job.id, side_data)
     if wait is not None or due_ms > state.now_ms:
         job.state = RETURN_LATER[job.state]
         job.run_at_ms = lifecycle.FOR_JOBS_MS if wait is not None else due_ms
@@ -267,63 +269,63 @@ def _records_before(function: Function, since_ms: int | None) -> int:
     return count
 
 
-def _restore_side_tables(state: State, job_id: int, beside: SideData) -> None:
+def _restore_side_tables(state: State, job_id: int, side_data: SideData) -> None:
     """Restore a job's side-table data, which left the state with the job."""
-    tables, former = state.tables, beside.former
-    if (needs := former.needs.get(job_id)) is not None:
+    tables, before_image = state.tables, side_data.former
+    if (needs := before_image.needs.get(job_id)) is not None:
         if needs.keys is not None:
             tables.job_keys.put(job_id, needs.keys)
         tables.job_notes.put(job_id, needs.notes)
         if needs.locks:
             tables.turns.add(job_id, needs.locks)
-    if (spent := former.spent.get(job_id)) is not None:
+    if (spent := before_image.spent.get(job_id)) is not None:
         tables.spending[job_id] = spent
-    if (checkpoint := beside.checkpoints.get(job_id)) is not None:
+    if (checkpoint := side_data.checkpoints.get(job_id)) is not None:
         tables.checkpoints.put(state, checkpoint)
-    function = beside.functions.get(job_id)
+    function = side_data.functions.get(job_id)
     tables.mailboxes.bring_back(job_id, () if function is None else function.records)
     if function is not None:
         function.waits = ()  # The next attempt reopens them.
         function.size = sum(record.size for record in function.records)
         tables.functions.load([function])
-        repeat(state, job_id, _records_before(function, beside.since_ms))
-    if (caller := beside.callers.get(job_id)) is not None:
-        beside.needless.extend(state.tables.undo_log.undos_of(job_id))
+        repeat(state, job_id, _records_before(function, side_data.since_ms))
+    if (caller := side_data.callers.get(job_id)) is not None:
+        side_data.needless.extend(state.tables.undo_log.undos_of(job_id))
         tables.callers.put(caller)
-    if (row := beside.callbacks.get(job_id)) is not None:
+    if (row := side_data.callbacks.get(job_id)) is not None:
         known = tables.callbacks.find(row.first)
         left = known.left if known is not None else 0
         tables.callbacks.put(replace(row, left=left + 1))
-    if job_id in former.steps:
-        needless, begun = rejoin(state, job_id, *former.steps[job_id])
-        beside.needless.extend(needless)
-        beside.begun.extend(begun)
+    if job_id in before_image.steps:
+        needless, begun = rejoin(state, job_id, *before_image.steps[job_id])
+        side_data.needless.extend(needless)
+        side_data.begun.extend(begun)
 
 
 # -- dead letters ----------------------------------------------------------------------------------
 
 
 def _restore_purged(
-    state: State, letter: DeadJob, beside: SideData, effects: Effects
+    state: State, letter: DeadJob, side_data: SideData, effects: Effects
 ) -> Rejected | None:
     """Restore a purged dead letter."""
     job_id, tables = letter.job.id, state.tables
     if job_id in tables.jobs or job_id in tables.dead:
         return Rejected.STALE_VERSION
-    step = beside.former.steps.pop(job_id, None)
+    step = side_data.former.steps.pop(job_id, None)
     if step is not None and not reattach_dead_letter(state, job_id, *step):
         return Rejected.UNDONE
     tables.dead.add(letter)
-    _restore_side_tables(state, job_id, beside)
+    _restore_side_tables(state, job_id, side_data)
     return None
 
 
 def _revert_replay(
-    state: State, letter: DeadJob, beside: SideData, effects: Effects
+    state: State, letter: DeadJob, side_data: SideData, effects: Effects
 ) -> Rejected | None:
     """Turn a replayed job back into its dead letter, without triggering callbacks."""
     job_id, tables = letter.job.id, state.tables
-    if refused := why_replay_not_revertible(state, letter, beside):
+    if refused := why_replay_not_revertible(state, letter, side_data):
         return refused
     job = tables.jobs.row(job_id)
     assert job is not None
@@ -347,7 +349,7 @@ def _revert_replay(
     tables.job_notes.take(job_id)
     tables.turns.forget(job_id)
     tables.dead.add(letter)
-    _restore_side_tables(state, job_id, beside._replace(callbacks={}))
+    _restore_side_tables(state, job_id, side_data._replace(callbacks={}))
     _report_dead_again(state, letter, effects)
     return None
 

@@ -176,9 +176,9 @@ class Calls:
             JobFailed: The child job failed and has no retries left.
             JobCancelled: The child job was cancelled.
         """
-        from . import child_calls as called
+        from . import child_calls
 
-        return await called.call(self.function(), name, called.called(task, args, kwargs))
+        return await child_calls.call(self.function(), name, child_calls.called(task, args, kwargs))
 
     def renamed(self, old: Name, new: Name) -> None:
         """Declares that a step was renamed, so that a result saved as `old` is found as `new`. Call

@@ -27,7 +27,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from ...aliases import current_name, stored_name
-from . import http_error_values as http_values
+from . import http_error_values
 from .unsaved_error_fields import Place, Unsavable
 
 TAG = "$"
@@ -127,7 +127,7 @@ class Saver:
             return self.tag("enum", self.save(value.value), place)
         if isinstance(value, BaseException):
             return self.tag("error", self._save_error(value, self))
-        if (found := http_values.save(value, self)) is not None:
+        if (found := http_error_values.save(value, self)) is not None:
             return self.tag(*found)
         if (fields := _fields_of(value)) is not None:
             return self.tag("record", self.save(fields), place_of(type(value)))
@@ -153,7 +153,7 @@ class Saver:
     def _collection(self, value: Any) -> Any:
         if isinstance(value, Mapping):
             pairs = [
-                [self.save(key), self.save(http_values.without_credential(key, each))]
+                [self.save(key), self.save(http_error_values.without_credential(key, each))]
                 for key, each in value.items()
             ]
             is_plain = all(isinstance(key, str) and key != TAG for key, _ in pairs)
@@ -217,8 +217,8 @@ class Restorer:
         value = self.restore(value, at)
         if kind in ("enum", "record"):
             return _instance(saved["class"], value, is_enum=kind == "enum")
-        if kind in http_values.RESTORERS:
-            return http_values.RESTORERS[kind](value, at)
+        if kind in http_error_values.RESTORERS:
+            return http_error_values.RESTORERS[kind](value, at)
         return _BUILT_IN[kind](value)
 
 

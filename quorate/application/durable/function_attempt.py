@@ -25,11 +25,8 @@ from ...clients.durations import Duration, signed_seconds, to_seconds
 from ...errors import BeginAgain, NonRetryable
 from ...wire.durable import CLEAN_UP_NAME, STEPS_MAX, MoveAnswer, StepView
 from ...wire.parsing.payload_flags import given
-from . import asyncio_timeouts as timers
-from . import cleanup_detection as clean_up
-from . import saved_errors as raised
+from . import asyncio_timeouts, cleanup_detection, saved_errors, stream_chunks
 from . import step_names as names
-from . import stream_chunks as sending
 from .asyncio_timeouts import Timer
 from .blocking_calls import STOP_SECONDS, waiting_call
 from .idle_detection import steps_of
@@ -85,10 +82,12 @@ class Function:
         self._context = context
         self.store = store
         self.used: set[bytes] = set()
-        self._past = StepJournal(store)
+        self._journal = StepJournal(store)
         self._tasks: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
-        self.timers = timers.Timers()
-        self._recall = ReplayQueue(self._past.saved, self._past.unprompted, self.timers.resume)
+        self.timers = asyncio_timeouts.Timers()
+        self._replay_queue = ReplayQueue(
+            self._journal.saved, self._journal.unprompted, self.timers.resume
+        )
         self._live = ReplayQueue({})  # Orders the new results of concurrent calls.
         self._knows_past = False
         self._began_at = time.monotonic()
@@ -147,26 +146,26 @@ class Function:
     def _asking_for_room(self) -> asyncio.Lock:
         return asyncio.Lock()
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Reads new journal records, and wakes the waits that they end."""
         async with self._poll_lock:
             # Earlier results, which a replay would deliver first too.
             before: list[asyncio.Future[None]] = []
-            for key, is_told in await self._past.look():
+            for key, is_told in await self._journal.poll():
                 if key in self._saving:
                     before.append(self._saving[key])
                 elif is_told:
                     if before:
                         await asyncio.wait(before)
-                    self.waits.tell(key)
+                    self.waits.wake(key)
         if self._abandoned:
             self._report_unclaimed()
         if self._is_cancel_due:
             self._spawn(self._cancel_when_possible())
 
     def _listen(self) -> None:
-        self.waits.look_at_clock()
-        self._spawn(self.look())
+        self.waits.wake_due()
+        self._spawn(self.poll())
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs work in a background task outside the function's context. Its error is not
@@ -189,20 +188,20 @@ class Function:
     @property
     def known(self) -> int:
         """The number of finished journal records that this attempt knows of."""
-        return self._past.seen + self._past.own
+        return self._journal.seen + self._journal.own
 
     @property
-    def told(self) -> int:
+    def ended_waits(self) -> int:
         """The number of waits that were ended from outside, for example by an event or a child
         job."""
-        return self._past.told
+        return self._journal.ended_waits
 
     def silences(self, line: str = "") -> bool:
         """Whether log output is suppressed because the function is replaying. A line after the last
         saved step may be new, so it is held back until that is known."""
-        if self._is_new or not (self._past.seen > self._past.inherited or self.expects_past):
+        if self._is_new or not (self._journal.seen > self._journal.inherited or self.expects_past):
             return False
-        if line and self._past.saved.keys() <= self._abandoned.keys():
+        if line and self._journal.saved.keys() <= self._abandoned.keys():
             self._held.append(line)
         return True
 
@@ -246,7 +245,7 @@ class Function:
         `_go_on` would only note the task, which this method does instead.
 
         Invariant: whatever makes one of those three act is tested here."""
-        past, task = self._past, self._watched_main
+        past, task = self._journal, self._watched_main
         if (
             not self._is_new
             or task is not asyncio.current_task()
@@ -256,7 +255,7 @@ class Function:
             or past.unprompted
             or past.cancellation
             or (past.decisions and past.decisions.get(step.key))
-            or self._recall.is_giving
+            or self._replay_queue.is_giving
             or self._lingering
             or self._timed
             or self._sleeps
@@ -266,14 +265,14 @@ class Function:
             or self._is_finishing
             or self.waits.has_left
             or self._context.cancelled
-            or timers.may_be_awaited(task)
+            or asyncio_timeouts.may_be_awaited(task)
             or isinstance(sys.exception(), GeneratorExit)
         ):
             return False
         if not self.store.is_alone:
             last = getattr(task.get_coro(), "cr_frame", None)
             # The two frames below this one are those of `run` and of its caller in this package.
-            exists, step.is_clean_up = clean_up.on_stack(sys._getframe(3), last)
+            exists, step.is_clean_up = cleanup_detection.on_stack(sys._getframe(3), last)
             if exists:
                 self._has_clean_up = True
             if step.is_clean_up or (self._has_clean_up and not past.has_clean_up):
@@ -291,43 +290,43 @@ class Function:
         if call.task is not self._watched_main or len(self._open) > 1:
             self._expect_reaction()
         if not self._knows_past:
-            await self.read_past()
-        if self._past.unprompted:
-            is_new = call.key not in self._past.saved and call.key not in self._past.opened
-            if self._recall.began(call.key, is_new=is_new):
+            await self.read_journal()
+        if self._journal.unprompted:
+            is_new = call.key not in self._journal.saved and call.key not in self._journal.opened
+            if self._replay_queue.began(call.key, is_new=is_new):
                 call.is_unprompted = False  # That is recorded already.
-        while decisions := self._past.decisions.get(call.key):
+        while decisions := self._journal.decisions.get(call.key):
             await self._repeat(call, decisions)
         if call.key in self._lingering:
             # A step never runs concurrently with itself.
             await asyncio.wait((self._lingering[call.key],))
 
-    async def read_past(self) -> None:
+    async def read_journal(self) -> None:
         """Reads the step journal that earlier attempts have saved."""
-        await self._past.ready()
-        self.waits.holds = self._past.holds
-        if not (self._past.seen or self._past.opened):
+        await self._journal.ready()
+        self.waits.holds = self._journal.holds
+        if not (self._journal.seen or self._journal.opened):
             await self._wait_for_room()  # The room that is left is for functions that have begun.
-        for key in self._past.unclaimed:
+        for key in self._journal.unclaimed:
             self._abandoned[key] = None
         self._knows_past = True
         if self.expects_past:
             self.expects_past = False
-            if self._past.seen > self._past.inherited:
+            if self._journal.seen > self._journal.inherited:
                 self._held = []
-            elif self._past.inherited and not self._past.opened:  # This round has only begun.
+            elif self._journal.inherited and not self._journal.opened:  # This round has only begun.
                 for line in self.held():
                     self._context.log(line)
 
     async def _wait_for_room(self) -> None:
         """Waits until the cluster has room to save another step. Like any wait, this takes no slot,
         and the function may be suspended. Clean-up after a cancellation is not held back."""
-        while (pause := self._past.room_pause_seconds) and not self._context.cancelled:
+        while (pause := self._journal.room_pause_seconds) and not self._context.cancelled:
             since = self.store.time()
             await self.waits.until(since + pause)
             async with self._asking_for_room:  # One request serves all parallel steps.
                 if self._room_asked_at <= since:
-                    await self.look()
+                    await self.poll()
                     self._room_asked_at = self.store.time()
 
     @property
@@ -349,7 +348,7 @@ class Function:
 
     def _take(self, call: _Call) -> StepView | None:
         """Takes the saved record of this call, if there is one, and checks its kind."""
-        if (found := self._past.saved.pop(call.key, None)) is None:
+        if (found := self._journal.saved.pop(call.key, None)) is None:
             return None
         key, kind = call.key, call.kind
         call.result = found
@@ -367,12 +366,12 @@ class Function:
         timers."""
         if call.task is not None:
             asyncio.get_running_loop().call_soon(self.timers.pause, call.task, context=Variables())
-        return self._recall.turn(place)
+        return self._replay_queue.turn(place)
 
     async def _replay(self, call: _Call, place: float) -> None:
         """Returns when the code is to receive the saved result of this call."""
         await self._ask_turn(call, place)
-        past = self._past
+        past = self._journal
         if self._is_cancel_due and past.last_step < past.cancellation < place:
             await self._cancel_at(call)  # The wait has ended only after the cancellation.
         self._received = max(self._received, int(place))
@@ -381,8 +380,8 @@ class Function:
         """Prepares for new work: finishes the replay, and saves the decisions that have led
         here."""
         self._note_unprompted(call)
-        if self._past.saved or self._recall.is_giving:
-            await self._recall.over()
+        if self._journal.saved or self._replay_queue.is_giving:
+            await self._replay_queue.over()
         if len(self._open) > 1:
             await turns(TURNS)  # Calls that the code has just cancelled notice it.
         if self._timed:
@@ -391,9 +390,9 @@ class Function:
                     self._note_expired(next(iter(calls)))
         if self._sleeps:
             await self._await_due_sleeps()
-        if self._past.cancellation:
+        if self._journal.cancellation:
             await self._cancel_at(call)
-        if self._has_clean_up and not self._past.has_clean_up:
+        if self._has_clean_up and not self._journal.has_clean_up:
             self._announcing = self._announcing or self._spawn(self._announce_clean_up())
             await asyncio.wait((self._announcing,))
         await self._save_outside_error(call)
@@ -457,12 +456,16 @@ class Function:
         is_cut_off = isinstance(error.__cause__ or error, asyncio.CancelledError)
         if context.is_cleaning_up or (is_cut_off and not context.is_stopped) or self._is_refused:
             return
-        if self._past.has_outside_error or self.has_raised(error) or isinstance(error, BeginAgain):
+        if (
+            self._journal.has_outside_error
+            or self.has_raised(error)
+            or isinstance(error, BeginAgain)
+        ):
             return
         if self._saving_error is None:
-            saved = raised.encode_error(error, ERROR_OUTSIDE_STEPS)
-            said = StepMove("failed", names.key_of(ERROR_OUTSIDE_STEPS), saved, self.known)
-            self._saving_error = self._spawn(self._say_apart(said))
+            saved = saved_errors.encode_error(error, ERROR_OUTSIDE_STEPS)
+            move = StepMove("failed", names.key_of(ERROR_OUTSIDE_STEPS), saved, self.known)
+            self._saving_error = self._spawn(self._send_separately(move))
             is_final = isinstance(error, (NonRetryable, *context.non_retryable))
             if not is_final and context.failures < context.max_retries:
                 self._is_new = True
@@ -474,8 +477,8 @@ class Function:
                 )
         await asyncio.wait((self._saving_error,))
 
-    async def _say_apart(self, said: StepMove) -> None:
-        await self.say(said, is_result=False)
+    async def _send_separately(self, move: StepMove) -> None:
+        await self.send_move(move, is_result=False)
 
     @property
     def has_unsaved_decisions(self) -> bool:
@@ -492,7 +495,9 @@ class Function:
         await asyncio.sleep(0)  # `_note_timer` has run.
         decisions, self._undecided = self._undecided, []
         try:
-            await asyncio.gather(*(self.say(each.said(), is_result=False) for each in decisions))
+            await asyncio.gather(
+                *(self.send_move(each.as_move(), is_result=False) for each in decisions)
+            )
         except BaseException:
             self._undecided[:0] = decisions  # Nothing may go on without them.
             raise
@@ -506,14 +511,14 @@ class Function:
         call.runner = task
         if thread is None:
             call.task = task
-            if task is not self._watched_main or timers.may_be_awaited(task):
+            if task is not self._watched_main or asyncio_timeouts.may_be_awaited(task):
                 self._inspect_awaiters(call, task)
         if not self.store.is_alone:
             # The frames of this method and of `_enter` have no clean-up and are never the last.
             # A frame that held itself in a variable would also be left to the garbage collector.
             top = sys._getframe(2) if thread is None else thread.frame
             last = getattr(task.get_coro(), "cr_frame", None)
-            exists, is_running = clean_up.on_stack(top, last)
+            exists, is_running = cleanup_detection.on_stack(top, last)
             if exists:
                 self._has_clean_up = True
             if is_running:
@@ -523,14 +528,18 @@ class Function:
 
     def _inspect_awaiters(self, call: _Call, task: asyncio.Task[Any]) -> None:
         """Finds the timers and the clean-up of the tasks that await the task of this call."""
-        is_new_task = not timers.is_watched(task)
-        if is_new_task and task is self._context.main_task and not timers.may_be_awaited(task):
-            timers.watch(task, self._task_awaited, self._wait_timed_out)
+        is_new_task = not asyncio_timeouts.is_watched(task)
+        if (
+            is_new_task
+            and task is self._context.main_task
+            and not asyncio_timeouts.may_be_awaited(task)
+        ):
+            asyncio_timeouts.watch(task, self._task_awaited, self._wait_timed_out)
             self._watched_main = task
             return
         awaiters = self._find_timers(call)
         for each in [task, *awaiters] if is_new_task else ():
-            timers.watch(each, self._task_awaited, self._wait_timed_out)
+            asyncio_timeouts.watch(each, self._task_awaited, self._wait_timed_out)
         if not self.store.is_alone:
             for each in awaiters:
                 self._inspect_awaiter(call, each)
@@ -541,7 +550,7 @@ class Function:
         """A call is clean-up if a `finally` block or the like awaits its task, as by `gather`."""
         for step in steps_of(awaiter):
             if frame := getattr(step, "cr_frame", None) or getattr(step, "ag_frame", None):
-                exists, is_running = clean_up.of_frame(frame)
+                exists, is_running = cleanup_detection.of_frame(frame)
                 self._has_clean_up = self._has_clean_up or exists
                 if is_running:
                     call.is_clean_up = True
@@ -553,7 +562,7 @@ class Function:
         """Adds the timers of the tasks that await the task of this call, and returns those tasks.
         A decision names a timer by its position in the call's list, so none is ever removed."""
         assert call.task is not None
-        awaiters = timers.with_awaiters(call.task)[1:]
+        awaiters = asyncio_timeouts.with_awaiters(call.task)[1:]
         if awaiters:
             call.awaiters = call.awaiters.union(awaiters)
         if self._context.main_task in (call.task, *awaiters):
@@ -589,8 +598,8 @@ class Function:
         for call in self._open:
             if call.task in tasks or not tasks.isdisjoint(call.awaiters):
                 for each in self._find_timers(call):
-                    if not timers.is_watched(each):
-                        timers.watch(each, self._task_awaited, self._wait_timed_out)
+                    if not asyncio_timeouts.is_watched(each):
+                        asyncio_timeouts.watch(each, self._task_awaited, self._wait_timed_out)
 
     def _wait_timed_out(self, key: object) -> None:
         if key not in self.timers.recorded and key in self._timed:
@@ -615,7 +624,7 @@ class Function:
         if has_returned:
             call.returned = self._received
             self._note_expired(call)
-        timers.hold(call.timers, partial(self._forget_timers, call))
+        asyncio_timeouts.hold(call.timers, partial(self._forget_timers, call))
 
     def _cut_off(self, call: _Call) -> bool:
         """Handles the cancellation of a call. Returns whether that is a new decision of the
@@ -623,7 +632,7 @@ class Function:
         key = call.key
         self.used.discard(key)
         if call.result is not None and call.kind != "sleep":
-            self._past.saved[key] = call.result  # For the next call with this name.
+            self._journal.saved[key] = call.result  # For the next call with this name.
         if key in self._unanswered:
             self._unanswered.discard(key)
             if key not in self._lingering:
@@ -634,7 +643,7 @@ class Function:
             self._abandoned[key] = None
         if call.is_cut_off_again:
             return False
-        if number := call.wait or self._past.opened.pop(key, (0, 0.0))[0]:
+        if number := call.wait or self._journal.opened.pop(key, (0, 0.0))[0]:
             self._linger(key, self._flush(StepMove("close", key, wait=number)))
         decision = self._decide(CUT_OFF, call)
         if call.is_unprompted:
@@ -649,7 +658,7 @@ class Function:
         if call.task.done():
             return
         known = {timer.key for timer in call.timers}
-        found = self.timers.of_tasks(timers.with_awaiters(call.task)[1:])
+        found = self.timers.of_tasks(asyncio_timeouts.with_awaiters(call.task)[1:])
         outer = [*call.timers, *(timer for timer in found if timer.key not in known)]
         decision.outer_timers = self.timers.claim(outer)
         decision.timers = self.timers.claim(self.timers.of_tasks([call.task]))
@@ -714,7 +723,7 @@ class Function:
     def _check_stuck(self, check: asyncio.Future[None]) -> None:
         if check.done():
             return
-        is_idle = not (self._recall.is_giving or self._live.is_giving or self._lingering)
+        is_idle = not (self._replay_queue.is_giving or self._live.is_giving or self._lingering)
         if is_idle and self.waits.is_all_waiting(self._replayed_cuts):
             check.set_result(None)
         else:
@@ -730,9 +739,9 @@ class Function:
         self._lingering[key] = self._spawn(work)
         self._lingering[key].add_done_callback(forget)
 
-    def _flush(self, said: StepMove = ASKS) -> Coroutine[Any, Any, None]:
+    def _flush(self, move: StepMove = ASKS) -> Coroutine[Any, Any, None]:
         """Sends a move at once. Its response comes after those of all earlier moves."""
-        answer = asyncio.ensure_future(self.store.say(said))
+        answer = asyncio.ensure_future(self.store.send_move(move))
 
         async def wait() -> None:
             await answer
@@ -753,9 +762,11 @@ class Function:
             if (returned := threads.result()) is None:
                 return
             text = text_of(returned[0], key)
-        await sending.settled(self._context)
-        await self.say(StepMove("completed", key, Raw(text), began, tries.seconds), is_result=False)
-        self._past.saved[key] = _completed(text, began)
+        await stream_chunks.settled(self._context)
+        await self.send_move(
+            StepMove("completed", key, Raw(text), began, tries.seconds), is_result=False
+        )
+        self._journal.saved[key] = _completed(text, began)
 
     @property
     def is_busy(self) -> bool:
@@ -774,7 +785,7 @@ class Function:
             self.is_unfinished
             or bool(self._receives or self._event_waits)
             or self._context.is_cleaning_up
-            or bool(self._past.unclaimed or self._abandoned)
+            or bool(self._journal.unclaimed or self._abandoned)
         )
 
     async def finish(
@@ -848,18 +859,20 @@ class Function:
         """Tells the cluster that the function has clean-up steps to run when its job is cancelled.
         A cluster below feature level 12 refuses this, and then cancels the job at once."""
         with suppress(StepRefused):
-            await self.say(StepMove("clean_up", CLEAN_UP_NAME, began=self.known), is_result=False)
-        self._past.has_clean_up = True
+            await self.send_move(
+                StepMove("clean_up", CLEAN_UP_NAME, began=self.known), is_result=False
+            )
+        self._journal.has_clean_up = True
 
     @property
     def _is_cancel_due(self) -> bool:
         """Whether the job is cancelled, and the cancellation must be raised in the code now because
         no replay will raise it."""
-        if not self._past.cancellation or self._context.cancelled or self._is_finishing:
+        if not self._journal.cancellation or self._context.cancelled or self._is_finishing:
             return False
         if self._is_cancel_replayed:
             return False
-        decisions = (each for some in self._past.decisions.values() for each in some)
+        decisions = (each for some in self._journal.decisions.values() for each in some)
         return self._is_new or all(each.kind != JOB_CANCELLED for each in decisions)
 
     async def _cancel_when_possible(self) -> None:
@@ -867,7 +880,7 @@ class Function:
         loop = asyncio.get_running_loop()
         latest = loop.time() + STOP_SECONDS
         while self._is_cancel_due:
-            await self._recall.over()
+            await self._replay_queue.over()
             await self._live.over()
             await self._await_clean_up()
             if not self._is_cancel_due:
@@ -914,12 +927,12 @@ class Function:
         wait for that job is closed, so nothing reports its end, and this method polls."""
         if closing := [self._lingering[key] for key in self._abandoned if key in self._lingering]:
             await asyncio.wait(closing)
-        await self.look()
+        await self.poll()
         pause = STUCK_SECONDS
-        while self._past.has_stopping_calls and self._context.is_cleaning_up:
+        while self._journal.has_stopping_calls and self._context.is_cleaning_up:
             await self.waits.until(self.store.time() + pause)
             pause = min(2 * pause, STUCK_SECONDS_MAX)
-            await self.look()
+            await self.poll()
 
     def _cancel(self, call: _Call | None) -> None:
         """Raises the cancellation in the function's code."""
@@ -937,7 +950,7 @@ class Function:
 
     def rename(self, old: Name, new: Name) -> None:
         """See `Context.renamed`."""
-        self._past.rename(old, new)
+        self._journal.rename(old, new)
 
     def step_key(self) -> str:
         """See `Context.step_key`. It includes the creation time, as job ids can recur after a
@@ -948,15 +961,15 @@ class Function:
                 "step_key is only available inside a step. Read it in the function that you "
                 "pass to ctx.run()."
             )
-        job = f"{self._context.job_id} {self._past.created_at} {self._past.restarts} "
-        told = job.encode() + self._past.first_name(step.key)
+        job = f"{self._context.job_id} {self._journal.created_at} {self._journal.restarts} "
+        told = job.encode() + self._journal.first_name(step.key)
         return blake2b(told, digest_size=16).hexdigest()
 
     async def begin_again(self, payload: Any) -> MoveAnswer:
         """Ends the attempt, and asks the cluster to restart the job with this payload
         (`BeginAgain`)."""
         value = Raw(given(secret.resolved_payload(payloads.encode(payload))))
-        return await self.store.say(StepMove("again", value=value))
+        return await self.store.send_move(StepMove("again", value=value))
 
     def fail_for_good(self, error: BaseException) -> NoReturn:
         """Raises an error that every later attempt would raise too, and marks it as final."""
@@ -969,34 +982,34 @@ class Function:
             return any(map(self.has_raised, error.exceptions))
         return any(error is each for each in self._failed)
 
-    async def say(self, said: StepMove, *, is_result: bool = True) -> MoveAnswer:
+    async def send_move(self, move: StepMove, *, is_result: bool = True) -> MoveAnswer:
         """Sends a move to the store, and retries while the cluster is full. Raises StepRefused if
         the refusal is permanent. `is_result=False` means that no code waits for the saved value."""
         while True:
             if self.waits.has_left or self._context.stop_reason == "lost":
                 await self._refuse()
-            is_end = is_result and said.kind in ENDS
+            is_end = is_result and move.kind in ENDS
             is_concurrent = is_end and len(self._open) > 1
             try:
-                answer = await (self._save(said) if is_concurrent else self.store.say(said))
+                answer = await (self._save(move) if is_concurrent else self.store.send_move(move))
                 if not answer.code or answer.code == "news":
                     if not (number := answer.number):
                         return answer
-                    self._past.room_pause_seconds = answer.room_pause_seconds
-                    has_missed = self._past.was_saved(number)
+                    self._journal.room_pause_seconds = answer.room_pause_seconds
+                    has_missed = self._journal.was_saved(number)
                     if is_end:
                         if has_missed and (is_concurrent or self._has_clean_up):
                             with self._live.keeping(number):  # Later results wait.
-                                await self.look()
+                                await self.poll()
                         if len(self._open) > 1 or self._live.is_giving:  # `_has_company`
                             await self._live.turn(number)
                         self._received = max(self._received, number)
                     return answer
             except asyncio.CancelledError:
-                self._unanswered.add(said.name)  # It reaches the store all the same.
+                self._unanswered.add(move.name)  # It reaches the store all the same.
                 raise
             if answer.code in FULL:
-                await self._pause_after_refusal(said)
+                await self._pause_after_refusal(move)
                 continue
             if answer.code == "again":  # Another move in the same request was refused.
                 continue
@@ -1004,12 +1017,12 @@ class Function:
                 # The worker will learn that it has lost the job.
                 await self._context.wait_cancelled()
                 raise asyncio.CancelledError(answer.detail)
-            raise StepRefused(f"{names.shown(said.name)!r}: {answer.detail}")
+            raise StepRefused(f"{names.shown(move.name)!r}: {answer.detail}")
 
-    async def _pause_after_refusal(self, said: StepMove) -> None:
+    async def _pause_after_refusal(self, move: StepMove) -> None:
         """Pauses before a retry. The function frees its slot, as the jobs that fill the cluster may
         need it."""
-        if said.kind == "call":
+        if move.kind == "call":
             await self.waits.until(self.store.time() + FULL_PAUSE_SECONDS)
             return
         self._context.waits(+1)
@@ -1018,12 +1031,12 @@ class Function:
         finally:
             self._context.waits(-1)
 
-    async def _save(self, said: StepMove) -> MoveAnswer:
-        saved = self._saving[said.name] = asyncio.get_running_loop().create_future()
+    async def _save(self, move: StepMove) -> MoveAnswer:
+        saved = self._saving[move.name] = asyncio.get_running_loop().create_future()
         try:
-            return await self.store.say(said)
+            return await self.store.send_move(move)
         finally:
-            self._saving.pop(said.name, None)
+            self._saving.pop(move.name, None)
             saved.set_result(None)
 
     @property
@@ -1057,7 +1070,7 @@ class Function:
                 return await self._try(step, call, decode, options, found)
             await self._replay(step, found.number)
             if found.status == "failed":
-                self.fail_for_good(raised.made_again(found.result))
+                self.fail_for_good(saved_errors.made_again(found.result))
             return read_as(decode, bytes(found.result), step.key)
 
     async def _try(
@@ -1068,7 +1081,7 @@ class Function:
         options: Options,
         found: StepView | None,
     ) -> Any:
-        key, past, task = step.key, self._past, step.runner
+        key, past, task = step.key, self._journal, step.runner
         assert task is not None
         began = past.seen + past.own
         tries = StepRetries(self._context, key, options)
@@ -1084,17 +1097,19 @@ class Function:
                 try:
                     value = await tries.begin(call, task)
                 except Exception as error:
-                    said = tries.failed(error, began)
-                    if said is None:
+                    move = tries.failed(error, began)
+                    if move is None:
                         raise
                     await threads.stop()  # Its time is up, but its thread may still run.
-                    answer = await self.say(said)
-                    if said.kind == "failed":
-                        assert isinstance(said.value, Raw)
-                        again = raised.made_again(said.value)  # the copy that later attempts raise
+                    answer = await self.send_move(move)
+                    if move.kind == "failed":
+                        assert isinstance(move.value, Raw)
+                        again = saved_errors.made_again(
+                            move.value
+                        )  # the copy that later attempts raise
                         self._failed.append(again)
                         raise again.with_traceback(error.__traceback__) from again.__cause__
-                    sending.void(self._context, key)
+                    stream_chunks.void(self._context, key)
                     await self._pause(step, self.store.time() + answer.seconds)
                     continue
                 finally:
@@ -1104,7 +1119,7 @@ class Function:
                     await pieces.taken()  # A replay of the step sends no chunks.
                 if self._unanswered:
                     self._unanswered.discard(key)
-                await self.say(StepMove("completed", key, Raw(text), began, tries.seconds))
+                await self.send_move(StepMove("completed", key, Raw(text), began, tries.seconds))
             except asyncio.CancelledError:
                 if text is not None and key in self._unanswered:
                     step.result = _completed(text, began)
@@ -1116,15 +1131,15 @@ class Function:
 
     async def _take_up(self, step: _Call, tries: StepRetries, found: StepView | None) -> None:
         """Resumes a step that earlier attempts may have tried, perhaps under another name."""
-        for earlier in self._past.earlier_names(step.key):  # Its stream chunks have these names.
-            sending.void(self._context, earlier)
+        for earlier in self._journal.earlier_names(step.key):  # Its stream chunks have these names.
+            stream_chunks.void(self._context, earlier)
         if found is not None:  # All tries so far have failed.
             tries.go_on_after(found.result)
-            await self._pause(step, self._past.due_of(found) if found.due_seconds else 0.0)
+            await self._pause(step, self._journal.due_of(found) if found.due_seconds else 0.0)
 
     async def _await_permission(self, step: _Call) -> None:
         """Returns when this attempt certainly owns the job, and the cluster can save a result."""
-        if self._past.room_pause_seconds:
+        if self._journal.room_pause_seconds:
             step.is_idle = True
             await self._wait_for_room()
             step.is_idle = False
@@ -1135,7 +1150,7 @@ class Function:
                 "with an empty history."
             )
         if not self.store.is_held():
-            await held(self.store, self.say)
+            await held(self.store, self.send_move)
 
     async def _pause(self, step: _Call, until: float) -> None:
         """Waits between two tries of a step."""
@@ -1165,35 +1180,35 @@ class Function:
 
     def has_saved(self, name: Name) -> bool:
         """Whether an earlier attempt has saved this step, and the replay has not reached it."""
-        return names.key_of(name) in self._past.saved
+        return names.key_of(name) in self._journal.saved
 
     def has_gone_on_without(self, step: Name, wait: Name, found: StepView) -> bool:
         """Whether an earlier attempt has certainly got this result of the wait, and has gone on
         without beginning the step. Later steps do not prove that if the wait was cancelled, or if
         they may belong to another branch."""
-        past, key = self._past, names.key_of(step)
+        past, key = self._journal, names.key_of(step)
         if self._is_new or self._open or past.last_step <= found.number or key in past.saved:
             return False
         return key not in past.decisions and names.key_of(wait) not in past.decisions
 
-    def say_in_background(self, said: StepMove) -> None:
+    def send_in_background(self, move: StepMove) -> None:
         """Sends a move that may be repeated. The attempt does not end before the answer."""
         if not self._is_lost:
-            self._linger(said.name, self._flush(said))
+            self._linger(move.name, self._flush(move))
 
     def _report_unclaimed(self) -> None:
         """Tells the cluster which messages have reached only cancelled receives. They count as
         undelivered if the job is cancelled, which the function may never learn."""
         if self.store.is_alone:
             return
-        saved = self._past.saved
+        saved = self._journal.saved
         held = (saved[key].message_id for key in self._abandoned if key in saved)
         known, self._unclaimed = self._unclaimed, frozenset(int(each) for each in held if each)
         if not known <= self._unclaimed:  # A receive has taken one over: 0 withdraws all reports.
-            self.say_in_background(StepMove("give_back", wait=0))
+            self.send_in_background(StepMove("give_back", wait=0))
             known = frozenset()
         for message_id in sorted(self._unclaimed - known):
-            self.say_in_background(StepMove("give_back", wait=message_id))
+            self.send_in_background(StepMove("give_back", wait=message_id))
 
     async def _give_back(self, *, begins_again: bool) -> None:
         """Messages that reached only cancelled receives become unread again, and such events are
@@ -1205,19 +1220,19 @@ class Function:
         if not (receives or self._abandoned) or self._is_lost:
             return
         for key, call in receives.items():  # An open receive could take a message at any time.
-            number = call.wait or self._past.opened.get(key, (0, 0.0))[0]
-            if number and (key not in self._abandoned or key in self._past.opened):
-                await self.store.say(StepMove("close", key, wait=number))
+            number = call.wait or self._journal.opened.get(key, (0, 0.0))[0]
+            if number and (key not in self._abandoned or key in self._journal.opened):
+                await self.store.send_move(StepMove("close", key, wait=number))
         if receives:
-            await self.look()
+            await self.poll()
         for key in {**receives, **self._abandoned}:
-            if (found := self._past.saved.get(key)) is None:
+            if (found := self._journal.saved.get(key)) is None:
                 continue
             if found.message_id:
-                await self.store.say(StepMove("give_back", key, wait=int(found.message_id)))
+                await self.store.send_move(StepMove("give_back", key, wait=int(found.message_id)))
             elif begins_again and found.kind == "event" and found.status == "completed":
-                number = self._past.origins.get(found.number, found.number)
-                await self.store.say(StepMove("give_back", key, known=number))
+                number = self._journal.origins.get(found.number, found.number)
+                await self.store.send_move(StepMove("give_back", key, known=number))
 
     async def patched(self, name: Name) -> bool:
         """See `Context.patched`. False is not saved: the records that show that the job had come
@@ -1230,16 +1245,16 @@ class Function:
         whole = ("patched", *(name if isinstance(name, tuple) else (name,)))
         key = names.key_of(whole)
         if not self._knows_past:
-            await self.read_past()
+            await self.read_journal()
         if key not in self._patches:
-            self._patches[key] = key in self._past.saved or not self._has_come_further()
+            self._patches[key] = key in self._journal.saved or not self._has_come_further()
         if self._patches[key] and key not in self.used:
             self._patches[key] = await self.value("patched", whole, lambda: True, bool)
         return self._patches[key]
 
     def _has_come_further(self) -> bool:
         """Whether earlier attempts have saved something that the replay has not reached yet."""
-        past, reached = self._past, self._received
+        past, reached = self._journal, self._received
         if self._is_new:
             return False
         ahead = [key for key, item in past.saved.items() if item.number > reached]
@@ -1261,7 +1276,7 @@ class Function:
             await self._enter(call)
             found = self._take(call)
             if found is not None and found.status != "waiting":
-                await self._replay(call, self._past.place_of(found))
+                await self._replay(call, self._journal.place_of(found))
                 return
             if found is None:
                 seconds = to_seconds(duration)
@@ -1270,15 +1285,15 @@ class Function:
             calls, began = self.calls, self.known
             if found is None:
                 self._sleeps[call] = self.store.time() + seconds, self._received
-                await self.say(StepMove("sleep", key, began=began, seconds=seconds))
+                await self.send_move(StepMove("sleep", key, began=began, seconds=seconds))
                 due = self.store.time() + seconds
             else:
-                due = self._past.due_of(found)
-                self._sleeps[call] = due - self._past.read_seconds, self._received
+                due = self._journal.due_of(found)
+                self._sleeps[call] = due - self._journal.read_seconds, self._received
             await self.waits.until(due)
             # With concurrent calls, the order of results matters.
             if was_concurrent or self.calls != calls:
-                await self.say(StepMove("slept", key, Raw(SLEPT), began))
+                await self.send_move(StepMove("slept", key, Raw(SLEPT), began))
 
     async def event(self, name: Name, events: tuple[str, ...], timeout: Duration) -> Event | None:
         """See `Context.event`."""
@@ -1303,7 +1318,7 @@ class Function:
                 self._event_waits[call.key] = call
             await self._enter(call)
             if call.key in self._abandoned:  # Its earlier wait may have ended before it was closed.
-                await self.look()
+                await self.poll()
             found = self._take(call)
             if found is None:
                 await self._go_on(call)
@@ -1321,7 +1336,7 @@ class Function:
         self, call: _Call, wanted: StepMove, value: Callable[[], Awaitable[Raw]] | None
     ) -> StepView | None:
         key = call.key
-        call.wait, due = self._past.opened.pop(key, (0, math.inf))
+        call.wait, due = self._journal.opened.pop(key, (0, math.inf))
         if not call.wait:
             if self._abandoned and (found := await self._take_over(call, wanted)) is not None:
                 return found
@@ -1329,7 +1344,7 @@ class Function:
             if value is not None:
                 wanted = replace(wanted, value=await value())
             self._last_wait = call.wait = self._last_wait + 1
-            await self.say(replace(wanted, name=key, began=self.known, wait=call.wait))
+            await self.send_move(replace(wanted, name=key, began=self.known, wait=call.wait))
             due = self.store.time() + (wanted.seconds or math.inf)
         return await self._ended(call, due)
 
@@ -1338,7 +1353,7 @@ class Function:
         next wait for that event gets it."""
         if not wanted.events:
             return None
-        saved, left = self._past.saved, await self._left_for(wanted)
+        saved, left = self._journal.saved, await self._left_for(wanted)
         if left and wanted.kind == "receive":
             held = {saved[key].event for key in left}
             if others := tuple(topic for topic in wanted.events if topic not in held):
@@ -1350,16 +1365,18 @@ class Function:
         del self._abandoned[source]
         found = call.result = saved.pop(source)
         of, source_name = msgspec.json.decode(call.key), msgspec.json.decode(source)
-        await self.say(Decision(TOOK_OVER, of, source=source_name, after=self.known).said())
+        await self.send_move(
+            Decision(TOOK_OVER, of, source=source_name, after=self.known).as_move()
+        )
         return found
 
     async def _left_for(self, wanted: StepMove) -> list[bytes]:
         """Returns the cancelled waits that hold an event or message which this wait accepts."""
-        saved = self._past.saved
+        saved = self._journal.saved
         if unknown := [key for key in self._abandoned if key not in saved and key not in self.used]:
             if closing := [self._lingering[key] for key in unknown if key in self._lingering]:
                 await asyncio.wait(closing)
-            await self.look()
+            await self.poll()
             for key in unknown:
                 if key not in saved and key not in self.used and key not in self._lingering:
                     self._abandoned.pop(key, None)
@@ -1372,24 +1389,24 @@ class Function:
         self._last_wait = number = self._last_wait + 1
         key = names.key_of((OLDER_MESSAGE, number))
         self._abandoned[key] = None
-        self.say_in_background(
+        self.send_in_background(
             StepMove(
                 "receive", key, began=self.known, seconds=SECONDS_MIN, events=topics, wait=number
             )
         )
-        self.say_in_background(StepMove("close", key, wait=number))
+        self.send_in_background(StepMove("close", key, wait=number))
 
     async def _ended(self, call: _Call, due: float) -> StepView | None:
         key = call.key
-        while (found := self._past.saved.pop(key, None)) is None:
+        while (found := self._journal.saved.pop(key, None)) is None:
             await self.waits.until(due, key)
-            if key in self._past.saved or self.store.time() + EARLY_SECONDS < due:
+            if key in self._journal.saved or self.store.time() + EARLY_SECONDS < due:
                 continue
-            answer = await self.say(StepMove("missed", key, began=self.known, wait=call.wait))
+            answer = await self.send_move(StepMove("missed", key, began=self.known, wait=call.wait))
             if answer.code != "news":
                 return None
-            await self.look()  # The result arrived at the last moment.
-            if key not in self._past.saved:
+            await self.poll()  # The result arrived at the last moment.
+            if key not in self._journal.saved:
                 raise StepRefused(
                     f"the cluster no longer has a record of the wait {names.shown(key)!r}"
                 )

@@ -70,8 +70,8 @@ async def receive(
             await _answer(function, rejection, "reject", message_id, reason)
         except asyncio.CancelledError:  # The sender gets the rejection all the same.
             step, value = names.key_of(rejection), _text(reason, rejection)
-            said = StepMove("reject", step, value, wait=int(message_id), is_shown=True)
-            function.say_in_background(said)
+            move = StepMove("reject", step, value, wait=int(message_id), is_shown=True)
+            function.send_in_background(move)
             raise
         seconds = max(seconds - found.seconds, SECONDS_MIN)
     return None
@@ -105,15 +105,15 @@ async def _answer(function: Function, step: Name, kind: Kind, message_id: str, v
     await _step(function, step, StepMove(kind, value=_text(value, step), wait=int(message_id)))
 
 
-async def _step(function: Function, name: Name, said: StepMove) -> None:
+async def _step(function: Function, name: Name, move: StepMove) -> None:
     """Sends a move as a step. The value is an argument, so that `survives_interruptions` compares
     it."""
-    said = msgspec.structs.replace(said, name=names.key_of(name), is_shown=True)
+    move = msgspec.structs.replace(move, name=names.key_of(name), is_shown=True)
 
     async def say(value: object) -> None:
-        await function.say(said, is_result=False)
+        await function.send_move(move, is_result=False)
 
-    await function.run(name, partial(say, None if said.value is UNSET else said.value), None)
+    await function.run(name, partial(say, None if move.value is UNSET else move.value), None)
 
 
 def _text(value: Any, step: Name) -> Raw:

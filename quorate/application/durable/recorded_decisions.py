@@ -66,7 +66,7 @@ class Decision(msgspec.Struct, omit_defaults=True):
         """How long a replay waits for the timer. It may have started just before the first call."""
         return self.seconds * 1.1 + 1.0 if self.seconds else 0.0
 
-    def said(self) -> StepMove:
+    def as_move(self) -> StepMove:
         parts = self.of if isinstance(self.of, list) else [self.of]
         name = msgspec.json.encode([*parts, self.kind])
         if len(name) > NAME_BYTES_MAX:

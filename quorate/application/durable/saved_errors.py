@@ -176,9 +176,9 @@ def _is_of_pydantic(kind: type[BaseException]) -> bool:
 # -- restoring -------------------------------------------------------------------------------------
 
 
-def made_again(told: msgspec.Raw | bytes) -> BaseException:
+def made_again(encoded: msgspec.Raw | bytes) -> BaseException:
     """Restores a saved exception, with its class if that is loaded. Its `__init__` does not run."""
-    raised = msgspec.json.decode(told, type=SavedError)
+    raised = msgspec.json.decode(encoded, type=SavedError)
     return _made(raised, Place(raised.step, raised.type))
 
 

@@ -51,11 +51,11 @@ class StepJournal:
         self._reading: asyncio.Task[None] | None = None
         self.seen = 0  # the number of the last finished record that was read
         self.own = 0  # how many records this attempt has saved since then
-        self.told = 0  # how many waits are known to have been ended from outside
+        self.ended_waits = 0  # how many waits are known to have been ended from outside
         self.created_at = ""
         self.restarts = 0
         self.holds = False
-        self.has_stopping_calls = False  # At the last `look`, a cancelled call was still running.
+        self.has_stopping_calls = False  # At the last `poll`, a cancelled call was still running.
         self.room_pause_seconds = 0.0  # not 0: the cluster may be unable to save another step
 
     @cached_property
@@ -126,7 +126,7 @@ class StepJournal:
         self.own += number > self.seen
         return number > self.seen + self.own
 
-    async def look(self) -> list[tuple[bytes, bool]]:
+    async def poll(self) -> list[tuple[bytes, bool]]:
         """Reads the new records. Returns each key, and whether the record was ended from
         outside."""
         if self._reading is None:
@@ -153,7 +153,7 @@ class StepJournal:
 
     def _note(self, item: StepView) -> None:
         self.seen = max(self.seen, item.number)
-        self.told += _is_external(item)
+        self.ended_waits += _is_external(item)
         if item.kind == "cancellation":
             self.cancellation = item.number
 

@@ -45,9 +45,9 @@ def read_as(decode: payloads.Decoder, text: bytes, key: bytes) -> Any:
     try:
         return decode(text)
     except PayloadInvalid as error:
-        name, told = names.shown(key), str(error).removeprefix("the payload does not fit: ")
+        name, message = names.shown(key), str(error).removeprefix("the payload does not fit: ")
         raise StepRefused(
-            f"the saved result of {name!r} does not fit its current type: {told}. Make "
+            f"the saved result of {name!r} does not fit its current type: {message}. Make "
             "the type accept it, with a default for example, and resume with `quorate "
             f"jobs retry ID`. Add `--from {shlex.quote(name)}` to run the step again "
             "instead"

@@ -12,7 +12,7 @@ from msgspec import Raw
 
 from ...errors import NonRetryable
 from ..attempts.failures import is_postponed, retry_after_ms, text_of, type_name
-from . import saved_errors as raised
+from . import saved_errors
 from . import step_names as names
 from .step_store import StepMove
 
@@ -78,7 +78,7 @@ class StepRetries(msgspec.Struct):
             most = self._context.max_retries
         is_final = isinstance(error, (NonRetryable, *self._context.non_retryable))
         if is_final or (is_counted and self._count > most):
-            saved = raised.encode_error(error, names.shown(self._key))
+            saved = saved_errors.encode_error(error, names.shown(self._key))
             return StepMove("failed", self._key, saved, began, self.seconds)
         message, kind = text_of(error), type_name(error)
         self._context.log(
@@ -86,11 +86,11 @@ class StepRetries(msgspec.Struct):
             + (f"failed, try {self._count}: {kind}: " if is_counted else "is postponed: ")
             + message
         )
-        told = Raw(msgspec.json.encode(RetryState(self._count, kind, message)))
+        encoded = Raw(msgspec.json.encode(RetryState(self._count, kind, message)))
         after_ms = retry_after_ms(error)
         pause = None if after_ms is None else after_ms / 1000
         return StepMove(
-            "tried", self._key, told, began, self.seconds, known=self._count, pause=pause
+            "tried", self._key, encoded, began, self.seconds, known=self._count, pause=pause
         )
 
 

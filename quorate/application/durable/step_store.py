@@ -47,10 +47,10 @@ IN_THREAD = SuspendTimeouts(stay_seconds=1.0)  # A plain function holds a thread
 
 
 class Store(Protocol):
-    """The step storage of one attempt. `read` and `say` retry until they are answered or
+    """The step storage of one attempt. `read` and `send_move` retry until they are answered or
     cancelled."""
 
-    patience: SuspendTimeouts = SuspendTimeouts()
+    suspend_timeouts: SuspendTimeouts = SuspendTimeouts()
     is_alone: bool = False  # There is no cluster that could run other jobs.
     # Without a cluster, this runs the job of a `ctx.call` instead of a direct call. `eager` sets
     # it.
@@ -91,7 +91,7 @@ class Store(Protocol):
         """Returns the output to report to the cluster: the output itself, or a reference to it."""
         return output
 
-    def say(self, said: StepMove) -> Awaitable[MoveAnswer]:
+    def send_move(self, move: StepMove) -> Awaitable[MoveAnswer]:
         """Sends a move. The result is done once the move is committed or refused. Order is
         preserved."""
 
@@ -114,11 +114,11 @@ class NoStore(Store):
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         return StepsAnswer([])
 
-    async def say(self, said: StepMove) -> MoveAnswer:
-        if said.kind in ("wait", "receive"):
+    async def send_move(self, move: StepMove) -> MoveAnswer:
+        if move.kind in ("wait", "receive"):
             message = (
                 "this wait can never end, because the task was called directly instead "
                 "of by a worker: submit it, or test it with "
             )
             return MoveAnswer("no_cluster", f"{message}quorate.testing.run_task")
-        return MoveAnswer("news" if said.kind == "leave" else "")
+        return MoveAnswer("news" if move.kind == "leave" else "")

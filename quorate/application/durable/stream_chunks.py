@@ -78,12 +78,12 @@ class ChunkBuffer:
     """The stream chunks of one attempt. Any thread may add chunks. The worker's loop does the
     rest."""
 
-    def __init__(self, attempt: int, tell: Callable[[ChunkBuffer], None]) -> None:
-        """`tell` is called, from any thread, when there are new chunks."""
+    def __init__(self, attempt: int, notify: Callable[[ChunkBuffer], None]) -> None:
+        """`notify` is called, from any thread, when there are new chunks."""
         self.is_over = False
-        self.said = 1  # the number of the next chunk to send
+        self.next_to_send = 1  # the number of the next chunk to send
         self._attempt = attempt
-        self._tell = tell
+        self._notify = notify
         self._lock = threading.Lock()
         self._new: deque[_Item] = deque()
         self._is_notified = False
@@ -108,7 +108,7 @@ class ChunkBuffer:
             self._new.append(_Item(step, text, self._put_bytes))
             was_notified, self._is_notified = self._is_notified, True
         if not was_notified:
-            self._tell(self)
+            self._notify(self)
 
     @property
     def has_room(self) -> bool:
@@ -161,12 +161,15 @@ class ChunkBuffer:
         count = next(at for at, item in enumerate(kept) if item.end >= keep_from)
         del kept[:count]
         self._first += count
-        self.said = max(self.said, self._first)
+        self.next_to_send = max(self.next_to_send, self._first)
 
-    def unsaid(self) -> Iterator[Group]:
+    def unsent(self) -> Iterator[Group]:
         """Yields the unsent chunks in groups, and marks them as sent."""
-        while (at := self.said - self._first) < len(self._kept):
-            group, size = Group(self.said, [], self._kept[at].step, self._kept[at].text is None), 0
+        while (at := self.next_to_send - self._first) < len(self._kept):
+            group, size = (
+                Group(self.next_to_send, [], self._kept[at].step, self._kept[at].text is None),
+                0,
+            )
             for step, text, _ in self._kept[at : at + GROUP_BYTES // ITEM_BYTES]:
                 if group.restarts:
                     break
@@ -174,12 +177,12 @@ class ChunkBuffer:
                     break
                 group.texts.append(text)
                 size += len(text) + ITEM_BYTES
-            self.said += 1 if group.restarts else len(group.texts)
+            self.next_to_send += 1 if group.restarts else len(group.texts)
             yield group
 
-    def say_again(self, number: int = 1) -> None:
+    def resend(self, number: int = 1) -> None:
         """Rewinds, so that the chunks from `number` on are sent again."""
-        self.said = max(number, self._first)
+        self.next_to_send = max(number, self._first)
 
     @property
     def end(self) -> int:

@@ -61,7 +61,7 @@ class Waits:
         self.holds = False
 
     async def until(self, due: float, key: bytes | None = None) -> None:
-        """Returns at the time `due`, or when `tell` is called with `key`."""
+        """Returns at the time `due`, or when `wake` is called with `key`."""
         loop = asyncio.get_running_loop()
         future: Waited = loop.create_future()
         after = due - self._store.time()
@@ -86,12 +86,12 @@ class Waits:
             if not self._until and self._timer is not None:
                 self._timer.cancel()
 
-    def tell(self, key: bytes) -> None:
+    def wake(self, key: bytes) -> None:
         """Wakes the wait with this key."""
         if (future := self._by_key.get(key)) is not None:
             self._end(future)
 
-    def look_at_clock(self) -> None:
+    def wake_due(self) -> None:
         """Wakes the waits that are due, in case the clock has jumped."""
         now = self._store.time()
         for future in [future for future, due in self._until.items() if due <= now]:
@@ -122,11 +122,11 @@ class Waits:
         """Schedules the next idle check, at least `pause` seconds from now."""
         if self._timer is not None:
             self._timer.cancel()
-        patience = self._store.patience
-        stay = patience.stay_seconds
+        timeouts = self._store.suspend_timeouts
+        stay = timeouts.stay_seconds
         if self._is_pressed:
-            stay = min(stay, patience.held_seconds)
-        until_half = max(self._half_at - time.monotonic(), patience.held_seconds)
+            stay = min(stay, timeouts.held_seconds)
+        until_half = max(self._half_at - time.monotonic(), timeouts.held_seconds)
         # Jitter spreads the checks of functions that began to wait together.
         seconds = max(min(stay, until_half), pause) * random.uniform(1.0, 1.1)
         loop = asyncio.get_running_loop()
@@ -137,7 +137,7 @@ class Waits:
         if self._is_leaving or self.has_left or not self._until:
             return
         if self._ready(asyncio.get_running_loop().time() - SEEN_SECONDS) is None:
-            stay, held, _ = self._store.patience
+            stay, held, _ = self._store.suspend_timeouts
             longest = 0.0 if self._context.shutdown_requested else stay * PAUSES_MAX
             self._plan(min(max(paused * 2, held), longest))
             return
@@ -155,7 +155,7 @@ class Waits:
         joined = context.joined()
         if context.is_stopped or not self._until or joined is None or self._function.is_busy:
             return None
-        if away_seconds < self._store.patience.away_seconds_min and not is_stopping:
+        if away_seconds < self._store.suspend_timeouts.away_seconds_min and not is_stopping:
             return None
         tasks = tasks_of(context, since)
         state = state_of(tasks, [*self._until, *joined])
@@ -169,7 +169,10 @@ class Waits:
 
     async def _leave(self) -> None:
         """Suspends the function. No wait ends meanwhile, or the code after it would run twice."""
-        considered_at, pause = asyncio.get_running_loop().time(), self._store.patience.held_seconds
+        considered_at, pause = (
+            asyncio.get_running_loop().time(),
+            self._store.suspend_timeouts.held_seconds,
+        )
         with suppress(QuorateError):  # The next call of the function gets this error, too.
             await self._function.save_decisions()
         await asyncio.sleep(pause)  # Functions that leave together share one task snapshot.
@@ -178,9 +181,9 @@ class Waits:
         ready = self._ready(considered_at)
         # The cluster would not know about waits that have ended meanwhile.
         if ready is not None and not self._late and not self._function.has_unsaved_decisions:
-            said = StepMove("leave", known=self._function.told, seconds=ready.away_seconds)
+            move = StepMove("leave", known=self._function.ended_waits, seconds=ready.away_seconds)
             try:
-                code = (await self._store.say(said)).code
+                code = (await self._store.send_move(move)).code
             except QuorateError as error:
                 code = error.code
             if code in ("", *LOST):
@@ -188,11 +191,11 @@ class Waits:
                 self._context.leave(ready.tasks)
                 return
             if code != "news":
-                pause = self._store.patience.stay_seconds
+                pause = self._store.suspend_timeouts.stay_seconds
         self._is_leaving = False
         late, self._late = self._late, []
         for future in late:
             self._end(future)
-        await self._function.look()
+        await self._function.poll()
         if self._until:
             self._plan(pause)

@@ -111,11 +111,11 @@ def strip(item: Mapping[str, Any]) -> str | None:
 
 def run_prune(args: Namespace) -> int:
     """Runs `quorate schedules prune`."""
-    from ...application import declaration_sync as declared
+    from ...application import declaration_sync
     from ..processes.worker import load_app
 
     app = load_app(args.app)
-    ids = with_client(args, lambda client: declared.prune(app, client))
+    ids = with_client(args, lambda client: declaration_sync.prune(app, client))
     text = (
         f"deleted {', '.join(ids)}"
         if ids

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any
 from ..options import Commands, option
 from ..output import complain, print_item, print_rows, wants_json
 from ..request_commands import Shown, ask, done, item, plain, rows
-from . import file_sync as define
-from . import instantiate as running
+from . import file_sync, instantiate
 from .planning import changed_lines
 
 if TYPE_CHECKING:
@@ -38,7 +37,7 @@ def add(verbs: Commands) -> None:
     diff.add_argument("name")
     diff.add_argument("before", nargs="?", help="number or tag (the one before the active one)")
     diff.add_argument("after", nargs="?", help="number or tag (the active one)")
-    define.add(verbs)
+    file_sync.add(verbs)
     restores = "restore the parameters and options of another version (never code)"
     rollback = ask(verbs, "rollback", run_rollback, restores)
     rollback.add_argument("name")
@@ -64,7 +63,7 @@ def add(verbs: Commands) -> None:
         parser.add_argument("name")
         parser.add_argument("tag")
     tag.add_argument("of", nargs="?", metavar="VERSION", help="number or tag (the active one)")
-    running.add(verbs)
+    instantiate.add(verbs)
     share = ask(verbs, "share", run_share, "set which tenants may use a template")
     share.add_argument("name")
     share.add_argument(

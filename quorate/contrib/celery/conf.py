@@ -227,7 +227,7 @@ class Settings(MutableMapping[str, Any]):
         else:
             self[name] = value
 
-    def tell_unused(self) -> None:
+    def log_unused(self) -> None:
         """Logs the settings that are ignored, each only once."""
         unused = [
             name

@@ -27,9 +27,8 @@ from ...application.context import Context, current
 from ...application.durable.thread_call import ThreadCall
 from ...errors import RETRY_LATER_SECONDS_MAX, QuorateError, RetryLater
 from ...wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
-from . import canvas_jobs as builtin
+from . import canvas_jobs, signals, states
 from . import canvas_plans as plans
-from . import signals, states
 from . import state_records as records
 from . import task_ids as ids
 from .canvas_submission import WorkerSender, is_temporary
@@ -201,8 +200,8 @@ def work(task: Task, message: Message) -> Any:
     """Runs one attempt of a job. The cluster stores what this function returns or raises."""
     context = current()
     sender = WorkerSender(task.app, context, message)
-    if task.name in builtin.INTERNAL:
-        return builtin.run(task.name, sender)
+    if task.name in canvas_jobs.INTERNAL:
+        return canvas_jobs.run(task.name, sender)
     left = context.last_checkpoint
     kept = RetryCheckpoint() if left is None else msgspec.convert(left, RetryCheckpoint)
     if kept.is_long and kept.until - time.time() > SOON_SECONDS:
@@ -220,7 +219,7 @@ def work(task: Task, message: Message) -> Any:
         request.args = (*given, *request.args)
     if not message.is_workflow_step and (reason := _why_revoked(sender, request)):
         revoked = records.state_of(states.REVOKED, TaskRevokedError(reason))
-        builtin.end_chain(sender, message, revoked)
+        canvas_jobs.end_chain(sender, message, revoked)
         if reason != states.EXPIRED:
             sender.store.run(sender.store.release_revocation(request.id or ""))
         is_expired = reason == states.EXPIRED
@@ -332,7 +331,7 @@ def _why_revoked(sender: WorkerSender, request: Request) -> str | None:
         return states.EXPIRED
     if sender.message.may_be_revoked or sender.context.attempt > 1:
         store = sender.store
-        with builtin.waiting_for_cluster():
+        with canvas_jobs.waiting_for_cluster():
             if store.run(store.is_revoked(request.id or "", sender.context.job_id)):
                 return "revoked"
     return None
@@ -399,7 +398,7 @@ def _arguments(
         except TypeError:
             return [*fields.values()], {}
         return [], fields
-    args = builtin.with_chord_results(task.app, decode(message.all_args))
+    args = canvas_jobs.with_chord_results(task.app, decode(message.all_args))
     return args, decode(message.kwargs)
 
 

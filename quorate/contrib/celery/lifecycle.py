@@ -91,7 +91,7 @@ class Lifecycle:
         app = self._app
         self._is_main_process = True
         await asyncio.to_thread(self.initialise, WorkerFlags())
-        app.conf.tell_unused()
+        app.conf.log_unused()
         if self._has_processes and has_failure_handlers(app):
             watch(LostTaskReporter(app))
         await limits.store(app)

@@ -283,12 +283,12 @@ class ResultSet(ResultBase):
         """Waits for all tasks and returns their results, in the order of the set."""
         from .state_lookup import Countdown, wait_for_all
 
-        patience, values = Countdown(timeout), []
+        countdown, values = Countdown(timeout), []
         if propagate:
-            wait_for_all([each._lookup for each in self._single()], patience)
+            wait_for_all([each._lookup for each in self._single()], countdown)
         try:
             for each in self.results:
-                values.append(each.get(patience.left(), propagate=propagate, callback=callback))
+                values.append(each.get(countdown.left(), propagate=propagate, callback=callback))
         except ChordError as error:
             raised = self._error_to_raise(error)
             raise raised from raised.__cause__

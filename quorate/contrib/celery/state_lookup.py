@@ -101,7 +101,7 @@ class Lookup:
         if (own := self._own_state()) is not None:
             return own
         if self._ended is None:
-            seen = self._store.run(self._look())
+            seen = self._store.run(self._poll())
             if seen.state not in states.READY_STATES:
                 return seen
             self._ended = seen
@@ -118,20 +118,20 @@ class Lookup:
     def traceback(self) -> str | None:
         return self.now().traceback
 
-    async def _look(self) -> ObservedState:
+    async def _poll(self) -> ObservedState:
         return await self._seen(await self._find())
 
-    async def _wait(self, patience: Countdown) -> ObservedState | None:
+    async def _wait(self, countdown: Countdown) -> ObservedState | None:
         pause, client = FIRST_PAUSE_SECONDS, self._store.client
         job = None
         if self._job_id is not None:
             with suppress(ResultTimeout, NotFound):
-                job = await client.handle(self._job_id).wait(patience.left())
+                job = await client.handle(self._job_id).wait(countdown.left())
         while True:
             job = job or await self._find()
             if job is not None and not job.finished and job.name != STATE:
                 try:
-                    job = await client.handle(job.job_id).wait(patience.left())
+                    job = await client.handle(job.job_id).wait(countdown.left())
                 except ResultTimeout:
                     return None
                 except NotFound:
@@ -140,9 +140,9 @@ class Lookup:
                 job = await self._find()
             if (seen := await self._seen(job)).state in states.READY_STATES:
                 return seen
-            if patience.is_over():
+            if countdown.is_over():
                 return None
-            job, left = None, patience.left()
+            job, left = None, countdown.left()
             await blocking.sleep(pause if left is None else min(pause, left))
             pause = min(pause * 1.3, LONGEST_PAUSE_SECONDS)
 
@@ -271,7 +271,7 @@ class Lookup:
             self._ended = self._job_id = None
 
 
-def wait_for_all(lookups: Sequence[Lookup], patience: Countdown) -> None:
+def wait_for_all(lookups: Sequence[Lookup], countdown: Countdown) -> None:
     """Waits until all tasks have ended, one of them has failed, or the time is up."""
 
     async def follow() -> None:
@@ -280,9 +280,9 @@ def wait_for_all(lookups: Sequence[Lookup], patience: Countdown) -> None:
 
         async def wait_for(lookup: Lookup) -> ObservedState | None:
             if lookup._job_id is not None:
-                return await lookup._wait(patience)
+                return await lookup._wait(countdown)
             async with searches:
-                return await lookup._wait(patience)
+                return await lookup._wait(countdown)
 
         waits = [asyncio.ensure_future(wait_for(lookup)) for lookup in lookups]
         try:

@@ -39,12 +39,12 @@ def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> C
 
     def run(call: Call = WITHOUT_ARGUMENTS, *, ctx: Context) -> Any:
         attempt = Attempt(task, call, ctx, non_retryable)
-        attempt.tell("task_started")
+        attempt.send_signal("task_started")
         try:
             value = normalize_json(task.func(*attempt.arguments, **attempt.result.kwargs))
         except BaseException as error:
             if attempt.has_failed(error):
-                attempt.tell("task_finished")
+                attempt.send_signal("task_finished")
             raise
         attempt.has_returned(value)
         return value
@@ -53,12 +53,12 @@ def function_for(task: Any, non_retryable: tuple[type[BaseException], ...]) -> C
         parts = (task, call, ctx, non_retryable)
         attempt = await asyncio.to_thread(Attempt, *parts) if ctx.attempt > 1 else Attempt(*parts)
         # Signal receivers may use the database.
-        await sync_to_async(attempt.tell)("task_started")
+        await sync_to_async(attempt.send_signal)("task_started")
         try:
             value = normalize_json(await task.func(*attempt.arguments, **attempt.result.kwargs))
         except BaseException as error:
             if attempt.has_failed(error):
-                await sync_to_async(attempt.tell)("task_finished")
+                await sync_to_async(attempt.send_signal)("task_finished")
             raise
         await sync_to_async(attempt.has_returned)(value)
         return value
@@ -87,7 +87,7 @@ class Attempt:
         self._final: tuple[type[BaseException], ...] = (NonRetryable, *non_retryable)
         self._is_last = ctx.failures >= ctx.max_retries
 
-    def tell(self, name: str) -> None:
+    def send_signal(self, name: str) -> None:
         """Sends a Django signal. A receiver's exception is logged, and does not fail the job."""
         backend = task_backends[self.result.backend]
         signal(name).send_robust(type(backend), task_result=self.result)
@@ -95,7 +95,7 @@ class Attempt:
     def has_returned(self, value: Any) -> None:
         object.__setattr__(self.result, "_return_value", value)
         self._end(TaskResultStatus.SUCCESSFUL)
-        self.tell("task_finished")
+        self.send_signal("task_finished")
 
     def has_failed(self, error: BaseException) -> bool:
         """Records an error, and returns whether it is final. An interrupted attempt, or one that

@@ -164,8 +164,10 @@ def _missed(context: Context, there: str, here: str) -> Outcome:
     place.missed_at = place.missed_at or now
     if now - place.missed_at < ELSEWHERE_SECONDS:
         context.checkpoint(msgspec.to_builtins(place))
-        told = f"The job runs on {there}, but this worker uses {here}. Waiting for another worker."
-        raise RetryLater(ELSEWHERE_PAUSE_SECONDS, told)
+        message = (
+            f"The job runs on {there}, but this worker uses {here}. Waiting for another worker."
+        )
+        raise RetryLater(ELSEWHERE_PAUSE_SECONDS, message)
     return Outcome(
         error=f"The job was running on {there}, and no worker for that engine took it over within "
         f"{ELSEWHERE_SECONDS:g} s. Start a worker there."

@@ -149,8 +149,8 @@ class Incarnation:
 
     async def _save(self, key: bytes, value: Any, *, is_shown: bool = False) -> None:
         text = Raw(payloads.encode_result(value))
-        said = StepMove("completed", key, text, self._count, is_shown=is_shown)
-        await self._function.say(said)
+        move = StepMove("completed", key, text, self._count, is_shown=is_shown)
+        await self._function.send_move(move)
         self._count += 1
 
 

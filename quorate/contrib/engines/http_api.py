@@ -38,8 +38,8 @@ class Reply(NamedTuple):
     @property
     def message(self) -> str:
         """The message of an error response."""
-        told = self.body.get("message") if isinstance(self.body, dict) else self.body
-        return str(told or f"status {self.status}").strip()
+        message = self.body.get("message") if isinstance(self.body, dict) else self.body
+        return str(message or f"status {self.status}").strip()
 
 
 class HttpApi:
@@ -107,8 +107,8 @@ class HttpApi:
         try:
             yield
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            told = str(error) or type(error).__name__
-            raise EngineAway(f"Cannot reach {self.engine} at {self.url}: {told}") from error
+            message = str(error) or type(error).__name__
+            raise EngineAway(f"Cannot reach {self.engine} at {self.url}: {message}") from error
 
     async def headers(self) -> Mapping[str, str]:
         token = await asyncio.to_thread(self._token)  # It may run a credential plug-in.

@@ -58,7 +58,7 @@ class WorkerHere:
                 self._end(message)
                 break
             else:
-                self._hear(message)
+                self._handle(message)
         self._link.shutdown(socket.SHUT_RDWR)
 
     def _run(self, module: str, name: str) -> wire.Run:
@@ -71,7 +71,7 @@ class WorkerHere:
             (job.payload or "").encode(), (job.last_checkpoint or "").encode(),
         )  # fmt: skip
 
-    def _hear(self, message: Any) -> None:
+    def _handle(self, message: Any) -> None:
         if isinstance(message, wire.LogLine | wire.TimeoutStack):
             self._job.log(message.text)
         elif isinstance(message, wire.ProgressReport):

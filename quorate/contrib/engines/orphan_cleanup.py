@@ -37,7 +37,9 @@ async def end_leftovers(
     executors: Iterable[Executor], nodes: list[str], credentials: Credentials
 ) -> None:
     """Periodically removes orphaned work until it is cancelled."""
-    delegated = [each for each in executors if isinstance(each, Delegated) and each.looks_after]
+    delegated = [
+        each for each in executors if isinstance(each, Delegated) and each.cleans_up_orphans
+    ]
     if not delegated:
         return
     transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
@@ -47,7 +49,7 @@ async def end_leftovers(
             await asyncio.sleep(EVERY_SECONDS)
             for cleaner in cleaners:
                 try:
-                    await cleaner.look(at_all=look % ALL_EVERY == 0)
+                    await cleaner.sweep(at_all=look % ALL_EVERY == 0)
                 except (EngineAway, QuorateError) as error:
                     logger.info(
                         "the cleanup of orphaned work on an external engine is deferred: %s", error
@@ -64,7 +66,7 @@ class OrphanCleaner:
         self._transport = transport
         self._before = set[str]()  # The orphans that the previous full check found.
 
-    async def look(self, *, at_all: bool) -> None:
+    async def sweep(self, *, at_all: bool) -> None:
         """Removes the work of finished jobs. With `at_all`, also removes the work of earlier runs
         of live jobs, but only when it is found for the second time, because a worker may still be
         stopping it."""

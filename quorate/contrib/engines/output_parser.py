@@ -113,7 +113,7 @@ class Transcript:
         self._again: deque[_Kept] = deque()
         self._again_chars = 0
         self._uncounted = 0
-        self._spoken = MessageParser(mark)
+        self._parser = MessageParser(mark)
         self._said: dict[str, Any] = {}  # The result or the failure.
         self._out, self._err = Tail(), Tail()
         self._lines: list[str] = []  # Not yet sent to the cluster.
@@ -130,7 +130,7 @@ class Transcript:
     @property
     def is_closed(self) -> bool:
         """Whether the program's closing line and the result that it refers to have arrived."""
-        return self._closing_sum in self._spoken.result_sums
+        return self._closing_sum in self._parser.result_sums
 
     def begin_anew(self) -> None:
         """Starts from the beginning of the log, because the work has just been created."""
@@ -140,7 +140,7 @@ class Transcript:
 
     def _restart(self) -> None:
         """Forgets the output of a program that the engine has interrupted and started again."""
-        self._spoken, self._said = MessageParser(self._mark), {}
+        self._parser, self._said = MessageParser(self._mark), {}
         self._out, self._err = Tail(), Tail()
         self._closing_sum = None
         self._at.has_result = False
@@ -154,7 +154,7 @@ class Transcript:
             self._hidden = self._at.before = 0
             self._lines.append(GAP_NOTICE)
         self._expected = ""
-        shown, said = self._spoken.read(text)
+        shown, message = self._parser.read(text)
         is_hidden = self._hidden > 0
         self._hidden -= is_hidden
         self.place = place
@@ -164,12 +164,12 @@ class Transcript:
                 self._lines.append(shown)
         if is_restart:
             self._restart()
-        self._hear(said, is_hidden=is_hidden)
+        self._handle(message, is_hidden=is_hidden)
         self._keep(place, len(shown or "") + 1)  # Protocol messages do not count as output.
         if not is_hidden:
             self._change()
 
-    def _hear(self, said: Mapping[str, Any], *, is_hidden: bool) -> None:
+    def _handle(self, said: Mapping[str, Any], *, is_hidden: bool) -> None:
         for what, value in said.items():
             if what in ("result", "failure"):
                 self._said[what] = value
@@ -193,7 +193,7 @@ class Transcript:
             return
         self._again.append(_Kept(place, size))
         self._again_chars += size
-        if self._said or self._at.has_result or self._spoken.is_unfinished:
+        if self._said or self._at.has_result or self._parser.is_unfinished:
             return
         while self._again_chars > AGAIN_CHARS:
             passed, size = self._again.popleft()
@@ -261,7 +261,7 @@ class Transcript:
         if log_error:
             return f"its log cannot be read, so its result is unknown: {log_error}"
         is_missing = "result" not in self._said and (self._at.has_result or self._needs_result)
-        if is_missing or self._closing_sum is not None or self._spoken.has_broken_result:
+        if is_missing or self._closing_sum is not None or self._parser.has_broken_result:
             return (
                 "its result is missing from its log or is damaged. The engine may have rotated "
                 "the log: print less after reporting the result, or raise the engine's log limit."

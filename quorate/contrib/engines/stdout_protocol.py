@@ -67,10 +67,10 @@ class MessageParser:
     def read(self, line: str) -> tuple[str | None, Mapping[str, Any]]:
         """Returns the text to show (None if there is none) and the message that the line ends."""
         shown, mark, rest = line.partition(self._mark)
-        said = _LINE.fullmatch(rest) if mark else None
-        if said is None:
+        match = _LINE.fullmatch(rest) if mark else None
+        if match is None:
             return line, {}
-        number, end, part = said.groups()
+        number, end, part = match.groups()
         parts = self._begun.setdefault(number, [])
         parts.append(part)
         if end == "+":

@@ -11,7 +11,7 @@ from ...application.lazy_annotations import header_of
 from ...application.tasks import Task
 from ...clients.durations import to_rfc3339
 from ...wire.parsing.cron.fields import DAY, HOUR, MINUTE, MONTH, SECOND
-from . import safe_pickle as pickled
+from . import safe_pickle
 from .cron_lines import Field, expand, spelled
 from .import_plan import (
     SWITCHED_OFF,
@@ -73,7 +73,7 @@ def read_export(text: str) -> list[Entry]:
 
 def read_rows(states: Iterable[bytes]) -> list[Entry]:
     """The column `job_state` of a job store. Its pickles are read as data, and never executed."""
-    return _entries([pickled.read(state) for state in states])
+    return _entries([safe_pickle.read(state) for state in states])
 
 
 def _entries(states: Sequence[Mapping[str, Any]]) -> list[Entry]:

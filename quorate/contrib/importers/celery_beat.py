@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from ...clients.durations import to_rfc3339
 from ...wire.parsing.cron.fields import DAY, HOUR, MINUTE, MONTH, WEEKDAY
-from . import safe_pickle as pickled
+from . import safe_pickle
 from .cron_lines import Field, cron_line, expand
 from .import_plan import (
     SWITCHED_OFF,
@@ -90,9 +90,9 @@ def read_shelf(stored: Mapping[bytes, bytes], timezone: str = "UTC") -> list[Ent
     """The file `celerybeat-schedule`. Its pickles are read as data, and never executed. `timezone`
     applies if the file names none."""
     if b"tz" in stored:
-        timezone = zone_name(pickled.read(stored[b"tz"])) or timezone
+        timezone = zone_name(safe_pickle.read(stored[b"tz"])) or timezone
     entries = []
-    for name, made in pickled.read(stored[b"entries"]).items():
+    for name, made in safe_pickle.read(stored[b"entries"]).items():
         _, task, last_run_at, _, schedule, args, kwargs, options = made.args
         more = {"args": args, "kwargs": kwargs, "options": options, "last_run_at": last_run_at}
         entries.append(_entry(str(name), str(task), schedule, more, timezone))
@@ -181,13 +181,15 @@ def _entry(
             "name": task, "payload": {"args": args, "kwargs": named}, **when, "max_retries": 0,
             "overlap": "allow_all", "catchup": "one", "timeout_seconds": WEEK_SECONDS,
         }  # fmt: skip
-        told = ["tasks keep their names: import Celery from quorate.celery where they are defined"]
+        assumptions = [
+            "tasks keep their names: import Celery from quorate.celery where they are defined"
+        ]
         if "every_seconds" in when and "anchor" not in when:
-            told.append(UNANCHORED)
+            assumptions.append(UNANCHORED)
         if has_dates([more.get("args"), more.get("kwargs")]):
-            told.append("dates in the arguments reach the task as ISO 8601 strings")
-        _add_options(body, more.get("options") or {}, told)
-        return Planned(text=text, name=name, body=body, told=told)
+            assumptions.append("dates in the arguments reach the task as ISO 8601 strings")
+        _add_options(body, more.get("options") or {}, assumptions)
+        return Planned(text=text, name=name, body=body, told=assumptions)
     except (CannotCarry, KeyError, TypeError, ValueError) as error:
         return Refused(text=text, name=name, why=str(error))
 
@@ -211,7 +213,7 @@ def _add_options(body: dict[str, Any], options: Mapping[str, Any], told: list[st
 def _timing(
     schedule: Any, timezone: str, fired_at: datetime | None = None, *, is_relative: bool = False
 ) -> dict[str, Any]:
-    is_pickled = isinstance(schedule, pickled.UnbuiltObject)
+    is_pickled = isinstance(schedule, safe_pickle.UnbuiltObject)
     if isinstance(schedule, Mapping):
         return _timing_of_model(schedule, timezone, fired_at)
     if kind(schedule) == "crontab":
@@ -288,9 +290,9 @@ def _text(value: Any) -> str:
 def _field(place: int, value: Any) -> Field:
     if text := _text(value):
         return Field(text, expand(place, text, wraps=True))
-    if isinstance(value, pickled.UnbuiltObject) and kind(value) in ("range", "xrange"):
+    if isinstance(value, safe_pickle.UnbuiltObject) and kind(value) in ("range", "xrange"):
         value = range(*value.args)[:100]  # No field has more values than this.
-    elif isinstance(value, pickled.UnbuiltObject) and kind(value) in ("set", "frozenset"):
+    elif isinstance(value, safe_pickle.UnbuiltObject) and kind(value) in ("set", "frozenset"):
         (value,) = value.args
     if not isinstance(value, list | tuple | set | frozenset | range):
         raise CannotCarry(f"a crontab field is a {kind(value)}: write it as a string or a list")

@@ -128,7 +128,7 @@ class _Reader:
 
     def _planned(self, number: int, line: str) -> Planned:
         when, rest = _split(line)
-        told: list[str] = []
+        assumptions: list[str] = []
         if rest and _TIME_FIELD.fullmatch(extra := rest.split()[0]):
             raise CannotCarry(
                 f"{extra!r} looks like a sixth time field, but cron has five and would run it as "
@@ -142,10 +142,10 @@ class _Reader:
         }  # fmt: skip
         if self._users:
             user, rest = _user(rest)
-            told += self._owned(body, user)
+            assumptions += self._owned(body, user)
         while flags := _FLAGS.match(rest):
             rest = rest[flags.end() :]
-            told += _flagged(body, flags[0])
+            assumptions += _flagged(body, flags[0])
         if not rest:
             raise CannotCarry(
                 "there is no command after the time fields: add one or delete the line"
@@ -154,7 +154,7 @@ class _Reader:
             body["overlap"] = "skip"
         body["payload"], more = self._payload(rest)
         return Planned(
-            line=number, text=line, body=body, told=[*told, *more, *self._around(body)],
+            line=number, text=line, body=body, told=[*assumptions, *more, *self._around(body)],
             mails=self._variables.get("MAILTO") != "",  # By default cron mails the user.
         )  # fmt: skip
 
@@ -170,42 +170,48 @@ class _Reader:
     def _payload(self, rest: str) -> tuple[dict[str, Any], list[str]]:
         command, stdin = _percent(rest)
         shell = self._variables.get("SHELL") or "/bin/sh"
-        told = []
+        assumptions = []
         if "\\\\" in rest:
-            told.append(r"\\ in the command becomes \, as in Debian's cron; Cronie keeps both")
+            assumptions.append(
+                r"\\ in the command becomes \, as in Debian's cron; Cronie keeps both"
+            )
         if shell.rpartition("/")[2] in _PLAIN_SHELLS:
             command = f"cd; {command}"  # Cron starts commands in the home directory.
         else:
-            told.append(f"starts in the worker's directory, because {shell} may have no `cd`")
+            assumptions.append(
+                f"starts in the worker's directory, because {shell} may have no `cd`"
+            )
         payload: dict[str, Any] = {"command": command}
         if shell != "/bin/sh":
             payload["command"] = [shell, "-c", command]
         payload["env"] = {"PATH": _PATH, "SHELL": shell, **self._variables}
         if stdin is not None:
             payload["stdin"] = stdin
-        return payload, told
+        return payload, assumptions
 
     def _around(self, body: dict[str, Any]) -> list[str]:
         """Applies the variables that affect the schedule itself, and returns notes about them."""
-        told = []
+        assumptions = []
         if delay := self._variables.get("RANDOM_DELAY"):
             if not delay.isdecimal() or int(delay) > 1_440:
                 raise CannotCarry(f"RANDOM_DELAY={delay} must be a number of minutes up to 1440")
             body["jitter_seconds"] = int(delay) * 60.0
         if receivers := self._variables.get("MAILTO"):
-            told.append(
+            assumptions.append(
                 f"MAILTO={receivers}: output is not mailed (read it with `quorate jobs logs`); "
                 "--notify CHANNEL creates an alert for failures"
             )
         zone = self._variables.get("TZ")
         if zone and zone != body["timezone"]:
-            told.append(f"TZ={zone} applies only to the command, which fires in {body['timezone']}")
+            assumptions.append(
+                f"TZ={zone} applies only to the command, which fires in {body['timezone']}"
+            )
         if body["timezone"] != self._timezone:
-            told.append(
+            assumptions.append(
                 f"fires in CRON_TZ={body['timezone']}, as in Cronie; Debian's cron ignores that "
                 "variable, so remove it if the line comes from there"
             )
-        return told
+        return assumptions
 
     def _add_comment(self, text: str) -> None:
         """An empty comment, the column heading or a commented-out line resets the description."""

@@ -85,9 +85,9 @@ def _shown(job: Mapping[str, Any]) -> str:
 def _planned(
     job: Mapping[str, Any], children: Mapping[str, list[dict[str, Any]]], timezone: str
 ) -> Planned:
-    told: list[str] = []
+    assumptions: list[str] = []
     body: dict[str, Any] = {
-        **_work(job, told), **_timing(job, timezone, told), "catchup": "skip",
+        **_work(job, assumptions), **_timing(job, timezone, assumptions), "catchup": "skip",
         "overlap": _overlap(job),
     }  # fmt: skip
     if _flag(job, "disabled"):
@@ -97,15 +97,17 @@ def _planned(
             body[name] = to_rfc3339(job[field])
     if _flag(job, "ephemeral"):
         body["max_executions"] = 1
-    if following := _following(job["name"], children, told, {job["name"]}):
+    if following := _following(job["name"], children, assumptions, {job["name"]}):
         body["on_success"] = following
     if job.get("processors"):
         names = ", ".join(job["processors"])
-        told.append(f"processors ({names}) are dropped: read the output with `quorate jobs logs`")
+        assumptions.append(
+            f"processors ({names}) are dropped: read the output with `quorate jobs logs`"
+        )
     if owner := job.get("owner_email"):
-        told.append(f"{owner} gets no mail: --notify CHANNEL creates an alert for failures")
+        assumptions.append(f"{owner} gets no mail: --notify CHANNEL creates an alert for failures")
     return Planned(
-        line=line_of(job), text=_shown(job), name=str(job["name"]), body=body, told=told,
+        line=line_of(job), text=_shown(job), name=str(job["name"]), body=body, told=assumptions,
         mails=bool(owner),
     )  # fmt: skip
 

@@ -49,15 +49,15 @@ def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = Fals
     is_mixed = len({_namespace(value) for _, value in scheduled}) > 1
     entries: list[Entry] = []
     for line, value in scheduled:
-        text, name, told = _shown(value), _name(value), list[str]()
+        text, name, assumptions = _shown(value), _name(value), list[str]()
         try:
-            body = _body(value, timezone, told)
+            body = _body(value, timezone, assumptions)
             pod = value["spec"]["jobTemplate"]["spec"]["template"]["spec"]
             if on_worker or not pod["containers"][0].get("image"):
-                body |= _as_command(pod, _namespace(value), values, told)
+                body |= _as_command(pod, _namespace(value), values, assumptions)
             else:
-                body |= _as_pod(value, body["timeout_seconds"], is_mixed, told)
-            entries.append(Planned(line=line, text=text, name=name, body=body, told=told))
+                body |= _as_pod(value, body["timeout_seconds"], is_mixed, assumptions)
+            entries.append(Planned(line=line, text=text, name=name, body=body, told=assumptions))
         except CannotCarry as error:
             entries.append(Refused(line=line, text=text, name=name, why=str(error)))
         except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -249,23 +249,25 @@ def _payload(
             f"the container runs the entrypoint of {image}, which is not in this file: add it as "
             "`command` (`docker inspect -f '{{.Config.Entrypoint}} {{.Config.Cmd}}' IMAGE`)"
         )
-    told = [
+    assumptions = [
         f"runs directly on a worker, not in {image}: start a worker in that image or where its "
         "programs are installed, and route the job there with --queue"
     ]
-    env = values.environment(container, namespace, told)
+    env = values.environment(container, namespace, assumptions)
     words = [*container["command"], *(container.get("args") or ())]
     payload: dict[str, Any] = {"command": [expanded(text_of(word), env) for word in words]}
     if env:
         payload["env"] = env
     security = {**(pod.get("securityContext") or {}), **(container.get("securityContext") or {})}
     if (user := security.get("runAsUser")) is not None:
-        told.append(f"runs as the user of the worker, not as {user}: start a worker as that user")
+        assumptions.append(
+            f"runs as the user of the worker, not as {user}: start a worker as that user"
+        )
     if container.get("workingDir"):
         payload["cwd"] = container["workingDir"]
     if mounts := [str(each.get("mountPath")) for each in container.get("volumeMounts") or ()]:
-        told.append(f"volumes are not mounted: the worker needs {', '.join(mounts)}")
-    return payload, told
+        assumptions.append(f"volumes are not mounted: the worker needs {', '.join(mounts)}")
+    return payload, assumptions
 
 
 def _resources(container: Mapping[str, Any]) -> dict[str, float]:

@@ -35,9 +35,9 @@ class Values:
             self._by_object[kind, namespace, str(about.get("name"))] = found
 
     def environment(
-        self, container: Mapping[str, Any], namespace: str, told: list[str]
+        self, container: Mapping[str, Any], namespace: str, assumptions: list[str]
     ) -> dict[str, str]:
-        """Appends a note to `told` for each secret that must exist. Raises CannotCarry."""
+        """Appends a note to `assumptions` for each secret that must exist. Raises CannotCarry."""
         env: dict[str, str] = {}
         for each in container.get("envFrom") or ():
             prefix = each.get("prefix") or ""
@@ -45,7 +45,7 @@ class Values:
                 if reference := each.get(field):
                     found = self._object(kind, namespace, reference)
                     env |= {
-                        f"{prefix}{key}": _value(kind, reference["name"], key, text, told)
+                        f"{prefix}{key}": _value(kind, reference["name"], key, text, assumptions)
                         for key, text in found.items()
                     }
         for each in container.get("env") or ():
@@ -53,15 +53,17 @@ class Values:
             if not source:
                 value = each.get("value")
                 env[each["name"]] = expanded("" if value is None else text_of(value), env)
-            elif (found_value := self._referred(each["name"], source, namespace, told)) is not None:
+            elif (
+                found_value := self._referred(each["name"], source, namespace, assumptions)
+            ) is not None:
                 env[each["name"]] = found_value
         return env
 
     def _referred(
-        self, name: str, source: Mapping[str, Any], namespace: str, told: list[str]
+        self, name: str, source: Mapping[str, Any], namespace: str, assumptions: list[str]
     ) -> str | None:
         if reference := source.get("secretKeyRef"):
-            return _value("Secret", reference["name"], reference["key"], "", told)
+            return _value("Secret", reference["name"], reference["key"], "", assumptions)
         if reference := source.get("configMapKeyRef"):
             found = self._object("ConfigMap", namespace, reference)
             if reference["key"] in found or reference.get("optional"):
@@ -80,12 +82,12 @@ class Values:
         return found or {}
 
 
-def _value(kind: str, name: str, key: str, text: str, told: list[str]) -> str:
+def _value(kind: str, name: str, key: str, text: str, assumptions: list[str]) -> str:
     if kind != "Secret":
         return text
     secret = re.sub(r"[^\w-]", "-", f"{name}-{key}", flags=re.ASCII)[:100]
     path = key.replace(".", r"\.")
-    told.append(
+    assumptions.append(
         f"needs the secret {secret}: `kubectl get secret {name} -o jsonpath='{{.data.{path}}}' | "
         f"base64 -d | quorate secrets set {secret}`"
     )

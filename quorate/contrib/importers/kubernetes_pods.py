@@ -20,9 +20,10 @@ APPARMOR = "container.apparmor.security.beta.kubernetes.io/"
 
 
 def payload_of(
-    job_template: Mapping[str, Any], namespace: str | None, seconds: float, told: list[str]
+    job_template: Mapping[str, Any], namespace: str | None, seconds: float, assumptions: list[str]
 ) -> dict[str, Any]:
-    """`seconds` is how long a pod may stay pending. Appends notes to `told`. Raises CannotCarry."""
+    """`seconds` is how long a pod may stay pending. Appends notes to `assumptions`. Raises
+    CannotCarry."""
     template = job_template["spec"]["template"]
     pod = deepcopy(dict(template["spec"]))
     container, *others = pod["containers"]
@@ -40,12 +41,12 @@ def payload_of(
     if container.get("env"):
         container["env"] = _without_duplicates(container["env"])
     if pod.pop("restartPolicy", None) == "OnFailure":
-        told.append("a retry starts a new pod, while restartPolicy OnFailure reuses the pod")
+        assumptions.append("a retry starts a new pod, while restartPolicy OnFailure reuses the pod")
     grace = pod.get("terminationGracePeriodSeconds")
     grace = GRACE_SECONDS_DEFAULT if grace is None else grace
     pod["terminationGracePeriodSeconds"] = grace
     if grace > GRACE_SECONDS_DEFAULT:
-        told.append(f"a cancelled job gets {GRACE_SECONDS_MAX:g} s to stop, not {grace} s")
+        assumptions.append(f"a cancelled job gets {GRACE_SECONDS_MAX:g} s to stop, not {grace} s")
     about_pod, about_job = _metadata(template), _metadata(job_template)
     if f"{APPARMOR}{name}" in (annotations := about_pod.get("annotations", {})):
         annotations[f"{APPARMOR}{MAIN}"] = annotations.pop(f"{APPARMOR}{name}")

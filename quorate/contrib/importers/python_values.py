@@ -9,7 +9,7 @@ from math import isfinite
 from typing import Any
 
 from ...wire.parsing.cron.zones import zone
-from . import safe_pickle as pickled
+from . import safe_pickle
 from .import_plan import CannotCarry
 from .safe_pickle import UnbuiltObject
 
@@ -19,7 +19,7 @@ CLASS, STATE, PICKLE = "__apscheduler_class__", "__apscheduler_state__", "__apsc
 def of_json(value: Mapping[str, Any]) -> Any:
     """An `object_hook` that unwraps the objects of `export_jobs`. Raises ValueError."""
     if PICKLE in value:
-        return pickled.read(b64decode(value[PICKLE]))
+        return safe_pickle.read(b64decode(value[PICKLE]))
     if CLASS in value:
         return made(value[CLASS], value.get(STATE))
     return value
@@ -27,7 +27,7 @@ def of_json(value: Mapping[str, Any]) -> Any:
 
 def made(reference: str, state: Any) -> UnbuiltObject:
     """An object of the class at `module:name`."""
-    found = UnbuiltObject(pickled.GlobalName(reference.replace(":", ".")), ())
+    found = UnbuiltObject(safe_pickle.GlobalName(reference.replace(":", ".")), ())
     found.state = state
     return found
 

@@ -17,7 +17,7 @@ from uuid import uuid4
 from ...clients.client import Client
 from ...clients.job_threads import JobThreads
 from ...clients.sync import LoopThread
-from . import relay_wakeup as waking
+from . import relay_wakeup
 from .batch_submission import hand_over
 from .connection import Locked
 from .databases import database_at
@@ -91,7 +91,7 @@ class Relay:
         """Relays jobs until `stop` is called."""
         client, threads = self._client(), JobThreads(threads_max=1)
         loop = asyncio.get_running_loop()
-        waking.listen(self, partial(loop.call_soon_threadsafe, self._is_woken.set))
+        relay_wakeup.listen(self, partial(loop.call_soon_threadsafe, self._is_woken.set))
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(None) as self._limit:
@@ -100,7 +100,7 @@ class Relay:
                     await self._serve(client, partial(_in, threads))
         finally:
             self._limit = None
-            waking.leave(self)
+            relay_wakeup.leave(self)
             closed = threads.run(self._close)
             threads.close()
             with suppress(TimeoutError):
@@ -161,14 +161,14 @@ class Relay:
     async def _serve(self, client: Client, call: Callable[..., Any]) -> None:
         loop = asyncio.get_running_loop()
         outcome: Outcome | None = None
-        rows_max, trouble = 1, OutageLog(self)  # One row, until batches are known to be atomic.
+        rows_max, outage_log = 1, OutageLog(self)  # One row, until batches are known to be atomic.
         busy_at = loop.time()
         while not self._is_stopped.is_set() or outcome is not None:
             claim: Claim | None = None
             is_late = loop.time() >= self._check_at or bool(self._unsettled)
             try:
                 if outcome is not None and (is_late or self._is_stopped.is_set()):
-                    await call(self._claims.book, outcome)
+                    await call(self._claims.record_outcome, outcome)
                     outcome = None
                     continue
                 if is_late:
@@ -179,7 +179,7 @@ class Relay:
                     claim = await call(self._claims.turn, outcome, self._unsettled, rows_max)
                     outcome = None
                 self._unsettled = "" if claim is None else claim.batch
-                trouble.is_over()
+                outage_log.is_over()
             except Exception as error:  # whatever a driver raises
                 if self._is_stopped.is_set():
                     return
@@ -189,7 +189,7 @@ class Relay:
                 if isinstance(error, Locked):
                     # The lock may never be released. The batch is taken over when it is.
                     outcome, self._unsettled = None, ""
-                await self._pause(trouble.of("the database", error))
+                await self._pause(outage_log.of("the database", error))
                 continue
             if claim is None:
                 self._log_drained()
@@ -198,7 +198,7 @@ class Relay:
                 ):
                     busy_at = loop.time()
                 continue
-            outcome = await self._hand_over(client, claim, trouble)
+            outcome = await self._hand_over(client, claim, outage_log)
             self._unsettled = ""
             if outcome.is_parted:
                 rows_max = len(claim.rows) // 2
@@ -222,15 +222,15 @@ class Relay:
             self._check_at = 0.0  # there may be more of them
         return claim
 
-    async def _hand_over(self, client: Client, claim: Claim, trouble: OutageLog) -> Outcome:
+    async def _hand_over(self, client: Client, claim: Claim, outage_log: OutageLog) -> Outcome:
         """Submits a batch, retrying until the cluster gives an outcome."""
         while True:
             try:
                 outcome = await hand_over(client.transport, claim)
             except Exception as error:  # A proxy may respond with anything.
-                await self._pause(trouble.of("the cluster", error))
+                await self._pause(outage_log.of("the cluster", error))
                 continue
-            trouble.is_over()
+            outage_log.is_over()
             for row_id, reason in outcome.refused.items():
                 message = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
                 logger.error(message, self, row_id, reason)

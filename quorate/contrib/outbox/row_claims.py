@@ -158,7 +158,7 @@ class Claims:
                 pause_seconds = max(WHOLE_EVERY_SECONDS, REST_FACTOR * (ended_at - began_at))
                 self._whole_at = ended_at + pause_seconds
 
-    def book(self, outcome: Outcome) -> None:
+    def record_outcome(self, outcome: Outcome) -> None:
         """Records an outcome without claiming another batch."""
         with self._connection.transaction():
             self._record(outcome)

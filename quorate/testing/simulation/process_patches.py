@@ -16,7 +16,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from ...application import django_connections
-from ...application.durable import blocking_calls as plain
+from ...application.durable import blocking_calls
 from ...application.observers import WATCHERS
 from ...clients.transport import Transport
 from ...errors import NonRetryable
@@ -62,7 +62,7 @@ def surroundings(clock: WorldClock, turns: Turns, seed: int) -> Iterator[None]:
         _seed_randomness(stack, turns, seed)
         stepped_threads(stack, turns)
         replace(
-            stack, plain, "SimpleQueue",
+            stack, blocking_calls, "SimpleQueue",
             lambda: SteppedQueue(turns) if turns.is_here() else SimpleQueue(),
         )  # fmt: skip
         clients_apart(stack, turns.loop)

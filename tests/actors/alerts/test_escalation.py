@@ -83,7 +83,7 @@ class Site:
     async def after(self, delay_ms: int) -> list[tuple[str, str]]:
         """Evaluates the alerts after a delay, and returns the new notifications."""
         self.clock.advance(delay_ms)
-        await self._watch.look()
+        await self._watch.evaluate()
         sent, self.sent = self.sent, []
         return sent
 

@@ -57,7 +57,7 @@ async def test_a_queue_is_measured_once_for_all_alerts(monkeypatch: pytest.Monke
         return read(measures, alert, subject)
 
     monkeypatch.setattr(Measures, "read", counted)
-    await site.watch().look()
+    await site.watch().evaluate()
     assert seen.readings == 500
     assert not site.state.tables.incidents.open
 
@@ -71,7 +71,7 @@ async def test_no_alert_takes_the_places_of_others() -> None:
     )
     watch = site.watch()
     for _ in range(2):
-        await watch.look()
+        await watch.evaluate()
         names = [name for name, _ in site.state.tables.incidents.open]
         assert names.count("t1.all") == OF_TENANT_MAX
         assert names.count("all") == FULL_FOR_ALL

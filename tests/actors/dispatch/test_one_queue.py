@@ -26,6 +26,6 @@ def test_what_is_asked_or_said_of_one_queue_concerns_its_lanes_alone() -> None:
     assert (lines, oldest()) == (1, {"q7": 1_000})
     said = (SetControl("queue", "q7", True), 1), (SetControl("task", "t1", True), 25)
     for control, lanes in said:
-        ready.tell_news()
+        ready.publish_changes()
         tell(control)
         assert len(ready._news) == lanes

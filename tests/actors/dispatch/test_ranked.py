@@ -41,7 +41,7 @@ class Node:
         self.tell(c.SubmitJobs([group]), *[keyed] * (keyed is not None))  # type: ignore[list-item]
 
     def take(self, count: int = 1_000) -> list[int]:
-        self.ready.look(self.now_ms)
+        self.ready.begin_round(self.now_ms)
         lanes = self.ready.lanes_of(["*"], ["mail"])
         return [job.id for job in self.ready.take(lanes, count)]
 
@@ -149,6 +149,6 @@ def test_a_worker_keeps_no_lane_that_is_empty_and_hears_when_it_is_not() -> None
     served = node.ready.serve(["*"], ["mail"])
     for first in (1, 4):
         node.submit(3)
-        assert served.look()
+        assert served.begin_round()
         assert [job.id for job in served.take(9)] == [first, first + 1, first + 2]
-        assert not served.look() and not served._volatile
+        assert not served.begin_round() and not served._volatile

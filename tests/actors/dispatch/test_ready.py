@@ -70,7 +70,7 @@ class Node:
         if served is None or version != self.ready.version:
             served = self.ready.serve(queues, names)
             self.kept[queues, names] = self.ready.version, served
-        return served.take(count) if served.look() else []
+        return served.take(count) if served.begin_round() else []
 
     def take_ids(self, count: int = 1_000) -> list[int]:
         return [job.id for job in self.take(count)]
@@ -427,7 +427,7 @@ def test_thousands_that_share_nothing_find_their_lanes_one_round_after_the_other
     node.tell(c.CancelJobs([count - 1]))
     rounds, taken = 0, list[int]()
     while rounds == 0 or ready.opens_ms:
-        ready.look(node.now_ms)
+        ready.begin_round(node.now_ms)
         taken += [job.id for job in ready.take(ready.lanes_of(["*"], ["mail"]), count + 1)]
         rounds += 1
     assert taken == [*range(1, count - 1), count, count + 1]
@@ -441,7 +441,7 @@ def test_what_a_busy_worker_leaves_finds_its_lane_in_portions() -> None:
     node.tell(RemoveWorker(1))
     rounds = list[list[int]]()
     while not rounds or node.ready.opens_ms:
-        node.ready.look(node.now_ms)
+        node.ready.begin_round(node.now_ms)
         rounds.append(node.take_ids(count))
     assert [job_id for some in rounds for job_id in some] == [*range(1, count + 1)]
     assert len(rounds) > 1 and max(map(len, rounds)) <= 2 * PLAIN_AT_ONCE
@@ -456,7 +456,7 @@ def submit_placed(node: Node, zones: int) -> None:
     node.tell(c.RaiseLevel(HIGHEST_LEVEL))
     node.tell(jobs, keys)
     while node.ready.opens_ms:
-        node.ready.look(node.now_ms)
+        node.ready.begin_round(node.now_ms)
 
 
 def test_jobs_that_want_very_many_different_things_are_all_found() -> None:

@@ -64,7 +64,7 @@ class Node:
         return sorted(job.id for job in self.state.tables.jobs.values() if job.state == state)
 
     def start(self, count: int) -> list[int]:
-        self.ready.look(self.now_ms)
+        self.ready.begin_round(self.now_ms)
         ids = [job.id for job in self.ready.take(self.ready.lanes_of(("*",), ("mail",)), count)]
         self.tell(c.AssignJobs(1, ids))
         self.ready.settle(ids)

@@ -107,7 +107,7 @@ async def test_a_command_that_is_refused_as_a_whole_is_taken_apart(
     rig.log.commit(1)
     await asyncio.sleep(0)
     rig.log.pending.pop()  # as if it had not been understood
-    gathered.booked(Rejected.UNDECODABLE)
+    gathered.on_applied(Rejected.UNDECODABLE)
     rig.log.release()
     await asyncio.sleep(0.1)
     assert [await task for task in tasks] == [[], []]
@@ -155,14 +155,14 @@ async def test_one_result_that_cannot_be_booked_is_said_to_be_so() -> None:
     told: list[Exception] = []
 
     class Teller:
-        def booked(self, refused: list[int]) -> None:
+        def on_applied(self, refused: list[int]) -> None:
             raise AssertionError(refused)
 
         def failed(self, error: Exception) -> None:
             told.append(error)
 
     report = Report(1, [1], [1], None, None, Teller())
-    report.told(Rejected.INTERNAL)
+    report.deliver_result(Rejected.INTERNAL)
     rig.log.refusing = True
     rig.registry.completions.one_by_one([report])
     await asyncio.sleep(0.01)

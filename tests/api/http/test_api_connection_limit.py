@@ -99,6 +99,6 @@ def test_a_low_number_says_nothing_while_many_are_open(caplog: pytest.LogCapture
     assert not vitals.opened(900)
     assert not vitals.opened(10)
     assert vitals.warnings() == ["901 of 1,000 file descriptors are in use"]
-    vitals.look()  # counts, and there are few
+    vitals.check()  # counts, and there are few
     assert vitals.opened(10)
     assert vitals.warnings() == []

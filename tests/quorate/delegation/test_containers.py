@@ -149,7 +149,7 @@ async def test_a_stop_ends_the_container_and_a_leaving_worker_does_not(
     stub = ContextStub()
     job = await begin(tools, stub)
     await started(docker, job)
-    tools.tell_leaving()
+    tools.notify_shutdown()
     with pytest.raises(RetryLater, match="Another worker will take over"):
         await job
     assert docker.container.state["Running"]

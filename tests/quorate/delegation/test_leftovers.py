@@ -66,7 +66,7 @@ class Cluster:
 
 
 class Engine(Delegated):
-    looks_after = True
+    cleans_up_orphans = True
 
     def __init__(self) -> None:
         super().__init__(Tools(1))

@@ -63,7 +63,7 @@ def named(steps: Any) -> list[tuple[Any, str]]:
 async def test_a_function_that_waits_is_shown_and_goes_on_from_a_step(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(Store, "patience", SuspendTimeouts(stay_seconds=0.01))
+    monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds=0.01))
     async with shop() as (at, client, url):
 
         async def cli(*argv: str) -> tuple[int, str, str]:

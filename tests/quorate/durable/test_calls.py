@@ -94,7 +94,7 @@ async def test_a_failed_call_fails_again_in_each_attempt_and_can_be_caught(app: 
 async def test_the_calls_of_a_function_that_fails_are_undone_the_latest_first(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Store, "patience", LEAVES)
+    monkeypatch.setattr(Store, "suspend_timeouts", LEAVES)
     told, begun = asyncio.Queue[Any](), asyncio.Event()
 
     @app.task()
@@ -199,7 +199,7 @@ async def test_calls_wait_for_room_without_the_slot_that_would_make_it(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: SuspendTimeouts
 ) -> None:
     monkeypatch.setattr("quorate.application.durable.function_attempt.FULL_PAUSE_SECONDS", 0.1)
-    monkeypatch.setattr(Store, "patience", patience)
+    monkeypatch.setattr(Store, "suspend_timeouts", patience)
     await app.client.queues.change("default", jobs_max=2)
     runs: list[int] = []
 

@@ -27,8 +27,8 @@ class Interrupting(MemoryStore):
         self.attempts: Attempts | None = None
         self.saved: set[bytes] = set()  # results, by then
 
-    async def say(self, said: StepMove) -> MoveAnswer:
-        answer = await super().say(said)
+    async def send_move(self, said: StepMove) -> MoveAnswer:
+        answer = await super().send_move(said)
         if len(self.said) == self.after:
             assert self.attempts is not None
             self.attempts.runner.drop([self.attempts.run.key])

@@ -57,9 +57,9 @@ async def test_no_step_begins_that_another_attempt_may_have_done(code: str) -> N
         def is_held(self, asked_at: float | None = None) -> bool:
             return asked_at is not None
 
-        async def say(self, said: StepMove) -> MoveAnswer:
+        async def send_move(self, said: StepMove) -> MoveAnswer:
             if said.kind != "close":
-                return await super().say(said)
+                return await super().send_move(said)
             asked.append(said)
             if code:
                 job.runner.drop([(1, 1)])
@@ -83,11 +83,11 @@ async def test_a_process_asks_its_worker_which_asks_the_cluster_only_in_doubt() 
     context: Any = SimpleNamespace(key=(1, 1), step_store=lambda: store, sending=None)
     process: Any = SimpleNamespace()
     pipe = PipeStore(context, ProcessSteps(context, process).ask)
-    process.send = pipe.hear
+    process.send = pipe.handle
     assert not pipe.is_held()
-    assert await held(pipe, pipe.say) == MoveAnswer()
+    assert await held(pipe, pipe.send_move) == MoveAnswer()
     assert pipe.is_held() and not cluster.heard
     cluster.outbox.close()
     assert not pipe.is_held(now() - 1)
-    assert await held(pipe, pipe.say) == MoveAnswer()
+    assert await held(pipe, pipe.send_move) == MoveAnswer()
     assert cluster.heard == [[("1", 1, None)]]

@@ -21,7 +21,7 @@ SOON = SuspendTimeouts(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=
 
 def leaving(function: Function, *, patience: SuspendTimeouts = SOON, **options: Any) -> Attempts:
     store = MemoryStore(idle="leave")
-    store.patience = patience
+    store.suspend_timeouts = patience
     return Attempts(function, store, **options)
 
 
@@ -181,12 +181,12 @@ class Slow(MemoryStore):
         self.is_asked = asyncio.Event()
         self.code = ""
 
-    async def say(self, said: StepMove) -> MoveAnswer:
+    async def send_move(self, said: StepMove) -> MoveAnswer:
         if said.kind != "leave":
-            return await super().say(said)
+            return await super().send_move(said)
         self.is_asked.set()
         await self.gate.wait()
-        return MoveAnswer(self.code) if self.code else await super().say(said)
+        return MoveAnswer(self.code) if self.code else await super().send_move(said)
 
 
 @pytest.mark.parametrize("code", ["news", "not_allowed"])

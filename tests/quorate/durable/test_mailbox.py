@@ -201,7 +201,7 @@ async def test_a_cancelled_receive_consumes_nothing(live: Scheduler, then: str) 
     async def racing(ctx: Context, is_second: bool = False) -> list[Any]:
         if not is_second:
             store = ctx.step_store()
-            say, said = store.say, asyncio.Event()
+            say, said = store.send_move, asyncio.Event()
 
             async def say_and_stall(move: Any) -> Any:
                 answer = await say(move)
@@ -210,7 +210,7 @@ async def test_a_cancelled_receive_consumes_nothing(live: Scheduler, then: str) 
                     await asyncio.Future()
                 return answer
 
-            store.say = say_and_stall  # type: ignore[method-assign, assignment]
+            store.send_move = say_and_stall  # type: ignore[method-assign, assignment]
             loser = asyncio.create_task(ctx.receive("loser", timeout="1h"))
             await said.wait()
             loser.cancel()
@@ -282,7 +282,7 @@ async def test_a_release_with_another_type_does_not_skip_an_old_message(live: Sc
 def stall_once(ctx: Context, kind: str) -> asyncio.Event:
     """The first move of this kind reaches the node, and its answer never comes. Sets the event."""
     store: Store = ctx.recorder.store if isinstance(ctx, ContextStub) else ctx.step_store()
-    say, said = store.say, asyncio.Event()
+    say, said = store.send_move, asyncio.Event()
 
     async def say_and_stall(move: Any) -> Any:
         answer = await say(move)
@@ -291,7 +291,7 @@ def stall_once(ctx: Context, kind: str) -> asyncio.Event:
             await asyncio.Future()
         return answer
 
-    store.say = say_and_stall  # type: ignore[method-assign, assignment]
+    store.send_move = say_and_stall  # type: ignore[method-assign, assignment]
     return said
 
 
@@ -359,7 +359,7 @@ async def test_a_cancelled_job_reports_the_message_of_a_cancelled_receive(
     live: Scheduler, monkeypatch: pytest.MonkeyPatch, receives: str | None, stays: bool
 ) -> None:
     if not stays:
-        monkeypatch.setattr(Store, "patience", SuspendTimeouts(0.01, 0.01, 0.0))
+        monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(0.01, 0.01, 0.0))
 
     @live.task()
     async def racing(ctx: Context) -> None:

@@ -50,8 +50,8 @@ class Together(MemoryStore):
         super().__init__(idle="stay")
         self.turn = asyncio.Event()
 
-    async def say(self, said: StepMove) -> MoveAnswer:
-        answer = await super().say(said)
+    async def send_move(self, said: StepMove) -> MoveAnswer:
+        answer = await super().send_move(said)
         if said.kind == "completed" and len(self.ended) < 3:
             await self.turn.wait()
         self.turn.set()
@@ -74,18 +74,18 @@ class Late(MemoryStore):
         self.event_is = event_is
         self.is_waited = asyncio.Event()
 
-    async def say(self, said: StepMove) -> MoveAnswer:
+    async def send_move(self, said: StepMove) -> MoveAnswer:
         if said.kind == "wait":
             self.is_waited.set()
         if said.kind != "completed" or self.ended:
-            return await super().say(said)
+            return await super().send_move(said)
         if self.event_is == "before":
             listeners, self._listeners = self._listeners, []
             self.send("paid")
-            answer = await super().say(said)
+            answer = await super().send_move(said)
             asyncio.get_running_loop().call_later(0.01, *listeners)
             return answer
-        answer = await super().say(said)
+        answer = await super().send_move(said)
         self.send("paid")
         await asyncio.sleep(0.01)
         return answer
@@ -116,14 +116,14 @@ class Slow(MemoryStore):
         super().__init__(idle="stay")
         self.is_waited, self.is_read, self.looks = (asyncio.Event() for _ in range(3))
 
-    async def say(self, said: StepMove) -> MoveAnswer:
+    async def send_move(self, said: StepMove) -> MoveAnswer:
         if said.kind == "wait":
             self.is_waited.set()
         if said.kind != "completed" or self.ended:
-            return await super().say(said)
+            return await super().send_move(said)
         listeners, self._listeners = self._listeners, []
         self.send("paid")
-        answer = await super().say(said)
+        answer = await super().send_move(said)
         for listener in listeners:
             listener()
         await self.is_read.wait()  # for others; what it tells of `a` comes before the answer

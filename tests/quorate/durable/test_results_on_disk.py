@@ -27,7 +27,7 @@ KEY = {"encryption_key": f"red={'ab' * 32}"}
 @pytest.fixture(autouse=True)
 def spills_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(step_store, "RESIDENT_BYTES", 1)
-    monkeypatch.setattr(Store, "patience", SuspendTimeouts(0.01, 0.01, 0.0))
+    monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(0.01, 0.01, 0.0))
 
 
 class Talks:

@@ -47,9 +47,13 @@ def said(name: str, kind: Any = "completed", size: int = 1) -> StepMove:
 async def test_all_that_has_ended_shares_a_frame_and_each_function_has_one_at_a_time() -> None:
     cluster = Stream()
     one, other = (cluster.link.store_of((number, 1)) for number in (1, 2))
-    answers = [one.say(said("a")), one.say(said("b")), other.say(said("c"))]
+    answers = [one.send_move(said("a")), one.send_move(said("b")), other.send_move(said("c"))]
     assert cluster.frames() == [[(1, 1, "a"), (1, 2, "b"), (2, 1, "c")]]
-    answers += [one.say(said("d")), other.say(said("e", "sleep")), other.say(said("f"))]
+    answers += [
+        one.send_move(said("d")),
+        other.send_move(said("e", "sleep")),
+        other.send_move(said("f")),
+    ]
     assert cluster.frames() == []
     assert cluster.outbox.is_owed
     cluster.outbox.take(Saved(1, [1, 2, 1]))
@@ -63,16 +67,16 @@ async def test_all_that_has_ended_shares_a_frame_and_each_function_has_one_at_a_
 async def test_what_is_not_saved_is_asked_for_with_its_number() -> None:
     cluster = Stream()
     one, other = (cluster.link.store_of((number, 1)) for number in (1, 2))
-    answers = [one.say(said("a")), other.say(said("b")), other.say(said("c"))]
+    answers = [one.send_move(said("a")), other.send_move(said("b")), other.send_move(said("c"))]
     cluster.frames()
     cluster.outbox.take(Saved(1, [1, 1, 0]))
-    answers.append(other.say(said("d")))
+    answers.append(other.send_move(said("d")))
     assert cluster.frames() == []  # it waits for the one before it
     await answers[2]
     assert cluster.heard == [[("2", 2, "c")]]
     assert cluster.frames() == [[(2, 3, "d")]]
     cluster.outbox.close()  # nobody knows whether that has arrived
-    answers.append(one.say(said("e")))
+    answers.append(one.send_move(said("e")))
     await asyncio.gather(*answers)
     assert sorted(cluster.heard[1:]) == [[("1", 2, "e")], [("2", 3, "d")]]
 
@@ -83,7 +87,9 @@ async def test_frames_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Stream()
     sizes = (60, 60, 60, 91)
     stores = [cluster.link.store_of((number, 1)) for number in range(4)]
-    answers = [store.say(said("a", size=size)) for store, size in zip(stores, sizes, strict=True)]
+    answers = [
+        store.send_move(said("a", size=size)) for store, size in zip(stores, sizes, strict=True)
+    ]
     assert cluster.frames() == [[(0, 1, "a"), (1, 1, "a")], [(2, 1, "a")]]
     await answers[3]
     assert cluster.heard == [[("3", 1, "a")]]
@@ -116,12 +122,12 @@ async def test_a_frame_does_not_overtake_a_request_of_the_same_function() -> Non
     """The node would take the request's moves for repetitions, and confirm them unsaved."""
     cluster = Stream()
     store = cluster.link.store_of((1, 1))
-    answers = [store.say(said("a", "slept"))]
+    answers = [store.send_move(said("a", "slept"))]
     assert cluster.frames() == []
-    answers.append(store.say(said("b")))
+    answers.append(store.send_move(said("b")))
     await asyncio.sleep(0)  # A request takes both.
     assert store.is_busy
-    store.say(said("c"))
+    store.send_move(said("c"))
     assert cluster.frames() == []
     await asyncio.gather(*answers)
     assert cluster.frames() == [[(1, 3, "c")]]

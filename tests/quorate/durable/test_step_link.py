@@ -60,7 +60,7 @@ def said(name: str) -> StepMove:
 
 async def test_a_save_is_repeated_until_it_is_answered() -> None:
     cluster = Cluster(Unavailable("no leader"), QueueFull("busy"), QuorateError("down", status=502))
-    assert (await cluster.link.store_of((1, 1)).say(said("a"))).code == ""
+    assert (await cluster.link.store_of((1, 1)).send_move(said("a"))).code == ""
     assert cluster.heard == [[("1", 1, "a")]] * 4
 
 
@@ -79,14 +79,14 @@ async def test_what_cannot_be_read_is_refused_by_itself() -> None:
     bad = ValidationError("no such kind", code="validation")
     cluster = Cluster(bad, lambda _: [""], bad)
     stores = [cluster.link.store_of((number, 1)) for number in (1, 2, 3)]
-    answers = await asyncio.gather(*(store.say(said("a")) for store in stores))
+    answers = await asyncio.gather(*(store.send_move(said("a")) for store in stores))
     assert [answer.code for answer in answers] == ["", "validation", ""]
 
 
 async def test_what_comes_after_something_refused_is_said_again() -> None:
     cluster = Cluster(lambda moves: ["news", "again", "again", ""])
     one, other = cluster.link.store_of((1, 1)), cluster.link.store_of((2, 1))
-    answers = [one.say(said(name)) for name in "abc"] + [other.say(said("d"))]
+    answers = [one.send_move(said(name)) for name in "abc"] + [other.send_move(said("d"))]
     assert [answer.code for answer in await asyncio.gather(*answers)] == ["news", "", "", ""]
     assert cluster.heard[1] == [("1", 4, "b"), ("1", 5, "c")]
 
@@ -94,8 +94,8 @@ async def test_what_comes_after_something_refused_is_said_again() -> None:
 async def test_requests_are_shared_and_jobs_are_in_one_at_a_time() -> None:
     cluster = Cluster()
     stores = [cluster.link.store_of((number, 1)) for number in range(1, 501)]
-    first = [store.say(said("a")) for store in stores]
+    first = [store.send_move(said("a")) for store in stores]
     await asyncio.sleep(0.001)
-    second = [store.say(said("b")) for store in stores]
+    second = [store.send_move(said("b")) for store in stores]
     await asyncio.gather(*first, *second)
     assert [len(moves) for moves in cluster.heard] == [500, 500]

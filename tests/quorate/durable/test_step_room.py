@@ -59,7 +59,7 @@ async def metric(app: Scheduler, name: str) -> float:
 async def test_new_functions_wait_while_other_jobs_and_woken_functions_go_on(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, patience: SuspendTimeouts
 ) -> None:
-    monkeypatch.setattr(Store, "patience", patience)
+    monkeypatch.setattr(Store, "suspend_timeouts", patience)
     paid: list[str] = []
 
     @app.task(max_retries=0)

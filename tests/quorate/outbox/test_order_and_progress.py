@@ -119,7 +119,7 @@ async def test_a_relay_knows_the_keys_in_lanes_that_it_has_not_seen(any_shop: An
         shop.write(range(1), queue="mail", **IN_ORDER)
         claim = one.turn(None, "a.1", 10)
         assert claim is not None
-        one.book(Outcome(claim, no_room="full"))
+        one.record_outcome(Outcome(claim, no_room="full"))
         shop.write(range(1, 2), **IN_ORDER)
         shop.write(range(2, 3))
         assert numbers_of(other.turn(None, "b.1", 10)) == [2]
@@ -225,7 +225,7 @@ async def test_a_long_transaction_holds_up_nothing_and_keeps_its_place(any_shop:
         for number in (1, 2):
             claim = table.turn(None, f"a.{number}", 1_000)
             assert claim is not None
-            table.book(Outcome(claim))
+            table.record_outcome(Outcome(claim))
         slow.commit()
         shop.write(range(-1, 0), **IN_ORDER)
         table._whole_at = float("inf")  # the relay looks only at recent ids

@@ -109,7 +109,7 @@ class BlockedLanes:
         if not waiting:
             del self._waiting[subject]
 
-    def look(self, now_ms: int) -> None:
+    def begin_round(self, now_ms: int) -> None:
         """Start a round: reset the budget, continue sorting, and unpark lines whose rate limit
         reopened."""
         self.now_ms = now_ms

@@ -27,8 +27,9 @@ NO_TENANT = "default"  # The name under which queues without a tenant are weight
 class Headroom:
     """The leader's view of the free capacity under each limit.
 
-    Two fields describe the jobs that were blocked since the last `look`. `opens_ms` is when a rate
-    limit next lets one start, or 0. `is_short` means that one waits for a running job to end.
+    Two fields describe the jobs that were blocked since the last `begin_round`. `opens_ms` is when
+    a rate limit next lets one start, or 0. `is_short` means that one waits for a running job to
+    end.
     """
 
     def __init__(self, state: Callable[[], State], now_ms: Callable[[], int]) -> None:
@@ -50,7 +51,7 @@ class Headroom:
         tables = self._state().tables
         return len(tables.limits) > 0 or len(tables.breakers.open) > 0
 
-    def look(self) -> None:
+    def begin_round(self) -> None:
         """Reset `opens_ms` and `is_short` for a new round."""
         self.opens_ms, self.is_short = 0, False
 

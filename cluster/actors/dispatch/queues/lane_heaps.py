@@ -56,13 +56,13 @@ class LaneHeaps:
         ready: ReadyQueues,
         lanes: Iterable[AnyLane],
         offers: Callable[[AnyLane], bool] = lambda lane: True,
-        patience_ms: OvertakeWindow | None = None,
+        overtake_window_ms: OvertakeWindow | None = None,
     ) -> None:
-        """`patience_ms` ranks a lane as if its jobs were due that much later."""
+        """`overtake_window_ms` ranks a lane as if its jobs were due that much later."""
         self._ready = ready
         self._offers = offers
-        self._patience_ms = patience_ms
-        self._head = _head_of if patience_ms is None else self._later_head
+        self._overtake_window_ms = overtake_window_ms
+        self._head = _head_of if overtake_window_ms is None else self._later_head
         self.news: dict[AnyLane, None] = dict.fromkeys(lanes)
         # Each lane's current heap entry. Its other entries in the heap are stale.
         self._first: dict[AnyLane, Place] = {}
@@ -72,9 +72,9 @@ class LaneHeaps:
         self._volatile: dict[AnyLane, None] = {}
         self._full: dict[AnyLane, None] = {}  # Lanes that are at a limit.
 
-    def look(self) -> bool:
+    def begin_round(self) -> bool:
         """Update the heaps for a new round. Return whether there may be jobs to take."""
-        self._ready.tell_news()
+        self._ready.publish_changes()
         if self.news:
             self._process_news()
         for lane in [*self._volatile] if self._volatile else ():
@@ -108,9 +108,9 @@ class LaneHeaps:
 
     def _later_head(self, lane: AnyLane) -> HeadKey | None:
         head = lane.head()
-        if head is None or self._patience_ms is None:
+        if head is None or self._overtake_window_ms is None:
             return head
-        return head[0], head[1] + self._patience_ms(lane.key, head[0]), head[2]
+        return head[0], head[1] + self._overtake_window_ms(lane.key, head[0]), head[2]
 
     def _sort_anew(self) -> None:
         """Rebuild the heaps without their stale entries."""
@@ -195,8 +195,8 @@ class LaneHeaps:
         if room is not None:
             wanted = min(wanted, room_of(room, lane))
         bound = following and following[0]
-        if bound is not None and self._patience_ms is not None:
-            bound = bound[0], bound[1] - self._patience_ms(lane.key, head[0]), bound[2]
+        if bound is not None and self._overtake_window_ms is not None:
+            bound = bound[0], bound[1] - self._overtake_window_ms(lane.key, head[0]), bound[2]
         taken = lane.take(head[0], bound, wanted) if wanted else ()
         if not taken:
             del self._first[lane]

@@ -235,13 +235,13 @@ class ReadyQueues:
         elif self.turns is None:
             self.turns = FairShare(room)
 
-    def look(self, now_ms: int) -> None:
+    def begin_round(self, now_ms: int) -> None:
         """Start a round: add the next batch of new jobs, and unpark jobs whose rate limit
         reopened."""
         self._add_arrivals()
         if self._held.room is not None and self._held.room.has_new_tenants():
             self._refresh_limits()
-        self._held.look(now_ms)
+        self._held.begin_round(now_ms)
 
     @property
     def opens_ms(self) -> int:
@@ -307,7 +307,7 @@ class ReadyQueues:
             between = self.turns.shares() if self.turns is not None else ()
             correct((*self._held.shares.values(), *between), effects.jobs_finished)
         if len(self._news) > NEWS_MAX:
-            self.tell_news()  # On a follower, nothing else would empty this list.
+            self.publish_changes()  # On a follower, nothing else would empty this list.
 
     def _apply_limits(self, limits: Iterable[Limit]) -> None:
         """Apply changed limits to the lanes."""
@@ -514,14 +514,14 @@ class ReadyQueues:
         return [*filter(self._offers(queues, tasks), every)]
 
     def serve(
-        self, queues: Names, tasks: Names, patience_ms: OvertakeWindow | None = None
+        self, queues: Names, tasks: Names, overtake_window_ms: OvertakeWindow | None = None
     ) -> LaneHeaps:
         """Return the lanes of `lanes_of` as heaps, which stay up to date until `version`
         changes."""
         every = chain[AnyLane](self._lanes.values(), self._keyed.values())
         names, is_any = set(tasks), "*" in queues  # Inlined, because there may be 10,000 lanes.
         some = [e for e in every if e.name in names and (is_any or e.queue in queues)]
-        served = LaneHeaps(self, some, self._offers(queues, tasks), patience_ms)
+        served = LaneHeaps(self, some, self._offers(queues, tasks), overtake_window_ms)
         self._served.keep(served)
         return served
 
@@ -546,7 +546,7 @@ class ReadyQueues:
 
         return offers
 
-    def tell_news(self) -> None:
+    def publish_changes(self) -> None:
         """Pass the changed lanes to all listeners."""
         if self._news:
             self._served.tell(self._news)
@@ -559,7 +559,7 @@ class ReadyQueues:
     def take(self, lanes: Iterable[AnyLane], count: int) -> Sequence[Job]:
         """Remove up to `count` jobs from `lanes`, most urgent first, then longest due."""
         served = LaneHeaps(self, lanes)
-        return served.take(count) if served.look() else ()
+        return served.take(count) if served.begin_round() else ()
 
     def take_keyed(self, key: tuple[str, str], count: int) -> Sequence[Job]:
         """Remove up to `count` jobs from the keyed lane of this queue and task."""

@@ -131,7 +131,7 @@ async def _bulk_answer(
     items = await items_of(services, chosen, codes, status)
     further_on = encode_cursor(chosen.valid()[-1]) if chosen.more else None
     count = sum(item.ok for item in items)
-    return DeadAnswer(count, chosen.more, items, undo.told(codes), further_on)
+    return DeadAnswer(count, chosen.more, items, undo.response_id(codes), further_on)
 
 
 @routes.add(

@@ -135,7 +135,7 @@ async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     command = CancelJobs([], "cancelled by a client", undo.id, is_pending)
     codes = await cancel_in_parts(services, command, valid)
     items = await items_of(services, chosen, codes, "cancelled")
-    return BulkAnswer(items, chosen.more, undo.told(codes))
+    return BulkAnswer(items, chosen.more, undo.response_id(codes))
 
 
 @routes.add(
@@ -159,7 +159,7 @@ async def retry_jobs(call: Call[BulkRetryRequest, Query]) -> BulkAnswer:
         command = replace(command, undo_id=undo.id)
         codes = await propose_in_parts(services, lambda part: replace(command, job_ids=part), valid)
     items = await items_of(services, chosen, codes, "pending")
-    return BulkAnswer(items, chosen.more, undo.told(codes))
+    return BulkAnswer(items, chosen.more, undo.response_id(codes))
 
 
 @routes.add("POST", "/v1/jobs/status", "Show the status of many jobs", need=READ_QUEUE)

@@ -98,10 +98,10 @@ def take_homogeneous(
         heads, texts = [requests.head], requests.texts(bytes_max)
         if texts is None or not are_plain(heads) or heads[0].unique_key is not None:
             return None
-        beside = yield from take_notes(heads, (yield from take_keys(heads)))
+        attachments = yield from take_notes(heads, (yield from take_keys(heads)))
         if is_keyed(heads[0]):
             return None
-        grouped.keys = dict.fromkeys(range(len(texts)), beside[0]) if beside else {}
+        grouped.keys = dict.fromkeys(range(len(texts)), attachments[0]) if attachments else {}
         return heads[0], texts
     if (texts := take_payloads(requests, bytes_max)) is None:
         grouped.keys = yield from take_notes(requests, (yield from take_keys(requests)))

@@ -124,7 +124,7 @@ class Block(Struct, gc=False):
         at = ids[0] - self.id
         return cut(self.payloads, self.ends[at : at + len(ids) + 1])
 
-    def look(self, job_id: int) -> Job:
+    def peek(self, job_id: int) -> Job:
         """Return a read-only row for a job. Changing the row does not change the block."""
         shown = self.shown.get(job_id) if self.shown is not None else None
         return shown if shown is not None else self._rows((job_id,))[0]
@@ -165,7 +165,7 @@ class Block(Struct, gc=False):
         """Remove plain jobs that are about to end, and return them as a slice instead of rows."""
         at = ids.start - self.id
         ends = self.ends[at : at + len(ids) + 1]
-        some = Slice(self.look(ids.start), self.payloads[ends[0] : ends[-1]], ends, ends[0], 0, 0)
+        some = Slice(self.peek(ids.start), self.payloads[ends[0] : ends[-1]], ends, ends[0], 0, 0)
         self._mark_gone(ids)
         return some
 

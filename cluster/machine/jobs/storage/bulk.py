@@ -414,7 +414,7 @@ def _record_for_undo(state: State, job_ids: list[int], runs: list[Run]) -> bool:
         return False
     if job_ids[0] > job_ids[-1]:
         runs, payloads = runs[::-1], payloads[::-1]
-    letters = [DeadJob(block.look(ids[0]), state.now_ms, "", "") for block, ids in runs]
+    letters = [DeadJob(block.peek(ids[0]), state.now_ms, "", "") for block, ids in runs]
     for letter, (block, _) in zip(letters, runs, strict=True):
         letter.job.timer = block.timer
     times = [len(ids) for _, ids in runs]

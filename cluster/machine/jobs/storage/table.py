@@ -61,7 +61,7 @@ class JobTable(Mapping[int, Job]):
         block = self.block_of(job_id)
         if block is None:
             raise KeyError(job_id)
-        return block.look(job_id)
+        return block.peek(job_id)
 
     def row(self, job_id: int) -> Job | None:
         """Return a job's own row, or None. Every live job that has ever started or was returned by

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 
 from ....application import django_project
 from ....application.app import Scheduler
-from .. import canvas_jobs as builtin
+from .. import canvas_jobs
 from ..canvas import MAP, STARMAP, Signature, signature
 from ..conf import Settings
 from ..connection import Connection
@@ -74,7 +74,7 @@ class Celery:
             self.set_current()
         make_task(self, _map, {"name": MAP, "base": BaseTask})
         make_task(self, _starmap, {"name": STARMAP, "base": BaseTask})
-        builtin.register(self, BaseTask)
+        canvas_jobs.register(self, BaseTask)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.main or '__main__'}>"

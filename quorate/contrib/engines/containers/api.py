@@ -34,8 +34,8 @@ _known: dict[str, str] = {}  # The identity of the engine at each address.
 
 def default_address() -> str:
     """DOCKER_HOST, or else the first socket that exists: Docker's, Podman's, or a rootless one."""
-    if told := os.environ.get("DOCKER_HOST"):
-        return told
+    if configured := os.environ.get("DOCKER_HOST"):
+        return configured
     own = os.environ.get("XDG_RUNTIME_DIR", "/nowhere")
     sockets = (
         "/var/run/docker.sock",

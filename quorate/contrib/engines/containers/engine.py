@@ -53,11 +53,11 @@ class ContainerEngine:
         where: str,
         asked: ContainerPayload,
         rules: ContainerRules,
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
     ) -> None:
-        """`tell` shows a progress message for slow operations."""
+        """`notify` shows a progress message for slow operations."""
         self.where = where
-        self._tell = tell
+        self._notify = notify
         self._api = api
         self._asked = asked
         self._rules = rules
@@ -125,7 +125,7 @@ class ContainerEngine:
 
     async def _pull(self) -> None:
         """If the login cannot be read, the pull is anonymous, because the image may be public."""
-        self._tell(f"Pulling the image {self._asked.image}")
+        self._notify(f"Pulling the image {self._asked.image}")
         name, tag = tagged(self._asked.image)
         headers, note = {}, ""
         try:
@@ -237,14 +237,14 @@ def _brief(reply: Reply) -> str:
     return reply.message[:500]
 
 
-def _says(told: str, texts: Iterable[str]) -> bool:
-    return any(each in told.lower() for each in texts)
+def _says(message: str, texts: Iterable[str]) -> bool:
+    return any(each in message.lower() for each in texts)
 
 
-def _refusal(told: str, reply: Reply) -> Exception:
+def _refusal(message: str, reply: Reply) -> Exception:
     """Docker reports a permanent error by its status. Podman answers 500 to every error."""
     is_final = reply.status < 500 or _says(reply.message, WRONG)
-    return (EngineRefused if is_final else WorkFailed)(told)
+    return (EngineRefused if is_final else WorkFailed)(message)
 
 
 async def _pull_error(answer: ClientResponse) -> str:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from ....errors import QuorateError
 from ..base import Ended, EngineAway, Line, restart_notice
-from . import remote_code as there
+from . import remote_code
 from .spec import DaskPayload
 
 CONNECT_SECONDS = 10.0
@@ -30,8 +30,8 @@ def require_dask() -> None:
     try:
         import distributed  # noqa: F401
     except ImportError:
-        told = "Dask jobs need the package `distributed`: pip install 'quorate[dask]'"
-        raise QuorateError(told) from None
+        messages = "Dask jobs need the package `distributed`: pip install 'quorate[dask]'"
+        raise QuorateError(messages) from None
 
 
 class DaskCluster:
@@ -65,8 +65,8 @@ class DaskCluster:
             async with asyncio.timeout(seconds):
                 return await call
         except (OSError, TimeoutError) as error:  # Dask's connection errors are OSErrors.
-            told = str(error) or type(error).__name__
-            raise EngineAway(f"Cannot reach Dask at {self.address}: {told}") from error
+            messages = str(error) or type(error).__name__
+            raise EngineAway(f"Cannot reach Dask at {self.address}: {messages}") from error
         except (CancelledError, RuntimeError) as error:
             # Dask raises these for the futures and calls of a client that has lost its connection.
             if isinstance(error, RuntimeError) and self._is_connected():
@@ -108,7 +108,7 @@ class DaskEngine:
         client = await self._cluster.client()
         variables = {**environment, **self._asked.env}
         future = client.submit(
-            there.working(),
+            remote_code.working(),
             name,
             self._asked.command,
             variables,
@@ -182,7 +182,7 @@ async def stop(cluster: DaskCluster, name: str, grace_seconds: float) -> None:
     client, future = await cluster.client(), await cluster.found(name)
     busy = await cluster.asked(client.processing())
     if workers := [address for address, keys in busy.items() if name in keys]:
-        ends = client.run(there.ending(), name, grace_seconds, workers=workers)
+        ends = client.run(remote_code.ending(), name, grace_seconds, workers=workers)
         await cluster.asked(ends, grace_seconds + END_SECONDS)
     elif future is not None:
         await cluster.asked(client.cancel([future], force=True))
@@ -194,7 +194,7 @@ async def remove(cluster: DaskCluster, name: str) -> None:
         if future.status == "pending":
             await stop(cluster, name, 0)
         await cluster.asked(client.unpublish_dataset(name))
-    await cluster.asked(client.run_on_scheduler(there.forgetting(), name))
+    await cluster.asked(client.run_on_scheduler(remote_code.forgetting(), name))
 
 
 async def names_of_all(cluster: DaskCluster) -> list[str]:
@@ -228,11 +228,11 @@ class _Log:
         return bool(first + len(lines) > self._read.get(run, 0))
 
     def read(self, events: Iterable[Any]) -> Iterable[Line]:
-        told = [message for _, message in events]
-        runs = [message[0] for message in told]
+        messages = [message for _, message in events]
+        runs = [message[0] for message in messages]
         if self._run in runs:  # Earlier runs have been read completely.
-            told = told[runs.index(self._run) :]
-        for run, first, lines in told:
+            messages = messages[runs.index(self._run) :]
+        for run, first, lines in messages:
             if self._run and run not in self._read:  # Dask has lost a worker and repeats the task.
                 self._run, self._read[run] = run, 0
                 yield restart_notice(f"{run}:0")

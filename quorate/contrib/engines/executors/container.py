@@ -25,7 +25,7 @@ _decoder = msgspec.json.Decoder(ContainerPayload)
 class ContainerJob(Delegated):
     """Runs jobs as containers on the worker's Docker or Podman engine."""
 
-    looks_after = True
+    cleans_up_orphans = True
 
     def __init__(self, tools: Tools) -> None:
         super().__init__(tools)

@@ -19,7 +19,7 @@ _decoder = msgspec.json.Decoder(DaskPayload)
 class DaskJob(Delegated):
     """Runs jobs through the Dask scheduler that the worker is configured with."""
 
-    looks_after = True
+    cleans_up_orphans = True
 
     def __init__(self, tools: Tools) -> None:
         super().__init__(tools)

@@ -21,7 +21,7 @@ class Delegated(Executor):
     """An executor that delegates to an external engine. A subclass's `start` builds the `Engine`
     for the job and awaits `follow`."""
 
-    looks_after = False
+    cleans_up_orphans = False
     """Whether the executor implements `left` and `discard`, which clean up after dead workers."""
 
     needs_result = False

@@ -21,7 +21,7 @@ class KubernetesJob(Delegated):
     """Runs jobs as Kubernetes Jobs. The permissions of the worker's account limit what they may
     do."""
 
-    looks_after = True
+    cleans_up_orphans = True
 
     def __init__(self, tools: Tools) -> None:
         super().__init__(tools)

@@ -19,7 +19,7 @@ _decoder = msgspec.json.Decoder(RayPayload)
 class RayJob(Delegated):
     """Runs jobs on the Ray cluster that the worker is configured with."""
 
-    looks_after = True
+    cleans_up_orphans = True
 
     def __init__(self, tools: Tools) -> None:
         super().__init__(tools)

@@ -45,12 +45,12 @@ class KubernetesEngine:
     """The `Engine` for one attempt. `tell` receives what the pod waits for, or "" once it runs."""
 
     def __init__(
-        self, api: KubernetesApi, asked: KubernetesPayload, tell: Callable[[str], None]
+        self, api: KubernetesApi, asked: KubernetesPayload, notify: Callable[[str], None]
     ) -> None:
         self.where = api.where
         self._api = api
         self._asked = asked
-        self._tell = tell
+        self._notify = notify
         self._told = ""
         self._given_up: Ended | None = None
         self._pod: PodState | None = None  # The pod that `lines` has followed to its end.
@@ -120,7 +120,7 @@ class KubernetesEngine:
     def _say(self, text: str) -> None:
         if text != self._told:
             self._told = text
-            self._tell(text)
+            self._notify(text)
 
     async def _states(self, name: str) -> AsyncGenerator[PodState]:
         """Yields the pod's state after each change, until the Job has ended without a pod."""

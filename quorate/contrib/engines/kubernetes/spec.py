@@ -44,8 +44,8 @@ class KubernetesPayload(msgspec.Struct, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if self.memory is not None and round(parse_size(str(self.memory))) < 1:
             raise ValueError("memory must be a positive size, such as 512MB")
-        told = merged(_job(self, "name", {}), self.manifest)
-        spec = told["spec"] if isinstance(told["spec"], dict) else {}
+        manifest = merged(_job(self, "name", {}), self.manifest)
+        spec = manifest["spec"] if isinstance(manifest["spec"], dict) else {}
         if changed := [name for name, value in OURS.items() if spec.get(name, value) != value]:
             raise ValueError(
                 f"manifest must not change spec.{changed[0]}, because each attempt is one pod that "

@@ -19,8 +19,8 @@ LOG_SECONDS = 300.0  # For downloading a whole log.
 
 def token() -> str:
     """Finds the authentication token as Ray's client does. Empty if there is none."""
-    if told := os.environ.get("RAY_AUTH_TOKEN"):
-        return told
+    if configured := os.environ.get("RAY_AUTH_TOKEN"):
+        return configured
     path = os.environ.get("RAY_AUTH_TOKEN_PATH") or Path.home() / ".ray" / "auth_token"
     try:
         return Path(path).read_text().strip()

@@ -116,8 +116,8 @@ async def seen(api: RayApi, name: str) -> Mapping[str, Any] | None:
         return None
     if not reply.is_ok:
         raise EngineAway(f"Ray could not report the status of {name}: {brief(reply)}")
-    told: Mapping[str, Any] = reply.body
-    return told
+    body: Mapping[str, Any] = reply.body
+    return body
 
 
 async def stop(api: RayApi, name: str, grace_seconds: float) -> None:
