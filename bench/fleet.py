@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
 
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.history.archivist import Archivist
@@ -27,7 +27,7 @@ from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.proposals.waiters import Waiters
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
-from cluster.actors.workers.detector import Detector
+from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api.jobs.outputs import Outputs

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec import msgpack
 
 from cluster.history import totals, totals_writer
-from cluster.history.chunks import chunk, postings, signatures
+from cluster.history.chunks import chunk, inverted_index, signatures
 from cluster.history.chunks.chunk import Chunk, Values
 from cluster.history.chunks.inserts import Inserts
 from cluster.history.finished_batch import spec_bytes
@@ -102,9 +102,9 @@ def later(encoded: bytes, jobs: int, later_ms: int) -> bytes:
 
 
 def _post(db: sqlite3.Connection) -> None:
-    while found := postings.unposted(db):
+    while found := inverted_index.unposted(db):
         with transaction(db):
-            postings.post(db, *found)
+            inverted_index.post(db, *found)
 
 
 def sum_up(path: Path) -> None:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from bench.micro import replay
 from bench.micro.leader import CountingSink, Leader
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.services import AttemptError
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper

@@ -19,7 +19,7 @@ from cluster.actors.alerts.duties import alert_duties
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready import ReadyQueues
-from cluster.actors.dispatch.releases import ReleaseWatch
+from cluster.actors.dispatch.release_expiry import ReleaseWatch
 from cluster.actors.history.archivist import Archivist
 from cluster.actors.history.fetcher import Fetcher
 from cluster.actors.history.removal_check import RemovalCheck
@@ -46,11 +46,11 @@ from cluster.actors.time.clock_watch import ClockWatch
 from cluster.actors.time.time_corrector import TimeCorrector
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.traces import exporters
-from cluster.actors.workers.detector import Detector
+from cluster.actors.workers.failure_detector import Detector
+from cluster.actors.workers.function_wakeups import send_wakeups_to_workers
 from cluster.actors.workers.live_output import LiveJobOutput
-from cluster.actors.workers.polls import PollingWorkers
+from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.actors.workers.waking import send_wakeups_to_workers
 from cluster.api.http.tls import peer_context
 from cluster.api.nodes.peer_clock import PeerClockClient
 from cluster.api.nodes.peer_history import PeerHistoryClient

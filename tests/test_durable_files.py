@@ -12,9 +12,9 @@ import aiohttp
 import pytest
 
 from cluster.backup.folder import BackupFolder
-from cluster.backup.kept_log import KeptLog, read_entries
+from cluster.backup.log_archive import KeptLog, read_entries
 from cluster.backup.store import Store
-from cluster.history import damage
+from cluster.history import corrupt_chunks as damage
 from cluster.history.store import Store as HistoryStore
 from quorate.cli import main
 from quorate.clients.atomic_files import NewFile, sync_folder

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from bench.micro import replay
 from bench.micro.timing import Step, Work
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer

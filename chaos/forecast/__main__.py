@@ -19,10 +19,10 @@ from chaos.forecast.day import DAY_S, HOUR_S, MIDNIGHT_MS, Day
 from chaos.forecast.lab import Lab
 from chaos.forecast.shop import Shop
 from chaos.forecast.studio import Studio
-from cluster.actors.workers import detector
+from cluster.actors.workers import failure_detector
 from cluster.insight.forecast.forecasts import ForecastParameters, forecast
 from cluster.insight.forecast.simulation_results import ForecastResult
-from cluster.insight.forecast.workforce import RequestedSize
+from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.jobs import lifecycle
 from quorate.testing.simulation.loop import VirtualLoop, close
 
@@ -147,7 +147,7 @@ def main() -> int:
     parser.add_argument("--day", choices=sorted(DAYS), default="office")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
-    detector.CHECK_S = LOOK_S  # workers are well here, and looking takes half of the time
+    failure_detector.CHECK_S = LOOK_S  # workers are well here, and looking takes half of the time
     loop = VirtualLoop()
     with tempfile.TemporaryDirectory() as folder:
         try:

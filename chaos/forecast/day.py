@@ -13,7 +13,7 @@ import msgspec
 
 from chaos.sim.node import SimNode
 from chaos.sim.world import World
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.services import AttemptError
 from cluster.history.finished_batch import FinishedBatch
 from cluster.history.maintenance import Maintenance

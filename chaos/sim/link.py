@@ -11,7 +11,7 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 from chaos.sim.node import WORKER_TTL_MS, SimNode
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.services import (
     AttemptError,
     NotLeader,

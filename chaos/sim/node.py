@@ -33,7 +33,7 @@ from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
-from cluster.actors.workers.detector import Detector
+from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock, GuardedClock

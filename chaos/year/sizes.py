@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from chaos.year.node import FastNode
 from cluster.actors.dispatch.queues.ready import LANES_KEPT_MIN
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 from cluster.machine import snapshot, views
 from cluster.vitals.memory import rss_bytes
 

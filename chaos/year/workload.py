@@ -7,7 +7,7 @@ from collections import Counter
 from itertools import islice
 
 from chaos.year.node import FastNode
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 from cluster.machine.commands import (
     AssignJobs,
     Command,

@@ -23,7 +23,7 @@ from cluster.machine.jobs.storage.memory_use import ROW_BYTES, backlogs
 from cluster.machine.state import State
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.assigned import Assigned
+    from cluster.actors.dispatch.assigned_jobs import Assigned
     from cluster.actors.dispatch.queues.ready import ReadyQueues
     from cluster.actors.history.fetcher import Fetcher
     from cluster.actors.history.removal_check import RemovalCheck
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from cluster.actors.time.clock_watch import ClockWatch
     from cluster.actors.time.time_corrector import TimeCorrector
     from cluster.actors.workers.live_output import LiveJobOutput
-    from cluster.actors.workers.polls import PollingWorkers
+    from cluster.actors.workers.long_polls import PollingWorkers
     from cluster.actors.workers.registry import WorkerRegistry
     from cluster.backup.source import Source
     from cluster.clock import Clock

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.actors.alerts.incident_commands import acknowledgement, ends
-from cluster.actors.alerts.measures import RUN_FAILED
+from cluster.actors.alerts.measurements import RUN_FAILED
 from cluster.actors.alerts.rules import EACH, SCOPES, WATCHES, Watch, describe_scope
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO

@@ -22,7 +22,7 @@ from cluster.insight.forecast.exclusions import UnknownNameError
 from cluster.insight.forecast.forecasts import ForecastError, ForecastParameters, Forecasts
 from cluster.insight.forecast.simulation_results import ForecastResult, QueueResult, RunResult
 from cluster.insight.forecast.uncertainties import COMING
-from cluster.insight.forecast.workforce import RequestedSize, UnknownPoolError, Viewer
+from cluster.insight.forecast.worker_pools import RequestedSize, UnknownPoolError, Viewer
 from cluster.machine.access.tenant_task_names import named
 from quorate.wire import forecast as wire
 from quorate.wire.base import Time

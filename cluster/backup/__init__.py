@@ -1,7 +1,7 @@
 """Backups, point-in-time restore, and copies in object stores.
 
 A full backup (`Bundle`) is a tar file with a `Manifest`, a snapshot of the state at one log index
-and optionally the job history. The "kept log" (`kept_log.py`) is a continuous backup of every
+and optionally the job history. The "kept log" (`log_archive.py`) is a continuous backup of every
 applied entry. A restore loads a full backup, replays the kept log to the requested time, and writes
 the data folder of a new cluster.
 

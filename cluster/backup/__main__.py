@@ -25,8 +25,8 @@ from quorate.wire.temp_folders import OwnFolder
 
 from .bundle import Bundle
 from .errors import BackupError
-from .kept_log import Target, utc
 from .listing import chosen, folder_of, fuller, has_log, listed
+from .log_archive import Target, utc
 from .log_extent import reach
 from .manifest import Manifest
 from .restore import Restored, restore, verify

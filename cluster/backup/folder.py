@@ -17,7 +17,7 @@ from pathlib import Path
 
 from .atomic_files import PART, make_folder, replace_file
 from .history_coverage import Holdings
-from .kept_log import kept_files, last_index, needed
+from .log_archive import kept_files, last_index, needed
 from .ownership import MARK
 
 # A file that was not modified for this long may have been abandoned by its writer.

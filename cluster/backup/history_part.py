@@ -23,7 +23,7 @@ import msgspec
 from cluster.history import History, step_journals
 from cluster.history.entry_rows import rows_of_entry
 from cluster.history.finished_batch import FinishedBatch, finished_of
-from cluster.history.record import FinishedJob, HistoryError
+from cluster.history.record_types import FinishedJob, HistoryError
 from cluster.history.step_journals import StoredSteps
 from cluster.history.store import Store
 from cluster.history.transfer.copying import copies, decode_copy, take_copy

@@ -19,8 +19,8 @@ from .atomic_files import PART
 from .errors import BackupError
 from .folder import FULL
 from .history_coverage import held
-from .kept_log import COPY as LOG
-from .kept_log import utc
+from .log_archive import COPY as LOG
+from .log_archive import utc
 from .manifest import MANIFEST, Manifest, decode_manifest
 from .ownership import MARK
 from .store import Store, is_address, reason

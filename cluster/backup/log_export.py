@@ -30,7 +30,7 @@ from .bundle import (
 )
 from .errors import BackupError
 from .folder import BackupFolder
-from .kept_log import kept_files, needed
+from .log_archive import kept_files, needed
 
 IDENTITY = "identity.json"
 # The journal is last, so that it reaches past the snapshots.

@@ -16,8 +16,8 @@ from cluster.machine.commands import decode_batch
 from cluster.machine.state import State
 
 from .errors import BackupError
-from .kept_log import Replayed, Target, read_entries, readable_files, replay, utc
 from .listing import Listed, listed
+from .log_archive import Replayed, Target, read_entries, readable_files, replay, utc
 from .manifest import STATE
 from .store import fetched
 from .unpacking import open_bundle

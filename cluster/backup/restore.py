@@ -24,7 +24,7 @@ from cluster.step_store import StepStore
 from .bundle import Bundle
 from .errors import BackupError
 from .history_part import Past, lacking, read_history, read_steps
-from .kept_log import Target, check_target, utc
+from .log_archive import Target, check_target, utc
 from .log_extent import replay_to_the_end
 from .manifest import HISTORY, STATE, STEPS
 from .restored_state import detach, is_quiet

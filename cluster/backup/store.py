@@ -28,10 +28,10 @@ from .bundle import PIECE_BYTES
 from .errors import BackupError
 from .folder import FULL
 from .history_coverage import Holdings
-from .kept_log import COPY, last_index
-from .kept_log import NAME as LOG
+from .log_archive import COPY, last_index
+from .log_archive import NAME as LOG
 from .ownership import MARK
-from .writable import require_folder
+from .writable_check import require_folder
 
 NO_LOG = float("inf")
 EXTRA = "pip install 'quorate[stores]'"

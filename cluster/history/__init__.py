@@ -15,6 +15,6 @@ are synced, and replaying a log entry adds no row twice.
 """
 
 from cluster.history.archive import History
-from cluster.history.record import FinishedJob, HistoryError, PastAttempt, PastEvent
+from cluster.history.record_types import FinishedJob, HistoryError, PastAttempt, PastEvent
 
 __all__ = ["FinishedJob", "History", "HistoryError", "PastAttempt", "PastEvent"]

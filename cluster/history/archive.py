@@ -29,13 +29,13 @@ from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.finished_batch import FinishedBatch, record_of, size_bytes
 from cluster.history.maintenance import Maintenance
 from cluster.history.readers import Readers
-from cluster.history.record import FinishedJob, HistoryError, PastEvent, Query
+from cluster.history.record_types import FinishedJob, HistoryError, PastEvent, Query
 from cluster.history.schedule_runs import index_of
 from cluster.history.step_journals import StepJournalHistory
 from cluster.history.store import Store
 from cluster.history.transfer.exchange import Exchange
+from cluster.history.transfer.gap_tracker import MissingHistory
 from cluster.history.transfer.gaps import Gap, total_entries
-from cluster.history.transfer.missing import MissingHistory
 from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.lifecycle import STATUS

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from cluster.history.record import HistoryDamagedError, HistoryError
+from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.schema import check, set_aside, transaction
 from cluster.history.store import Store, WriteProgress
 from cluster.history.transfer import gaps

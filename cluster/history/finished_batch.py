@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from cluster.history.chunks.chunk import Values
 from cluster.history.chunks.columns import Blobs, Repeated
-from cluster.history.record import FinishedJob, PastAttempt
+from cluster.history.record_types import FinishedJob, PastAttempt
 from cluster.machine.effects import Ended, EndedRun, Finished
 from cluster.machine.jobs.keys.table import KeyRow, KeyUsage, SetRow
 from cluster.machine.jobs.lifecycle import STATUS

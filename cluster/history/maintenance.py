@@ -16,7 +16,7 @@ from pathlib import Path
 
 from cluster.clock import Clock
 from cluster.history.chunks.merging import SPAN_MS_MAX, Merger
-from cluster.history.record import HistoryError
+from cluster.history.record_types import HistoryError
 from cluster.history.schema import failure
 from cluster.history.step_journals import KEPT_MS
 from cluster.history.store import Store

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from cluster.history.record import HistoryError
+from cluster.history.record_types import HistoryError
 from cluster.history.store import Store
 
 LOOKUP_CACHE_BYTES = 24 << 20

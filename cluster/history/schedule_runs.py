@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from cluster.history.record import PastEvent
+from cluster.history.record_types import PastEvent
 
 SEQ_BITS = 20  # bits that number the events of one entry, which has a few thousand commands at most
 FORGOTTEN_AT_ONCE = 1_000

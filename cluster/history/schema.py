@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from cluster.history import schedule_runs, step_journals, totals, worker_counts
-from cluster.history.chunks import notes_index, postings, signatures
-from cluster.history.record import HistoryDamagedError, HistoryError
+from cluster.history.chunks import inverted_index, notes_index, signatures
+from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.transfer import gaps
 
 SCHEMA_VERSION = 3  # 2: runs and events of schedules; 3: chunks by columns
@@ -28,7 +28,7 @@ CHECKED_BYTES_MAX = 64 << 20  # a larger file takes seconds to read; damage show
 # * `chunk_last`: the last chunk id. Ids are never reused, because readers cache chunks by id.
 # * `syncs`: see `_commit_will_sync`.
 # * `merged_to`, `packed_to`: see `merging`. `counted_to`: see `totals`. `posted_to`: see
-#   `postings`.
+#   `inverted_index`.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS chunk (
   id INTEGER PRIMARY KEY,
@@ -75,7 +75,7 @@ ADDITIONS = {
     ("progress", "syncs"): SYNCS,
     ("progress", "packed_to"): MERGED,
     ("progress", "counted_to"): totals.ADDITION,
-    ("progress", "posted_to"): postings.ADDITION,
+    ("progress", "posted_to"): inverted_index.ADDITION,
     ("signature", "said"): "",  # a table of its own
     ("noted", "said"): "",
     ("past_function", "said"): "",
@@ -241,7 +241,7 @@ def _migrate(db: sqlite3.Connection, steps: list[str]) -> None:
         f"BEGIN IMMEDIATE; {';'.join([*steps, ''])} {SCHEMA} {gaps.SCHEMA} {schedule_runs.SCHEMA}"
         f"{totals.SCHEMA} {signatures.SCHEMA} {notes_index.SCHEMA} "
         f"{step_journals.SCHEMA}{worker_counts.SCHEMA}"
-        f"{postings.SCHEMA}"
+        f"{inverted_index.SCHEMA}"
         f"{FIRST_ROW} PRAGMA application_id = {APPLICATION_ID};"
         f"PRAGMA user_version = {SCHEMA_VERSION}; COMMIT"
     )

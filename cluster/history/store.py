@@ -31,13 +31,19 @@ from typing import Any, NamedTuple, Self
 import msgspec
 
 from cluster.history import schedule_runs, step_journals, totals
-from cluster.history.chunks import notes_index, postings, signatures
+from cluster.history.chunks import inverted_index, notes_index, signatures
 from cluster.history.chunks.cache import ChunkCache
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import BAND_BITS, OTHER_STATUS_BIT, STATUS_BITS, Inserts
 from cluster.history.chunks.recent_chunks import RecentChunks
 from cluster.history.finished_batch import FinishedBatch
-from cluster.history.record import FinishedJob, HistoryDamagedError, HistoryError, PastEvent, Query
+from cluster.history.record_types import (
+    FinishedJob,
+    HistoryDamagedError,
+    HistoryError,
+    PastEvent,
+    Query,
+)
 from cluster.history.schema import check, connect, failure, set_aside, transaction
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import Gap
@@ -71,7 +77,7 @@ class _SearchPlan(NamedTuple):
 
     fits: str
     arguments: list[Any]
-    terms: list[postings.Terms]
+    terms: list[inverted_index.Terms]
     none_to: int
 
 
@@ -231,7 +237,7 @@ class Store:
         if query.queue is not None and query.name is not None:
             none_to = totals.none_to(self._db, query.queue, query.name)
             fits += f" AND chunk.id > {none_to}"
-        return _SearchPlan(fits, arguments, postings.wanted(query), none_to)
+        return _SearchPlan(fits, arguments, inverted_index.wanted(query), none_to)
 
     def _bands(self, wanted: _SearchPlan, top: int) -> tuple[int, Generator[int]]:
         """Returns the lowest band covered (0 if all are), and the bands from `top` downwards that
@@ -243,7 +249,9 @@ class Store:
         )
         if wanted.terms and beyond is None:
             posted = (
-                postings.bands(self._db, wanted.terms, top) if wanted.none_to < posted_to else ()
+                inverted_index.bands(self._db, wanted.terms, top)
+                if wanted.none_to < posted_to
+                else ()
             )
             others = self._read(
                 f"SELECT DISTINCT band FROM {SIGNED} WHERE chunk.id > ? AND +band <= ?"

@@ -14,7 +14,7 @@ from cluster.history import schedule_runs, step_journals, totals, worker_counts
 from cluster.history.chunks import chunk
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import Inserts
-from cluster.history.record import HistoryDamagedError
+from cluster.history.record_types import HistoryDamagedError
 from cluster.history.schema import transaction
 from cluster.history.store import Store
 

@@ -23,7 +23,7 @@ from cluster.history.chunks import signatures
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.chunks.weighted_rows import SAID, Ends, WeightedRows
-from cluster.history.record import HistoryDamagedError
+from cluster.history.record_types import HistoryDamagedError
 from cluster.history.retry_totals import RetryTotals, first_due, tries_of
 from cluster.machine.workers.prices import PAID_MAX, Spent
 

@@ -31,8 +31,8 @@ from cluster.machine.nouns import NOUNS
 from cluster.machine.results import Rejected, Result
 from cluster.machine.schedules.overlap import settle
 from cluster.machine.state import NO_JOBS, State
-from cluster.machine.time.firing import fire
 from cluster.machine.time.time_jumps import LEAP_MS, with_leap
+from cluster.machine.time.timer_handlers import fire
 from cluster.machine.time.wheel import (
     BLOCK_DUE,
     DEADLINE,

@@ -546,7 +546,7 @@ class SyncMembers:
         """Returns all members, both voters and learners."""
         ...
     def add(self, member_id: str, *, learner: bool=False) -> Sequence[MemberView]:
-        """Adds a node that is, or will be, started with `--join`. Raises Conflict if it is already a member, or if another membership change is in progress."""
+        """Adds a node that is, or will be, started with `--join`, or promotes a learner. Raises Conflict if it is already a member, or if another membership change is in progress."""
         ...
     def remove(self, member_id: str, *, force: bool=False, timeout: Duration=60.0, on_risk: Callable[[HistoryAtRisk], None] | None=None) -> Sequence[MemberView]:
         """Removes a node permanently and returns the remaining members."""

@@ -23,7 +23,7 @@ from urllib.parse import urlencode
 from aiohttp import web, web_app
 from multidict import CIMultiDict
 
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate import ImmediateDispatch
 from cluster.actors.schedules.replanner import Replanner

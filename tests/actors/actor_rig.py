@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from cluster.actors.actor import Actor
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready import ReadyQueues
@@ -19,7 +19,7 @@ from cluster.actors.proposals.proposer import ENTRIES_IN_FLIGHT_MAX, PATIENCE_S,
 from cluster.actors.proposals.submissions import Submissions
 from cluster.actors.proposals.waiters import Waiters
 from cluster.actors.supervisor import Supervisor
-from cluster.actors.workers.detector import Detector
+from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.consensus import ConsensusConfig, PeerStatus, ProposalCallback, ProposalOutcome, Role

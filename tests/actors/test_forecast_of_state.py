@@ -15,7 +15,7 @@ from cluster.insight.forecast.forecasts import ForecastParameters, forecast
 from cluster.insight.forecast.key_groups import KEYS_MAX
 from cluster.insight.forecast.run_statistics import RunStatistics
 from cluster.insight.forecast.simulation_results import ForecastResult
-from cluster.insight.forecast.workforce import RequestedSize
+from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.commands import (
     JobGroup,
     PutSchedule,

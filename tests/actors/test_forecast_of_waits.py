@@ -17,7 +17,7 @@ from cluster.insight.forecast.child_jobs import live_runs, maker_of
 from cluster.insight.forecast.child_waits import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
 from cluster.insight.forecast.forecasts import ForecastParameters, forecast, read_past
 from cluster.insight.forecast.simulation_results import RunResult
-from cluster.insight.forecast.workforce import ANYBODY, RequestedSize, Viewer
+from cluster.insight.forecast.worker_pools import ANYBODY, RequestedSize, Viewer
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,

@@ -13,7 +13,7 @@ from cluster.history.totals import DAY_MS, HOUR_MS
 from cluster.history.worker_counts import WorkerCount, WorkerCountHistory
 from cluster.insight.forecast.forecasts import ForecastParameters, HistoryInput, forecast
 from cluster.insight.forecast.worker_patterns import PoolSizePredictor
-from cluster.insight.forecast.workforce import RequestedSize
+from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.commands import RemoveWorker
 
 ALL = ("*",)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 from aiohttp.test_utils import TestClient, TestServer
 
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready import ReadyQueues
@@ -34,7 +34,7 @@ from cluster.actors.time.clock_watch import AskError, ClockWatch
 from cluster.actors.time.peer_clocks import ClockAnswer
 from cluster.actors.time.time_corrector import TimeCorrector
 from cluster.actors.workers.live_output import LiveJobOutput
-from cluster.actors.workers.polls import PollingWorkers
+from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api import build_app
 from cluster.backup.source import Source

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from api_fakes import Api
 
-from cluster.actors.alerts.watch import expect_unheard
+from cluster.actors.alerts.evaluator import expect_unheard
 from cluster.machine.checkins import Checkin, Checkins
 from cluster.machine.time.shift import Shift
 from cluster.plan import Plan

@@ -10,7 +10,7 @@ import pytest
 from api_fakes import Api
 
 from cluster import machine
-from cluster.api.jobs.why import STORED_ERRORS
+from cluster.api.jobs.why_waiting import STORED_ERRORS
 
 
 async def why(api: Api, job_id: str) -> dict[str, Any]:

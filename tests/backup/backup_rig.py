@@ -7,7 +7,7 @@ from pathlib import Path
 
 from cluster.backup import Manifest
 from cluster.backup.bundle import measure, stream
-from cluster.backup.kept_log import KeptLog, Target, replay
+from cluster.backup.log_archive import KeptLog, Target, replay
 from cluster.backup.manifest import STATE
 from cluster.consensus.members.members import first_members
 from cluster.consensus.snapshots.file import write_content

@@ -16,7 +16,7 @@ from backup_rig import FLAGS, NODE_A, keep, replayed, write_backup
 from cluster.backup import BackupError, Manifest, open_bundle
 from cluster.backup.__main__ import main
 from cluster.backup.history_part import Past
-from cluster.backup.kept_log import KeptLog
+from cluster.backup.log_archive import KeptLog
 from cluster.backup.manifest import CHECK, NO_CHECK, STATE, decode_manifest, encode_manifest
 from cluster.backup.restore import load_state
 from cluster.backup.restored_state import detach
@@ -24,7 +24,7 @@ from cluster.consensus import ConsensusStartError, new_folder
 from cluster.consensus.log.folder import DataFolder
 from cluster.consensus.log.storage import FILES
 from cluster.history.finished_batch import finished_of, needs_bytes, record_of, spec_bytes
-from cluster.history.record import FinishedJob, PastAttempt
+from cluster.history.record_types import FinishedJob, PastAttempt
 from cluster.history.store import Store
 from cluster.machine.apply import apply
 from cluster.machine.commands import (

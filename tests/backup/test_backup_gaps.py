@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 from backup_rig import NODE_A, NODE_B, batches, keep, replayed
 
-from cluster.backup import BackupError, kept_log
-from cluster.backup.kept_log import Target, follows, replay
+from cluster.backup import BackupError
+from cluster.backup import log_archive as kept_log
+from cluster.backup.log_archive import Target, follows, replay
 from cluster.machine.commands import Batch, encode_batch
 from cluster.machine.state import State
 

@@ -12,7 +12,7 @@ from backup_rig import CLUSTER, FLAGS, NODE_A, NODE_B, keep, replayed, write_bac
 
 from cluster.backup.__main__ import main
 from cluster.backup.folder import BackupFolder
-from cluster.backup.kept_log import kept_files
+from cluster.backup.log_archive import kept_files
 from cluster.backup.store import Copies, Store
 
 

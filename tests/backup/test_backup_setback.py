@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backup.kept_log import KeptLog, Target, replay
+from cluster.backup.log_archive import KeptLog, Target, replay
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, JobGroup, SetTimeBack, SubmitJobs, encode_batch
 from cluster.machine.model import JobSpec

@@ -13,7 +13,7 @@ from backup_rig import FLAGS, write_backup
 
 from cluster.backup import open_bundle
 from cluster.backup.__main__ import main
-from cluster.backup.kept_log import KeptLog
+from cluster.backup.log_archive import KeptLog
 from cluster.backup.manifest import STATE
 from cluster.backup.source import Source
 from cluster.backup.take import take, write_file

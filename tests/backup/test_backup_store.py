@@ -19,7 +19,7 @@ from cluster.backup import store as store_module
 from cluster.backup.__main__ import main
 from cluster.backup.atomic_files import part_name, replace_file
 from cluster.backup.folder import BackupFolder
-from cluster.backup.kept_log import KeptLog, read_entries
+from cluster.backup.log_archive import KeptLog, read_entries
 from cluster.backup.ownership import MARK
 from cluster.backup.store import Copies, Store, fetched, fetched_log
 

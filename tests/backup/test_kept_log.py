@@ -12,7 +12,7 @@ from backup_rig import CLUSTER, NODE_A, NODE_B, batches, keep, replayed, replaye
 
 from cluster.backup import BackupError
 from cluster.backup.folder import BackupFolder
-from cluster.backup.kept_log import KeptLog, Target, kept_files, needed
+from cluster.backup.log_archive import KeptLog, Target, kept_files, needed
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     encode_batch,

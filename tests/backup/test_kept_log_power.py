@@ -8,7 +8,7 @@ import pytest
 from backup_rig import NODE_A, batches, keep, replayed, replayed_to
 
 from cluster.backup import BackupError
-from cluster.backup.kept_log import HEAD, KeptLog, Target, kept_files
+from cluster.backup.log_archive import HEAD, KeptLog, Target, kept_files
 from cluster.machine.apply import apply
 from cluster.machine.commands import encode_batch
 from cluster.machine.state import State

@@ -10,7 +10,7 @@ from chaos.live.restores.reached import Expected, expected
 from chaos.live.restores.restored import Case, Outcome, read, restore
 from chaos.live.restores.rules import Base
 from chaos.live.restores.witness import Truth, full_name, truth
-from cluster.backup.kept_log import KeptLog
+from cluster.backup.log_archive import KeptLog
 from cluster.machine.commands import Batch, encode_batch
 from tests.backup.backup_rig import FLAGS, NODE_A, NODE_B, keep, replayed, write_backup
 

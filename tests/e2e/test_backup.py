@@ -13,7 +13,7 @@ import pytest
 
 from chaos.live.judge.health import equal_digests
 from chaos.live.processes import LocalCluster
-from cluster.backup.kept_log import read_entries
+from cluster.backup.log_archive import read_entries
 from quorate import Client, JobRequest
 from tests.e2e.conftest import FLAGS, TASKS, output_of
 

@@ -12,7 +12,7 @@ import pytest
 from history_rig import ended, job
 
 from cluster.history import FinishedJob, PastAttempt
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 from cluster.history.store import Store
 
 JOBS = 300

@@ -14,7 +14,7 @@ from cluster.backup.history_part import Past, read_history, write_history
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History
 from cluster.history.chunks import merging
-from cluster.history.record import HistoryDamagedError
+from cluster.history.record_types import HistoryDamagedError
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS
 from cluster.history.transfer import copying

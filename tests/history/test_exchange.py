@@ -17,7 +17,7 @@ from cluster.history.chunks.chunk import Chunk
 from cluster.history.transfer import exchange as exchanging
 from cluster.history.transfer.exchange import LackingError
 from cluster.history.transfer.gaps import Gap, LogPlace
-from cluster.history.transfer.piece import ROWS_MAX, Piece, PieceCodec, PieceError
+from cluster.history.transfer.transfer_message import ROWS_MAX, Piece, PieceCodec, PieceError
 from cluster.machine.durable.step_journal import Function, Record
 from cluster.machine.effects import UNDONE
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cluster.history.store import WriteProgress
+from cluster.history.transfer.gap_tracker import MissingHistory
 from cluster.history.transfer.gaps import Gap, LogPlace, between, merged, subtract, within, without
-from cluster.history.transfer.missing import MissingHistory
 
 GAP = Gap(10, 0, 20, 500)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from history_rig import ended, job
 
 from cluster.history.chunks.chunk import Chunk
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 from cluster.history.store import Store
 
 

@@ -18,10 +18,10 @@ from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import BAND_BITS, Inserts
 from cluster.history.chunks.merging import Merger
 from cluster.history.maintenance import Maintenance
-from cluster.history.record import HistoryError, Query
+from cluster.history.record_types import HistoryError, Query
 from cluster.history.store import Store
-from cluster.history.transfer import piece_builder as cutting
-from cluster.history.transfer.piece import PieceCodec
+from cluster.history.transfer import message_builder as cutting
+from cluster.history.transfer.transfer_message import PieceCodec
 
 HOUR_MS = 3_600_000
 NOW_MS = 1_700_000_000_000

@@ -9,7 +9,7 @@ from history_rig import ended, job
 
 from cluster.history.chunks import signatures
 from cluster.history.chunks.merging import Merger
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS
 from cluster.machine.jobs.notes import Notes, Search

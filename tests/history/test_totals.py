@@ -15,7 +15,7 @@ from cluster.history import totals_writer as booking
 from cluster.history.chunks import merging
 from cluster.history.chunks.merging import Merger
 from cluster.history.maintenance import HURRIED_REST, MERGE_REST, PRUNE_REST, Maintenance
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 from cluster.history.retry_totals import DUE_STEP_MS, RetryTotals
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total, Totals

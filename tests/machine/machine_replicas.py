@@ -11,7 +11,7 @@ from machine_values import Move
 from cluster.history.chunks import chunk
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.finished_batch import FinishedBatch
-from cluster.history.record import FinishedJob
+from cluster.history.record_types import FinishedJob
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch, encode_batch

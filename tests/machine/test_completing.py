@@ -6,7 +6,7 @@ import pytest
 from machine_replicas import dump
 
 from cluster.history.finished_batch import record_of
-from cluster.history.record import FinishedJob
+from cluster.history.record_types import FinishedJob
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply

@@ -28,8 +28,8 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import Remade, RemakeJobs
-from cluster.machine.jobs.changing import version_of
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
+from cluster.machine.jobs.job_changes import version_of
 from cluster.machine.jobs.links.requests import Callback, LinkedGroup
 from cluster.machine.levels import BILLS, HIGHEST_LEVEL
 from cluster.machine.model import JobSpec, WorkerSpec

@@ -19,7 +19,7 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.commands import encode_batch
 from cluster.machine.jobs import assignments, lifecycle
 from cluster.machine.jobs.storage import blocks, bulk, slices
-from cluster.machine.jobs.storage.pages import PAGE_BITS
+from cluster.machine.jobs.storage.paged_dict import PAGE_BITS
 from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.model import JobSpec, WorkerSpec

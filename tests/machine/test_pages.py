@@ -9,7 +9,7 @@ from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import AssignJobs, CompleteJobs
 from cluster.machine.invariants import check
-from cluster.machine.jobs.storage.pages import PAGE_BITS, Pages
+from cluster.machine.jobs.storage.paged_dict import PAGE_BITS, Pages
 from cluster.machine.jobs.storage.rows import Job, QueueRow, SpecRow
 from cluster.machine.results import NONE_REFUSED
 

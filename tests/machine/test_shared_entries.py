@@ -18,7 +18,7 @@ from msgspec.structs import astuple, replace
 from cluster.history import totals
 from cluster.history.entry_rows import Lot, rows_of_entry
 from cluster.history.finished_batch import FinishedBatch
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 from cluster.history.store import Store
 from cluster.machine import commands as c
 from cluster.machine import views

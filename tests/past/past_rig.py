@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.backup.kept_log import KeptLog
+from cluster.backup.log_archive import KeptLog
 from cluster.machine.apply import apply
 from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import (

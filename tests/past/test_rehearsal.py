@@ -16,7 +16,7 @@ import pytest
 from msgspec.structs import replace
 from past_rig import keep, limited, submitted
 
-from cluster.backup.kept_log import read_entries
+from cluster.backup.log_archive import read_entries
 from cluster.insight.replay.__main__ import main
 from cluster.insight.replay.recorded_log import open_record
 from cluster.insight.replay.rehearsal import rehearse

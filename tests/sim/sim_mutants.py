@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.dispatch.delivery import Delivery
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate import ImmediateDispatch
@@ -19,7 +19,7 @@ from cluster.actors.dispatch.queues.ready import Lane, ReadyQueues
 from cluster.actors.schedules import prompt_launcher, scheduler
 from cluster.actors.schedules.planner import Planner
 from cluster.actors.schedules.scheduler import Scheduler
-from cluster.actors.workers.detector import Detector
+from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.base.registry import REDUCERS

@@ -20,7 +20,7 @@ from chaos.live.judge.seen import Seen, SeenJob
 from cluster.api.schedules.render import schedule_answer
 from cluster.backup.__main__ import main
 from cluster.consensus import read_copy
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 from cluster.history.store import Store
 from cluster.machine import calendars, snapshot, views
 from cluster.machine.base.steps import at_once

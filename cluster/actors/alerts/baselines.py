@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from cluster.history.record import HistoryError
+from cluster.history.record_types import HistoryError
 from cluster.history.totals import DAY_MS, HOUR_MS, EncodedTotals, Total, stored
 from cluster.projections.outcomes import Subject, subjects_of
 

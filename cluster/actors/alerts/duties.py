@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from cluster.actors.actor import Actor
+from cluster.actors.alerts.evaluator import AlertWatch
 from cluster.actors.alerts.notifier import Notifier
 from cluster.actors.alerts.question_reminders import QuestionNotifier
 from cluster.actors.alerts.sender import MAIL_SECONDS, Sender
-from cluster.actors.alerts.watch import AlertWatch
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.payloads.data_keys import DataKeys
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.workers.polls import PollingWorkers
+from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock
 from cluster.encryption import Encryption

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from cluster.actors.alerts.measures import NOTIFY, QUEUE
+from cluster.actors.alerts.measurements import NOTIFY, QUEUE
 from cluster.machine.alerts.table import (
     AcknowledgeIncident,
     Alert,

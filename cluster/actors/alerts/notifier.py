@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.measures import NOTIFY, QUEUE
+from cluster.actors.alerts.measurements import NOTIFY, QUEUE
 from cluster.actors.alerts.messages import Message, Sendable
 from cluster.actors.alerts.question_messages import EVENT, message_of
 from cluster.actors.alerts.rules import describe_scope
@@ -27,7 +27,7 @@ from cluster.actors.alerts.sender import NotSent, Sender
 from cluster.actors.payloads.data_keys import KeyMissing
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.workers.polls import PollingWorkers
+from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine.alerts.channels import Channel, NoteDelivery
 from cluster.machine.alerts.table import Alert, responses

@@ -7,14 +7,14 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
-from cluster.actors.dispatch.assigned import Assigned, AssignedSlices
+from cluster.actors.dispatch.assigned_jobs import Assigned, AssignedSlices
 from cluster.actors.payloads.data_keys import DataKeys
 from cluster.actors.payloads.sealing import AWAITS_KEY
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
-from cluster.actors.workers.stopping import cancelled_since, is_stopping
+from cluster.actors.workers.stopping_attempts import cancelled_since, is_stopping
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.spans import Taken, ids_of, rows_of
 from cluster.machine.tables import Job

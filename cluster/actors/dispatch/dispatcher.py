@@ -14,13 +14,13 @@ from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.dispatch.affinity import Affinity
-from cluster.actors.dispatch.capacity import Share
 from cluster.actors.dispatch.delivery import RETRY_S, Delivery
+from cluster.actors.dispatch.job_distribution import LIMITED_AT_ONCE, share_out
 from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.quarantine import Quarantine
 from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.ready import ReadyQueues
-from cluster.actors.dispatch.share_out import LIMITED_AT_ONCE, share_out
+from cluster.actors.dispatch.worker_capacity import Share
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers.registry import WorkerRegistry

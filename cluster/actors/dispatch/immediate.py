@@ -10,15 +10,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from cluster.actors.dispatch.capacity import Recipient
 from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, Dispatcher
 from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.worker_capacity import Recipient
 from cluster.actors.proposals.proposer import Part, Proposer
 from cluster.actors.services import OutcomeUnknown
 from cluster.actors.workers.completions import Report
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
-from cluster.actors.workers.stopping import cancelled_since
+from cluster.actors.workers.stopping_attempts import cancelled_since
 from cluster.machine.commands import AssignNew, AssignRun, AssignSubmitted, JobGroup, MixedGroup
 from cluster.machine.jobs.links.requests import AssignNext
 from cluster.machine.jobs.storage.spans import TOGETHER_MIN

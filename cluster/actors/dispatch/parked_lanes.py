@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from sortedcontainers import SortedList
 
-from cluster.actors.dispatch.queues.keyed import KeyedLane
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lanes import HeadKey
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.capacity import Pool
+    from cluster.actors.dispatch.worker_capacity import Pool
 
 Label = tuple[str, str]
 Resting = tuple[HeadKey, int, KeyedLane]

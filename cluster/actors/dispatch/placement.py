@@ -16,9 +16,8 @@ from itertools import count, islice
 from operator import itemgetter
 
 from cluster.actors.dispatch.affinity import sticky_value
-from cluster.actors.dispatch.capacity import Share
 from cluster.actors.dispatch.parked_lanes import ParkedLanes, Resting
-from cluster.actors.dispatch.queues.keyed import KeyedLane
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lane_heaps import (
     ALL,
     HELD_BY_NOBODY,
@@ -30,6 +29,7 @@ from cluster.actors.dispatch.queues.lane_heaps import (
 from cluster.actors.dispatch.queues.lanes import HeadKey
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.dispatch.reserved_workers import ReservedWorkers
+from cluster.actors.dispatch.worker_capacity import Share
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.tables import Job, Tables

@@ -20,7 +20,7 @@ from cluster.policy.dispatch.preemption import Stake, overtake_window_ms, prefer
 from quorate.wire.parsing.prices import PREEMPTIBLE
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.capacity import Capacity
+    from cluster.actors.dispatch.worker_capacity import Capacity
     from cluster.actors.workers.session import Session
     from cluster.machine.state import State
 

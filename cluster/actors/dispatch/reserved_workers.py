@@ -12,7 +12,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import NamedTuple
 
-from cluster.actors.dispatch.queues.keyed import KeyedLane
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine.workers.placement import Wants, suits
 from cluster.raft_state import RaftState

@@ -22,7 +22,7 @@ from cluster.consensus import PeerStatus
 from cluster.consensus_settings import api_url
 from cluster.history import History, HistoryError
 from cluster.history.transfer.gaps import LogPlace, between, total_entries, within
-from cluster.history.transfer.piece import PieceCodec, PieceError
+from cluster.history.transfer.transfer_message import PieceCodec, PieceError
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.fetcher")

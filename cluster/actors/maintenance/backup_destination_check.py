@@ -8,7 +8,7 @@ import logging
 from cluster.actors.daemon_threads import apart
 from cluster.backup import BackupError
 from cluster.backup.destinations import Places, noted, require_place
-from cluster.backup.writable import require_folder
+from cluster.backup.writable_check import require_folder
 from cluster.consensus.log.folder import IDENTITY_FILE
 from cluster.settings import Settings
 

@@ -23,12 +23,12 @@ from cluster.actors.ongoing_problems import OngoingProblems
 from cluster.backup import BackupError
 from cluster.backup.folder import BackupFolder
 from cluster.backup.history_coverage import Stretches
-from cluster.backup.kept_log import KeptLog, last_kept
+from cluster.backup.log_archive import KeptLog, last_kept
 from cluster.backup.ownership import FolderOwner, MarkedFolder, decode_life, encode_life, refusal
 from cluster.backup.source import Source
 from cluster.backup.store import Copies, Store, reason
 from cluster.backup.take import take, write_file
-from cluster.backup.writable import describe_with_fix
+from cluster.backup.writable_check import describe_with_fix
 from cluster.clock import Clock
 from cluster.consensus import ReadError
 from cluster.consensus.members.generations import generation_of

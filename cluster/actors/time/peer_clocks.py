@@ -2,8 +2,8 @@
 
 A sample is one HTTP request, which compares the peer's wall clock with the midpoint of the round
 trip. It is stored as an offset from this node's elapsed time (a "base", see
-`cluster/clock/guard.py`), so it stays valid if the local wall clock jumps. Slow responses are too
-imprecise and are discarded.
+`cluster/clock/jump_guard.py`), so it stays valid if the local wall clock jumps. Slow responses are
+too imprecise and are discarded.
 """
 
 from __future__ import annotations

@@ -15,15 +15,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from cluster.actors.dispatch.capacity import Capacity
+from cluster.actors.dispatch.worker_capacity import Capacity
 from cluster.actors.proposals.leadership_proof import LeadershipProof
 from cluster.actors.proposals.proposer import FutureCaller, Proposer
 from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Overloaded, Sink
 from cluster.actors.workers.completions import Completions, Report
-from cluster.actors.workers.failures import FailurePolicy
+from cluster.actors.workers.failure_policy import FailurePolicy
 from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.session import NO_USAGE, Session, Usage
-from cluster.actors.workers.stopping import asked_to_stop, held_by
+from cluster.actors.workers.stopping_attempts import asked_to_stop, held_by
 from cluster.clock import Clock
 from cluster.consensus import ReadError
 from cluster.machine.commands import (

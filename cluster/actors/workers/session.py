@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from cluster.actors.services import Sink
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.capacity import Pool
+    from cluster.actors.dispatch.worker_capacity import Pool
 
 Usage = tuple[float | None, int | None]  # CPU cores and bytes of memory; None is unknown.
 NO_USAGE: Usage = (None, None)

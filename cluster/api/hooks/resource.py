@@ -23,7 +23,14 @@ from cluster.api.access.tenants import own, shown
 from cluster.api.access.usage import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.hooks.bodies import decompressed, repaired_text
-from cluster.api.hooks.senders import Delivery, Received, Refused, body_id, documented_headers, read
+from cluster.api.hooks.provider_signatures import (
+    Delivery,
+    Received,
+    Refused,
+    body_id,
+    documented_headers,
+    read,
+)
 from cluster.api.hooks.stored_jobs import Options, decrypted, read_stored, shown_job, stored_form
 from cluster.api.hooks.triggered_jobs import definition_of, request_of, start, starter
 from cluster.api.http.codec import encode_json

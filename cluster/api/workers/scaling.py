@@ -15,8 +15,8 @@ from cluster.api.access.rights import LEAVE, READ_QUEUE
 from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError
 from cluster.api.routing import Call, Query, ReadQuery, Routes
-from cluster.insight.scaling.needs import SlotDemand
 from cluster.insight.scaling.scaling import Scaling, names_of
+from cluster.insight.scaling.slot_demand import SlotDemand
 from cluster.machine.workers.pools import PoolKey
 from quorate.wire import scaling as wire
 from quorate.wire.parsing.worker_minimums import Minimums, parse_minimums

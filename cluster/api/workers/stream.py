@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from aiohttp import WSMsgType, web
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.workers.registry import SEND_AWAY_S
 from cluster.api.access.principals import WHO, Keyring, credential_in

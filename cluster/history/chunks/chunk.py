@@ -18,7 +18,7 @@ import msgspec
 from cluster.fast_zlib import compress, decompress
 from cluster.history.chunks import columns
 from cluster.history.chunks.columns import Column, ConstantColumn, PlainColumn
-from cluster.history.record import FinishedJob, Query
+from cluster.history.record_types import FinishedJob, Query
 
 FIELDS = FinishedJob.__struct_fields__
 COLUMNS, COLUMNS_COMPRESSED = 2, 3  # format codes of a stored blob

@@ -23,7 +23,7 @@ from typing import NamedTuple
 import msgspec
 
 from cluster.history import totals, totals_writer
-from cluster.history.chunks import chunk, postings
+from cluster.history.chunks import chunk, inverted_index
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import Inserts
 from cluster.history.schema import transaction
@@ -96,9 +96,9 @@ class Merger:
             yield
 
     def _post(self) -> Iterator[None]:
-        while found := postings.unposted(self._reader.db):
+        while found := inverted_index.unposted(self._reader.db):
             with self._writer.lock, transaction(self._writer.db):
-                postings.post(self._writer.db, *found)
+                inverted_index.post(self._writer.db, *found)
             yield
 
     def _next_range(self, which: MergePass) -> tuple[int, int] | None:

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from itertools import product
 from typing import Any
 
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 
 USUAL = "completed"  # this status is hashed alone, never in combinations
 SIZE = 3

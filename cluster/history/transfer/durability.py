@@ -10,7 +10,7 @@ import contextlib
 from typing import NamedTuple
 
 from cluster.history.archive import History
-from cluster.history.record import HistoryError
+from cluster.history.record_types import HistoryError
 from cluster.history.transfer.gaps import Gap, merged
 
 FLUSH_S = 1.0

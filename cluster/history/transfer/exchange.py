@@ -20,18 +20,18 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from cluster.history import damage, schedule_runs, step_journals
+from cluster.history import corrupt_chunks, schedule_runs, step_journals
 from cluster.history.chunks import chunk, merging
 from cluster.history.chunks.chunk import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS, Inserts
 from cluster.history.file_recovery import is_broken, renew
-from cluster.history.record import HistoryDamagedError, HistoryError
+from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.schema import failure, transaction
 from cluster.history.store import Store, WriteProgress
-from cluster.history.transfer import gaps, piece_builder
+from cluster.history.transfer import gaps, message_builder
+from cluster.history.transfer.gap_tracker import MissingHistory
 from cluster.history.transfer.gaps import Gap, LogPlace
-from cluster.history.transfer.missing import MissingHistory
-from cluster.history.transfer.piece import Piece, PieceCodec, PieceError
+from cluster.history.transfer.transfer_message import Piece, PieceCodec, PieceError
 
 CACHE_BYTES = 8 << 20  # pieces are read once, one after the other
 RENEW_EVERY_S = 10.0  # limits recovery attempts on a disk that keeps failing
@@ -73,7 +73,7 @@ class Exchange:
         self._writer = writer
         self._missing = lacks
         self._on_gap = on_gap
-        self._unrepaired = damage.DamageLog()
+        self._unrepaired = corrupt_chunks.DamageLog()
         self._store: Store | None = None
         self.readers: Sequence[Store] = ()  # all other connections to the file
         self._renewing: asyncio.Task[bool] | None = None
@@ -183,7 +183,7 @@ class Exchange:
         pending = self._missing.pending()
 
         def take_out(store: Store) -> list[Gap]:
-            damage.take_out(store.db, self._path, chunk_id)
+            corrupt_chunks.take_out(store.db, self._path, chunk_id)
             return gaps.read(store.db)
 
         self._missing.learn(await self._change(take_out), pending)
@@ -238,7 +238,7 @@ class Exchange:
             for first, last in gaps.between(standing.complete_to, lacking):
                 if first <= start.entry <= last:
                     end = min(last, last_index)
-                    piece = piece_builder.cut(store.db, store.chunk, start, end, since_ms)
+                    piece = message_builder.cut(store.db, store.chunk, start, end, since_ms)
                     return piece.rows, seal.close(piece)
         raise LackingError(f"this node's history lacks log entry {start.entry}")
 

@@ -19,7 +19,7 @@ from msgspec import Struct
 from cluster.history import schedule_runs
 from cluster.history.chunks.chunk import Chunk
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.record import FinishedJob
+from cluster.history.record_types import FinishedJob
 from cluster.history.store import Store
 from cluster.insight.forecast.arrivals import Lane
 from cluster.machine.jobs.creator_tags import MARK

@@ -12,11 +12,7 @@ from collections.abc import Set as AbstractSet
 from functools import cached_property
 
 from cluster.insight.forecast.arrivals import STEP_MS, Lane
-from cluster.insight.forecast.child_jobs import RunTraces, maker_of
-from cluster.insight.forecast.exclusions import LeftOut, leaves_out
-from cluster.insight.forecast.kinds import JobKinds
-from cluster.insight.forecast.parts import PARTS_MAX, Parts, TrackedRun
-from cluster.insight.forecast.stages import (
+from cluster.insight.forecast.child_job_stages import (
     RunPattern,
     Source,
     Stage,
@@ -25,6 +21,10 @@ from cluster.insight.forecast.stages import (
     routine_of,
     source_of,
 )
+from cluster.insight.forecast.child_jobs import RunTraces, maker_of
+from cluster.insight.forecast.dependency_graph import PARTS_MAX, Parts, TrackedRun
+from cluster.insight.forecast.exclusions import LeftOut, leaves_out
+from cluster.insight.forecast.job_kinds import JobKinds
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.tables import Job

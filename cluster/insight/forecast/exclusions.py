@@ -6,7 +6,7 @@ from collections.abc import Set as AbstractSet
 
 from cluster.insight.forecast.arrivals import Lane
 from cluster.insight.forecast.run_statistics import RunStatistics
-from cluster.insight.forecast.workforce import Viewer
+from cluster.insight.forecast.worker_pools import Viewer
 from cluster.machine.access.tenant_task_names import own_task, told
 from cluster.machine.state import State
 

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from cluster.consensus.snapshots.child import ERROR_BYTES, run_child
 from cluster.history import worker_counts
 from cluster.history.finished_batch import finished_of
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 from cluster.history.totals import DAY_MS, HOUR_MS, HOURS_KEPT, EncodedTotals, stored
 from cluster.history.worker_counts import WorkerCount
 from cluster.insight.forecast.arrivals import Lane
@@ -35,7 +35,7 @@ from cluster.insight.forecast.run_statistics import DAYS, RunStatistics
 from cluster.insight.forecast.simulation_input import build_input
 from cluster.insight.forecast.simulation_results import ForecastResult, QueueResult, run_forecast
 from cluster.insight.forecast.worker_patterns import PoolSizePredictor
-from cluster.insight.forecast.workforce import (
+from cluster.insight.forecast.worker_pools import (
     ANYBODY,
     RequestedSize,
     UnknownPoolError,

@@ -16,12 +16,12 @@ from cluster.history.totals import HOUR_MS
 from cluster.insight.forecast.arrivals import HOUR, STEP_MS, Lane
 from cluster.insight.forecast.child_jobs import RunTraces
 from cluster.insight.forecast.child_waits import ChildWaits
+from cluster.insight.forecast.dependency_graph import Parts, TrackedRun
 from cluster.insight.forecast.exclusions import leaves_out
+from cluster.insight.forecast.job_kinds import JobKinds
 from cluster.insight.forecast.key_groups import PLAIN, Apart
-from cluster.insight.forecast.kinds import JobKinds
-from cluster.insight.forecast.parts import Parts, TrackedRun
 from cluster.insight.forecast.run_statistics import RunStatistics
-from cluster.insight.forecast.workforce import Workforce
+from cluster.insight.forecast.worker_pools import Workforce
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.table import KeyRow
 from cluster.machine.jobs.storage.spans import Span, all_spans

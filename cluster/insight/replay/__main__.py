@@ -16,8 +16,8 @@ from typing import Any
 import msgspec
 
 from cluster.backup import BackupError
-from cluster.backup.kept_log import utc
-from cluster.backup.writable import require_writable
+from cluster.backup.log_archive import utc
+from cluster.backup.writable_check import require_writable
 from cluster.machine.levels import HIGHEST_LEVEL
 from quorate.wire.parsing.past_timestamps import MomentError, past_moment
 from quorate.wire.temp_folders import OwnFolder

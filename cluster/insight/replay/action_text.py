@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from cluster.backup.kept_log import utc
+from cluster.backup.log_archive import utc
 from cluster.machine.limits.table import Rate, rate_text
 
 from .operator_actions import CAME, OperatorAction, said

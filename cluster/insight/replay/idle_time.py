@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.backup.kept_log import stamp_ms
+from cluster.backup.log_archive import stamp_ms
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 
 from .recorded_log import RecordedLog

@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from cluster.backup import BackupError, Manifest
 from cluster.backup.bundle import PIECE_BYTES, measure, stream
-from cluster.backup.kept_log import KeptLog, stamp_ms, utc
+from cluster.backup.log_archive import KeptLog, stamp_ms, utc
 from cluster.backup.manifest import STATE
 from cluster.consensus import write_copy
 from cluster.consensus_settings import release
@@ -26,7 +26,7 @@ from cluster.machine import snapshot
 from cluster.machine.access.views import tenants
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch, encode_batch
-from cluster.machine.jobs.changing import version_of
+from cluster.machine.jobs.job_changes import version_of
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.state import State
 from cluster.machine.tables import Job

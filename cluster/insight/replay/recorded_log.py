@@ -16,8 +16,8 @@ from typing import NamedTuple, TypeVar
 from msgspec import Struct
 
 from cluster.backup import BackupError
-from cluster.backup.kept_log import kept_entries, stamp_ms, utc
 from cluster.backup.listing import Listed, folder_of, has_log, listed
+from cluster.backup.log_archive import kept_entries, stamp_ms, utc
 from cluster.backup.log_export import BACKUPS, is_log, unpack_log
 from cluster.backup.log_extent import digest_of
 from cluster.backup.restore import load_state

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from cluster.clock import Clock
-from cluster.history.record import HistoryError
+from cluster.history.record_types import HistoryError
 from cluster.history.totals import DAY_MS, Key, Total
 from cluster.machine.effects import Effects
 

@@ -12,10 +12,10 @@ from zlib import crc32
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
-from cluster.insight.scaling.demand import DemandGroup, waiting
-from cluster.insight.scaling.needs import SlotDemand, expect, needs
 from cluster.insight.scaling.pool_identity import LabelledPools, SameCode
 from cluster.insight.scaling.run_times import Read, RunTimes
+from cluster.insight.scaling.slot_demand import SlotDemand, expect, needs
+from cluster.insight.scaling.waiting_jobs import DemandGroup, waiting
 from cluster.insight.scaling.worker_pools import build_pools
 from cluster.machine.time.upcoming import Kind, coming
 from cluster.machine.workers.placement import RESOURCE
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from cluster.actors.workers.registry import WorkerRegistry
     from cluster.history.archive import History
-    from cluster.insight.scaling.patterns import Expected, Patterns
+    from cluster.insight.scaling.arrival_patterns import Expected, Patterns
     from cluster.machine.effects import Effects
     from cluster.raft_state import RaftState
 
@@ -176,7 +176,7 @@ class Scaling:
     async def _expected(self) -> Expected:
         if self._history is None:
             return {}
-        from cluster.insight.scaling.patterns import Patterns
+        from cluster.insight.scaling.arrival_patterns import Patterns
 
         self._patterns = self._patterns or Patterns(self._history)
         return await self._patterns.expected(self._raft.now_ms)

@@ -12,8 +12,8 @@ from cluster.machine.base.registry import reduces
 from cluster.machine.durable.retrying_steps import has_begun
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import HoldJobs, Remade, RemakeJobs
-from cluster.machine.jobs.changing import repay, run_at, version_of
 from cluster.machine.jobs.dead_letters.table import RetryJobs, replay_refusal, revive
+from cluster.machine.jobs.job_changes import repay, run_at, version_of
 from cluster.machine.jobs.keys.unique import hold_unique
 from cluster.machine.jobs.links.priority_inheritance import (
     PENDING,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.machine.jobs.admission import Demand, demands, key_demands
-from cluster.machine.jobs.changing import version_of
+from cluster.machine.jobs.job_changes import version_of
 from cluster.machine.jobs.keys.table import asks_of
 from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.limits.table import MS_NS

@@ -1,17 +1,16 @@
 """Computes when schedules fire, from cron expressions, intervals, dates, time zones and calendars.
 
-`check` validates a `Plan` once, and `walk` then yields its `Occurrence`s. Internally, triggers
-yield `Hit`s (candidate instants), which pass through holidays, windows and blackouts.
+`check` validates a `Plan` once, and `walk` then yields its `Occurrence`s.
+Internally, triggers yield `Hit`s (candidate instants), which pass through holidays, windows and
+blackouts.
 
 The functions are pure and take the time as an argument. The leader commits their results to the
 log, so the nodes' versions of tzdata and croniter never have to agree.
 """
 
 from cluster.policy.timing.calendars import Calendars
-from cluster.policy.timing.check import check
-from cluster.policy.timing.hits import Note
-from cluster.policy.timing.triggers import next_every_ms
-from cluster.policy.timing.walk import (
+from cluster.policy.timing.candidate_times import Note
+from cluster.policy.timing.occurrence_iterator import (
     Occurrence,
     Omitted,
     interval_start,
@@ -21,6 +20,8 @@ from cluster.policy.timing.walk import (
     walk,
     walk_in_steps,
 )
+from cluster.policy.timing.plan_validation import check
+from cluster.policy.timing.triggers import next_every_ms
 from cluster.policy.timing.windows import OFF_PEAK
 from quorate.wire.parsing.cron.errors import TimingError
 from quorate.wire.parsing.cron.fields import is_recent

@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 
 from cluster.plan import Plan
-from cluster.policy.timing.hits import Hit, clock_text
+from cluster.policy.timing.candidate_times import Hit, clock_text
 from cluster.policy.timing.triggers import Hits
 from cluster.policy.timing.windows import is_open
 from quorate.wire.parsing.cron.zones import Zone, local_text

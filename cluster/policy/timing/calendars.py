@@ -13,7 +13,7 @@ from functools import lru_cache
 from msgspec import Struct
 
 from cluster.plan import Plan
-from cluster.policy.timing.hits import Hit, Note, clock_text, day_text, merged
+from cluster.policy.timing.candidate_times import Hit, Note, clock_text, day_text, merged
 from cluster.policy.timing.triggers import Hits
 from quorate.wire.parsing.cron.days import DAY_S, SATURDAY, weekday
 from quorate.wire.parsing.cron.zones import END_S, Zone

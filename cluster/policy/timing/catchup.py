@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from cluster.plan import Missed, Plan
 from cluster.policy.timing.calendars import Calendars
-from cluster.policy.timing.walk import (
+from cluster.policy.timing.occurrence_iterator import (
     Occurrence,
     Omitted,
     may_omit,

@@ -6,7 +6,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from cluster.plan import Plan, Trigger, Window
-from cluster.policy.timing.hits import clock_text
+from cluster.policy.timing.candidate_times import clock_text
 from quorate.wire.parsing.cron.days import DAY_S, Days
 from quorate.wire.parsing.cron.fields import LAST_YEAR
 from quorate.wire.parsing.cron.parse import Expression, parse

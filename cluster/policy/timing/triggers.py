@@ -6,8 +6,8 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator
 
 from cluster.plan import Plan, Trigger
+from cluster.policy.timing.candidate_times import Hit, merged
 from cluster.policy.timing.dst import Rule, cron_hits
-from cluster.policy.timing.hits import Hit, merged
 from quorate.wire.parsing.cron.parse import parse
 from quorate.wire.parsing.cron.zones import Zone, zone
 

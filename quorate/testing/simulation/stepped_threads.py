@@ -163,10 +163,10 @@ class SteppedThreads(JobThreads):
         finally:
             self._turns.end()
 
-    def _tell(
+    def _notify(
         self, ended: Future, value: Any, error: BaseException | None, waiter: Future | None
     ) -> None:
-        super()._tell(ended, value, error, waiter)
+        super()._notify(ended, value, error, waiter)
         if isinstance(error, ThreadStopped) and not ended.cancelled():
             # Retrieve the exception, or asyncio would log it for a killed worker.
             ended.exception()

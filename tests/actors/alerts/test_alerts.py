@@ -16,7 +16,7 @@ import pytest
 from aiohttp import ClientSession, web
 from aiohttp.test_utils import TestServer
 
-from cluster.actors.alerts import watch
+from cluster.actors.alerts import evaluator as watch
 from quorate import Client, Scheduler, Worker
 from quorate.errors import Conflict, ValidationError
 from quorate.testing import local_node

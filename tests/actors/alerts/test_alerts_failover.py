@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from cluster.actors.alerts import watch
+from cluster.actors.alerts import evaluator as watch
 from quorate import Client
 from quorate.errors import QuorateError
 from quorate.node import Node, Settings

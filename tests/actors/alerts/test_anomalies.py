@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from cluster.actors.alerts import baselines, watch
+from cluster.actors.alerts import baselines
+from cluster.actors.alerts import evaluator as watch
 from cluster.actors.alerts.baselines import Baseline, baselines_of, read_buckets
-from cluster.actors.alerts.measures import NOTIFY, Measures
+from cluster.actors.alerts.measurements import NOTIFY, Measures
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.history.store import Store
 from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total, spread_of

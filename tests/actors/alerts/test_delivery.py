@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from cluster.actors.alerts import evaluator as watch
 from cluster.actors.alerts import incident_commands as telling
 from cluster.actors.alerts import notifier as lanes
-from cluster.actors.alerts import watch
 from cluster.actors.alerts.notifier import Lanes
 from cluster.actors.alerts.sender import NotSent
 from cluster.machine.model import RetrySpec

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from cluster.actors.alerts import watch
+from cluster.actors.alerts import evaluator as watch
 from cluster.actors.alerts.incident_commands import acknowledgement, escalation_of
 from cluster.actors.alerts.messages import Message, request_of
 from cluster.actors.alerts.rules import REMINDER_MS

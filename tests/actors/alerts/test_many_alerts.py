@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from cluster.actors.alerts.measures import Measures
+from cluster.actors.alerts.evaluator import FULL_FOR_ALL, OF_TENANT_MAX, AlertWatch
+from cluster.actors.alerts.measurements import Measures
 from cluster.actors.alerts.rules import Reading
-from cluster.actors.alerts.watch import FULL_FOR_ALL, OF_TENANT_MAX, AlertWatch
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.clock import SystemClock
 from cluster.machine.alerts.table import OPEN_MAX, Alert, SetAlert

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from cluster.actors.alerts.measures import Measures
+from cluster.actors.alerts.measurements import Measures
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.machine.alerts.table import Alert
 from cluster.machine.state import State

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.actors.alerts import watch
+from cluster.actors.alerts import evaluator as watch
 from cluster.backup.__main__ import main
 from quorate import Client
 from quorate.testing import free_port, local_node

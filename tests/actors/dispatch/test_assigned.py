@@ -1,6 +1,6 @@
 """Which jobs of an assignment fit into columns, and that both forms say the same."""
 
-from cluster.actors.dispatch.assigned import LIKE_MIN, Assigned
+from cluster.actors.dispatch.assigned_jobs import LIKE_MIN, Assigned
 from cluster.machine.jobs import lifecycle
 from cluster.machine.model import JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow

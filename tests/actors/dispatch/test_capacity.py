@@ -12,10 +12,10 @@ from functools import partial
 import pytest
 from actor_rig import FakeSink, Rig, virtual
 
-from cluster.actors.dispatch import capacity as capacity_module
 from cluster.actors.dispatch import dispatcher
-from cluster.actors.dispatch.capacity import Capacity
-from cluster.actors.dispatch.share_out import share_out
+from cluster.actors.dispatch import worker_capacity as capacity_module
+from cluster.actors.dispatch.job_distribution import share_out
+from cluster.actors.dispatch.worker_capacity import Capacity
 from cluster.actors.workers.session import Session
 from cluster.machine.commands import DrainWorker, RemoveWorker
 from cluster.machine.limits.table import SetLimit

@@ -9,7 +9,7 @@ import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.machine.commands import JobGroup, RemoveWorker, SubmitJobs
 from cluster.machine.jobs.keys.table import KeyJobs, KeySet
 from cluster.machine.model import JobSpec

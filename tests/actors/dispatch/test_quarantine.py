@@ -12,7 +12,7 @@ import pytest
 from actor_rig import FakeSink, Rig, virtual
 
 from cluster.actors.dispatch import quarantine
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.tables import Job
 

@@ -8,7 +8,7 @@ from typing import cast
 from actor_rig import SPEC, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.releases import ReleaseWatch
+from cluster.actors.dispatch.release_expiry import ReleaseWatch
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.table import KeyJobs, KeySet
 from cluster.machine.model import JobSpec, WorkerSpec

@@ -11,7 +11,7 @@ import pytest
 from actor_rig import FakeSink, Rig
 from msgspec import to_builtins
 
-from cluster.actors.dispatch.assigned import Assigned, AssignedSlices
+from cluster.actors.dispatch.assigned_jobs import Assigned, AssignedSlices
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.jobs import lifecycle

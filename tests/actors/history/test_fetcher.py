@@ -17,7 +17,7 @@ from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
 from cluster.history.transfer.exchange import StoreResult
 from cluster.history.transfer.gaps import Gap, LogPlace, subtract
-from cluster.history.transfer.piece import PieceCodec, PieceError
+from cluster.history.transfer.transfer_message import PieceCodec, PieceError
 
 PIECE_BYTES = 1_000
 HOUR_S = 3_600

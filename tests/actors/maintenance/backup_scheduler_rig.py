@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from cluster.actors.maintenance.backup_scheduler import BackupPolicy, BackupScheduler
 from cluster.backup.folder import BackupFolder
-from cluster.backup.kept_log import kept_files, read_entries
+from cluster.backup.log_archive import kept_files, read_entries
 from cluster.backup.ownership import MARK, FolderOwner, decode_life
 from cluster.backup.source import Source
 from cluster.consensus import ReadError, ReadFailure

@@ -13,7 +13,7 @@ import pytest
 from backup_scheduler_rig import STORE, Rig, lived
 
 from cluster.actors.maintenance import backup_scheduler as keeping
-from cluster.backup.kept_log import KeptLog, kept_files, read_entries
+from cluster.backup.log_archive import KeptLog, kept_files, read_entries
 from cluster.backup.take import Taken
 from quorate.testing.simulation.node_clock import SimClock
 

@@ -8,7 +8,7 @@ from actor_rig import GRACE_MS, SPEC, TTL_MS, FakeSink, Rig, virtual
 
 from cluster.actors.services import AttemptError
 from cluster.actors.time.timekeeper import Timekeeper
-from cluster.actors.workers.detector import HELD_MAX_MS, TOGETHER_MAX
+from cluster.actors.workers.failure_detector import HELD_MAX_MS, TOGETHER_MAX
 from cluster.actors.workers.registry import TELL_MS
 from cluster.actors.workers.session import Session
 from cluster.machine.commands import (

@@ -11,7 +11,7 @@ import pytest
 from api_fakes import serving
 from tenants_rig import Tenants
 
-from cluster.actors.alerts.measures import describe_checkin
+from cluster.actors.alerts.measurements import describe_checkin
 from cluster.machine import snapshot
 from cluster.machine.checkins import checkins
 from cluster.machine.levels import BILLS, ISOLATION

@@ -9,7 +9,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from browser import browsing, needs_chromium
 
-from cluster.actors.alerts import watch
+from cluster.actors.alerts import evaluator as watch
 from cluster.history import maintenance as upkeep
 from quorate import Client
 from quorate.testing import local_node

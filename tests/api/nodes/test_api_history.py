@@ -15,7 +15,7 @@ from cluster.api.nodes.peer_history import HISTORY_PATH, PIECE_PATH, PeerHistory
 from cluster.api.routing import HISTORY_HEADER
 from cluster.consensus import PeerStatus
 from cluster.history.transfer.gaps import LogPlace
-from cluster.history.transfer.piece import PieceCodec
+from cluster.history.transfer.transfer_message import PieceCodec
 
 STALE = "/v1/jobs?consistency=stale"
 

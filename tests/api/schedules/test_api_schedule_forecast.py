@@ -97,7 +97,7 @@ async def test_diff_tells_what_a_change_adds_and_removes(api, node):
 async def test_an_odd_plan_is_searched_where_the_loop_does_not_wait_for_it(api, monkeypatch):
     """Nothing but one run is left of it, and every other instant has to be looked at."""
     searchers = set()
-    module = import_module("cluster.policy.timing.walk")
+    module = import_module("cluster.policy.timing.occurrence_iterator")
     search = module._search
 
     def noted(*args):

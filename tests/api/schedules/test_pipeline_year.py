@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.schedules.scheduler import command_of, decision_of
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot

@@ -13,7 +13,7 @@ from cluster.history import totals
 from cluster.history.store import Store, transaction
 from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total
 from cluster.history.totals_writer import write_totals
-from cluster.insight.scaling.patterns import DAY, STEP_MS, expected_jobs
+from cluster.insight.scaling.arrival_patterns import DAY, STEP_MS, expected_jobs
 
 NOW = 100 * DAY
 WEEKDAYS_BEFORE_MONDAY = (3, 4, 5, 6, 7, 10, 11, 12, 13, 14)

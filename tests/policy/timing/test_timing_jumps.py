@@ -151,7 +151,9 @@ def test_a_step_before_a_long_blackout_is_small_with_jitter() -> None:
 
 def test_giving_up_is_not_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """Instants at fractions of a second, taken out one by one: nobody can jump over them."""
-    monkeypatch.setattr(import_module("cluster.policy.timing.walk"), "STEPS_MAX", 10_000)
+    monkeypatch.setattr(
+        import_module("cluster.policy.timing.occurrence_iterator"), "STEPS_MAX", 10_000
+    )
     every = Trigger(every_ms=500, anchor_ms=250)
     plan = Plan((every, Trigger(at_ms=(at("2030-01-01"),))), unless=(every,))
     with pytest.raises(GaveUp):
@@ -182,7 +184,9 @@ def test_what_comes_after_the_last_run_is_not_looked_for(monkeypatch: pytest.Mon
         looked_at.append(hit.at_ms)
         return int(hit.at_ms)
 
-    monkeypatch.setattr(import_module("cluster.policy.timing.walk"), "resume_ms", resume_ms)
+    monkeypatch.setattr(
+        import_module("cluster.policy.timing.occurrence_iterator"), "resume_ms", resume_ms
+    )
     every = Trigger(every_ms=10_000, anchor_ms=at("2026-01-01"))
     once_ms = at("2026-01-01T01:00:05")
     plan = Plan((Trigger(at_ms=(once_ms,)), every), unless=(every,), jitter_ms=5_000)

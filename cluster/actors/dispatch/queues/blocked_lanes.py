@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.lanes import HeadKey, Lane
-from cluster.actors.dispatch.queues.ranked import Order
+from cluster.actors.dispatch.queues.ranked_lanes import Order
 from cluster.machine.jobs.keys.table import Asks, KeyRow, KeyUsage
 from cluster.machine.limits.table import Subject
 from cluster.policy.dispatch.fair_sharing import Shares
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.queues.keyed import KeyedLane
+    from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 
 LOOKED_AT_ONCE = 10_000  # The most jobs that one round sorts into lines.
 turns = count(1)

@@ -11,7 +11,7 @@ from itertools import groupby, repeat
 from operator import is_
 from typing import cast
 
-from cluster.actors.dispatch.queues.ranked import Order
+from cluster.actors.dispatch.queues.ranked_lanes import Order
 from cluster.machine.jobs.admission import Demand, demands, key_demands
 from cluster.machine.jobs.keys.table import Asks, KeyRow, KeyUsage, Places
 from cluster.machine.jobs.storage.spans import ids_of

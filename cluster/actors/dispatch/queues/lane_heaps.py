@@ -15,7 +15,7 @@ from operator import methodcaller
 from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.queues.fair_share import Group
-from cluster.actors.dispatch.queues.keyed import KeyedLane
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lanes import HeadKey, Lane
 from cluster.machine.jobs.storage.spans import joined
 from cluster.machine.tables import Job

@@ -20,7 +20,7 @@ from cluster.actors.dispatch.queues.arrivals import Arrival, Arrivals, has_left,
 from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes
 from cluster.actors.dispatch.queues.fair_share import FairShare, correct
 from cluster.actors.dispatch.queues.headroom import Headroom
-from cluster.actors.dispatch.queues.keyed import KeyedLane, oldest_by_queue
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, oldest_by_queue
 from cluster.actors.dispatch.queues.lane_heaps import (
     AnyLane,
     LaneHeaps,
@@ -29,8 +29,8 @@ from cluster.actors.dispatch.queues.lane_heaps import (
     room_of,
 )
 from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Entry, HeadKey, Lane
-from cluster.actors.dispatch.queues.position import StartRates, jobs_before
-from cluster.actors.dispatch.queues.ranked import Order, new_lane, ordered_anew
+from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
+from cluster.actors.dispatch.queues.ranked_lanes import Order, new_lane, ordered_anew
 from cluster.machine.access.tenant_task_names import OF_TENANT
 from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects

@@ -5,7 +5,7 @@ jobs from one submission, or in a `Slice` of jobs that started together on one w
 slices store columns to save memory and time. A job gets its own row when something happens to it
 alone.
 
-The modules `blocks`, `slices` and `pages` are private to this package. Other code uses:
+The modules `blocks`, `slices` and `paged_dict` are private to this package. Other code uses:
 
 * `table` to read jobs: `jobs[id]`, or `find` and `entries`, which return a `JobEntry` for one or
   more similar jobs. To change a job, get its row from `State.own`.

@@ -12,7 +12,7 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.jobs.lifecycle import RUNNING, SCHEDULED
 from cluster.machine.jobs.storage.blocks import Block
-from cluster.machine.jobs.storage.pages import PAGE_BITS, Apart, Pages
+from cluster.machine.jobs.storage.paged_dict import PAGE_BITS, Apart, Pages
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.time.wheel import DUE, Timers

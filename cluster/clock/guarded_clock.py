@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from cluster.clock.guard import WAIT_MS, Change, Guard, Trust, Votes
+from cluster.clock.jump_guard import WAIT_MS, Change, Guard, Trust, Votes
 from cluster.clock.system import Clock
 
 READ_MS_MAX = 20  # A reading is repeated if it takes longer than this.

@@ -12,7 +12,7 @@ import sqlite3
 from pathlib import Path
 
 from cluster.consensus.log.storage import FILES, write_file
-from cluster.history.record import HistoryError
+from cluster.history.record_types import HistoryError
 from cluster.history.schema import failure, transaction
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import Gap

@@ -20,7 +20,7 @@ from operator import or_
 import msgspec
 
 from cluster.history.chunks import signatures
-from cluster.history.record import Query
+from cluster.history.record_types import Query
 
 BLOCK_BITS = 5  # one block is a bitmap of 32 bands
 CHUNKS_READ = 64  # in one step

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.incident_commands import PlannedTransition, escalation_of, moves
-from cluster.actors.alerts.measures import Measures, note_step_ms
+from cluster.actors.alerts.measurements import Measures, note_step_ms
 from cluster.actors.alerts.rules import EACH, WATCHES, is_about, is_for_each, is_reached, next_move
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer

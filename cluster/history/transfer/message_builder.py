@@ -14,7 +14,7 @@ from cluster.history.chunks import chunk
 from cluster.history.chunks.chunk import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.transfer.gaps import LogPlace
-from cluster.history.transfer.piece import BYTES_MAX, ROWS_MAX, Piece
+from cluster.history.transfer.transfer_message import BYTES_MAX, ROWS_MAX, Piece
 
 CHUNKS_MAX = 512  # chunks examined to decide where a piece ends
 

@@ -12,7 +12,7 @@ import hashlib
 
 import msgspec
 
-from cluster.history.record import HistoryError, PastEvent
+from cluster.history.record_types import HistoryError, PastEvent
 from cluster.history.step_journals import StoredSteps
 from cluster.history.transfer.gaps import LogPlace
 

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any
 
 from cluster.actors.actor import Actor
-from cluster.actors.dispatch.queues.keyed import KeyedLane
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.ready import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer

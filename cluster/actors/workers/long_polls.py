@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
-from cluster.actors.dispatch.assigned import Assigned
+from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.services import NotLeader
 from cluster.actors.time_slicing import Slices
 from cluster.actors.workers.registry import Attempts, WorkerRegistry
 from cluster.actors.workers.session import Session
-from cluster.actors.workers.stopping import asked_to_stop
+from cluster.actors.workers.stopping_attempts import asked_to_stop
 from cluster.clock import Clock
 from cluster.machine.model import WorkerSpec
 from cluster.raft_state import RaftState

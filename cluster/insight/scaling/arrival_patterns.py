@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from cluster.history.record import HistoryError
+from cluster.history.record_types import HistoryError
 from cluster.history.retry_totals import DUE_STEP_MS as STEP_MS
 from cluster.history.totals import DAY_MS, HOUR_MS, EncodedTotals, stored
 from cluster.machine.queues import MESSAGES

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.insight.forecast.key_groups import PLAIN, Apart, KeyGroups, lock
 from cluster.insight.forecast.run_statistics import SAMPLES, RunStatistics, TaskStatistics
-from cluster.insight.forecast.workforce import Workforce
+from cluster.insight.forecast.worker_pools import Workforce
 from cluster.machine.jobs.admission import Demand, demands, key_demands
 from cluster.machine.jobs.keys.table import Asks
 from cluster.machine.limits.table import MS_NS, Subject

@@ -8,7 +8,7 @@ from itertools import islice
 from math import sqrt
 
 from cluster.actors.dispatch.queues.lanes import READY, Entry, Lane, moment_of
-from cluster.actors.dispatch.queues.ranked import RankedLane
+from cluster.actors.dispatch.queues.ranked_lanes import RankedLane
 from cluster.machine.jobs.storage.spans import Span
 from cluster.machine.tables import Job
 

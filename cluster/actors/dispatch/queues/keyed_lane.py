@@ -14,8 +14,8 @@ from itertools import chain
 from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes, KeyQueue, Standing, turns
 from cluster.actors.dispatch.queues.headroom import Headroom
 from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, due_ms
-from cluster.actors.dispatch.queues.position import jobs_before, stands_in
-from cluster.actors.dispatch.queues.ranked import Order, new_lane, ordered_anew
+from cluster.actors.dispatch.queues.queue_position import jobs_before, stands_in
+from cluster.actors.dispatch.queues.ranked_lanes import Order, new_lane, ordered_anew
 from cluster.machine.jobs.keys.table import KeyRow
 from cluster.machine.jobs.storage.spans import Span, ids_of
 from cluster.machine.tables import Job

@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 from cluster.history.retry_totals import DUE_STEP_MS
-from cluster.insight.scaling.demand import DemandGroup, Limits
 from cluster.insight.scaling.run_times import RunTimes
+from cluster.insight.scaling.waiting_jobs import DemandGroup, Limits
 from cluster.insight.scaling.worker_pools import Pool, WorkerPools
 from cluster.machine.base.steps import Steps
 from cluster.machine.state import State
