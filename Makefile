@@ -61,7 +61,7 @@ test-in-process: setup
 test-e2e: setup
 	@$(PYTEST) -n 2 -m "e2e and not nightly" $(WITH_PROCESSES)
 
-QUICK = tests/machine tests/actors tests/api tests/consensus tests/history
+QUICK = tests/machine tests/actors tests/api tests/consensus
 
 quick: style  ## ruff, and the tests of the main parts, in under three minutes
 	@$(PYTEST) -n 2 -m "not e2e and not nightly" $(QUICK)
