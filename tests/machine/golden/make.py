@@ -34,7 +34,7 @@ from cluster.machine.state import State
 from cluster.machine.workflows import map_items as items
 
 HERE = Path(__file__).parent
-LIVES = 26
+LIVES = 40
 BATCHES = 40
 RAISE = Move(KINDS.index(pass_time), NUMBER_MAX, 0, 0, 0)  # to the highest level
 BEGIN = Move(KINDS.index(pass_time), NUMBER_MAX - 1, 5, 5, 0)
