@@ -55,6 +55,8 @@ def fail(reason: str) -> None:
 class ManualLog:
     """Consensus of one: commits by itself after LATENCY_S, or by hand when `held`."""
 
+    _core = None  # It has no regions.
+
     def __init__(self, config: ConsensusConfig, machine: RaftState, on_role: Any) -> None:
         self.machine = machine
         self.on_role = on_role

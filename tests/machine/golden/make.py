@@ -20,7 +20,7 @@ import sys
 from pathlib import Path
 
 import msgspec
-from machine_moves import KINDS, pass_time
+from machine_moves import KINDS, _alert, pass_time
 from machine_replicas import Script, dump, live
 from machine_values import NUMBER_MAX, Move
 from test_golden_log import BYTES, SAMPLES
@@ -44,7 +44,10 @@ def script(seed: int) -> Script:
     rng = random.Random(seed)
 
     def move() -> Move:
-        return Move(rng.randrange(len(KINDS)), *(rng.randint(0, NUMBER_MAX) for _ in range(4)))
+        # An incident needs several moves in a row, so every tenth script has many of them.
+        is_alert = seed % 10 == 0 and rng.random() < 0.7
+        kind = KINDS.index(_alert) if is_alert else rng.randrange(len(KINDS))
+        return Move(kind, *(rng.randint(0, NUMBER_MAX) for _ in range(4)))
 
     batches = [
         (rng.randint(0, NUMBER_MAX), [move() for _ in range(rng.randint(0, 5))])
