@@ -21,13 +21,13 @@ from cluster.actors.supervisor import Supervisor
 from cluster.actors.workers.live_output import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock, SystemClock
-from cluster.consensus import ConsensusConfig, ProposalCallback, ProposalOutcome, Role
-from cluster.consensus.members.members import MemberList, first_members
+from cluster.consensus import ConsensusConfig
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.table import KeyColumns
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.limits.table import SetLimit, rate_of
 from cluster.raft_state import RaftState
+from quorate.testing.memory_node import SoleConsensus
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Jobs
 
@@ -54,33 +54,6 @@ def steps(jobs: int, folder: Path) -> list[Step]:
         Step(f"submit and assign, {SMALL} at a time", jobs // 10, _telling(_trickle, jobs // 10)),
         Step("submit and assign, one at a time", jobs // 20, _telling(_single, jobs // 20)),
     ]
-
-
-class LoneLog:
-    """Consensus of one, without a disk: what is proposed is applied in the loop's next turn."""
-
-    def __init__(self, config: ConsensusConfig, machine: RaftState, on_role: Any) -> None:
-        self._machine = machine
-        self._on_role = on_role
-        self.role, self.term, self.leader_id = Role.FOLLOWER, 0, ""
-        self.commit_index = self.applied_index = 0
-
-    def lead(self) -> None:
-        self.role, self.term, self.leader_id = Role.LEADER, 1, "me"
-        self._on_role(self.role, self.term, self.leader_id)
-
-    def propose(self, entry: bytes, callback: ProposalCallback) -> None:
-        asyncio.get_running_loop().call_soon(self._commit, entry, callback)
-
-    def _commit(self, entry: bytes, callback: ProposalCallback) -> None:
-        self.applied_index = self.commit_index = self.applied_index + 1
-        callback(ProposalOutcome.APPLIED, self._machine.apply(entry, self.applied_index))
-
-    def peers(self) -> list[Any]:
-        return []
-
-    def members(self) -> MemberList:
-        return first_members(["me"])
 
 
 class CountingSink:
@@ -115,7 +88,7 @@ class Leader:
     def __init__(self, clock: Clock | None = None) -> None:
         config = ConsensusConfig("me", "me", (), Path("/nowhere"))
         self.clock = clock = clock or SystemClock()
-        self.raft = RaftState(config, clock, "me", cast(Any, LoneLog), level=HIGHEST_LEVEL)
+        self.raft = RaftState(config, clock, "me", cast(Any, SoleConsensus), level=HIGHEST_LEVEL)
         self.ready = ReadyQueues()
         self.raft.on_effects(lambda effects, _: self.ready.feed(effects))
         self.proposer = Proposer(self.raft)
@@ -129,7 +102,7 @@ class Leader:
     async def lead(self) -> None:
         opened = asyncio.Event()
         self.raft.on_leadership(lambda leads: opened.set())
-        cast(LoneLog, self.raft.consensus).lead()
+        await self.raft.consensus.start()
         await opened.wait()
         self.duties.start()
         sink = cast(Sink, self.sink)
