@@ -372,6 +372,11 @@ ROWS: Rows = {
     "PUT /v1/tenants/{name}": _bodies(Body("of jobs", {"jobs": 9})),
     "DELETE /v1/tenants/{name}": PLAIN,
     "PUT /v1/tenants/{name}/encryption": _bodies(Body("without a key, refused", {})),
+    **dict.fromkeys(("GET /v1/cells", "GET /v1/cells/{name}", "DELETE /v1/cells/{name}",
+                    "GET /v1/placements", "POST /v1/cells/join", "POST /v1/cells/sync"), PLAIN),
+    "PUT /v1/cells/{name}": _bodies(Body("no URLs", {"nodes": ["x" * 300] * 8})),
+    "POST /v1/cells/confirm": _bodies(Body("a field that is none", {"now": True})),
+    "PUT /v1/placements/{name}": _bodies(Body("in no cell", {"cell": "x" * 40})),
     "GET /v1/sign-on": PLAIN,
     "PUT /v1/sign-on/{name}": _bodies(Body("many grants, refused", {
         "issuer": "http://far.example", "client_id": "q",

@@ -39,7 +39,7 @@ from cluster.actors.schedules.planner import Planner
 from cluster.actors.schedules.prompt_launcher import PromptLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
-from cluster.actors.services import Services
+from cluster.actors.services import CellHooks, Services
 from cluster.actors.step_backpressure import StepRoom
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_watch import ClockWatch
@@ -64,6 +64,7 @@ from cluster.consensus.observe import observe_timer
 from cluster.consensus_settings import consensus_config, release
 from cluster.history import History
 from cluster.level_file import LevelError, LevelFile
+from cluster.machine.cells import identity
 from cluster.machine.levels import OWN, Support
 from cluster.policy.timing import RELEASES
 from cluster.preflight import NodeStartError, prepare_folder, require_free, require_store
@@ -222,6 +223,7 @@ class Node:
             region_watch=region_watch,
         )  # fmt: skip
         self.serving = Serving(self.services)
+        self._watch_directory()
 
     def _watch_regions(self, watches: list[Actor]) -> RegionWatch:
         watch = RegionWatch(self.raft, self.proposer, self.settings)
@@ -328,12 +330,34 @@ class Node:
     # -- leadership ------------------------------------------------------------------------------
 
     def _on_leadership(self, leads: bool) -> None:
-        if leads:
+        cells = self._cells()
+        if cells is not None:
+            cells.update()
+        if leads and (cells is None or cells.is_ready):
             self.leader_duties.start()
             return
         for task in self.leader_duties.stop():
             self._stopping.add(task)
             task.add_done_callback(self._stopping.discard)
+
+    def _cells(self) -> CellHooks | None:
+        """Return this node's part in a group of cells. It is loaded when it is first needed."""
+        services = self.services
+        is_needed = self.settings.restore_awaits_cells or identity(self.raft.state) is not None
+        if services.cells is None and is_needed:
+            from cluster.cells.runtime import CellRuntime
+
+            services.cells = CellRuntime(services, self.serving.check_workers)
+        return services.cells
+
+    def _watch_directory(self) -> None:
+        self.raft.on_effects(lambda effects, _: self._on_directory(), "cells_changed")
+        self.raft.on_restored(lambda state: self._on_directory())
+
+    def _on_directory(self) -> None:
+        """Follow a change of the directory of cells, which may allow or forbid leader duties."""
+        if self._cells() is not None and not self.services.draining:
+            self._on_leadership(self.raft.is_leader)
 
     def _on_give_up(self, actor: str) -> None:
         """Handle a leader actor that keeps crashing: transfer leadership, or restart the actors if
@@ -348,8 +372,7 @@ class Node:
         with contextlib.suppress(TransferError):
             await self.raft.transfer(None)
         await asyncio.sleep(LEADER_RESTART_S)
-        if self.raft.is_leader:
-            self.leader_duties.start()
+        self._on_leadership(self.raft.is_leader)
 
     # -- life ------------------------------------------------------------------------------------
 
@@ -497,6 +520,8 @@ class Node:
             await self.leader_duties.stopped()
             await self.serving.stop()
             await self.leader_duties.stopped()  # The node may have been elected meanwhile.
+            if self.services.cells is not None:
+                await self.services.cells.close()
             await self.watches.stopped()
             await self.peer_clocks.close()
             await asyncio.gather(*self._stopping, return_exceptions=True)

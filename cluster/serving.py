@@ -17,6 +17,7 @@ from cluster.api.access.usage import SUBMISSIONS
 from cluster.api.app import build_app
 from cluster.api.http.acceptor import Acceptor
 from cluster.api.http.tls import LOOK_S, ServerCertificate
+from cluster.api.workers.stream import CONNECTIONS
 from cluster.machine.access.keys import Key
 from cluster.preflight import NodeStartError
 from cluster.settings import Settings, parse_address
@@ -79,6 +80,11 @@ class Serving:
         if self._acceptor is not None:
             await self._acceptor.close(self._settings.drain_seconds)
         await self._runner.cleanup()
+
+    def check_workers(self) -> None:
+        """Close the connections of workers whose keys are no longer valid."""
+        for connection in list(self._runner.app[CONNECTIONS]) if self._runner else ():
+            connection.is_welcome()
 
     def _refresh_certificate(self) -> None:
         if self._tls is not None:

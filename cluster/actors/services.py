@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
 
@@ -157,6 +157,21 @@ class Sink(Protocol):
         """Redirect the worker to the leader at `leader_http`, and close the connection."""
 
 
+class CellHooks(Protocol):
+    """What the API asks of `cluster.cells.runtime.CellRuntime`, which documents the methods. The
+    types are those of the API, which this layer does not know."""
+
+    @property
+    def is_ready(self) -> bool: ...
+    async def forward(self, request: Any, served: Any, who: Any) -> Any: ...
+    def around(self, endpoint: Any, handler: Any) -> Any: ...
+    def problem_with(self, queue: str) -> Any: ...
+    def unready(self) -> Any: ...
+    def warnings(self) -> list[str]: ...
+    def update(self) -> None: ...
+    async def close(self) -> None: ...
+
+
 @dataclass
 class Services:
     """The parts of a node that the HTTP API uses. `cluster.node` builds this object."""
@@ -190,6 +205,7 @@ class Services:
     draining: bool = False
     log_readers: int = 0  # The number of log replays in progress.
     backup_scheduler: BackupScheduler | None = None  # None if no backup destination is configured.
+    cells: CellHooks | None = None  # None unless this cluster is one of several cells.
     region_watch: RegionWatch | None = None
 
     def __post_init__(self) -> None:

@@ -96,6 +96,7 @@ KINDS: dict[str, Kind] = {
     "not_retryable": Kind(409, "The job has not failed"),
     "conflict": Kind(409, "The request conflicts with the current state"),
     "already_applied": Kind(409, "A request with this idempotency key has been processed"),
+    "spans_cells": Kind(409, "The request concerns more than one cell"),
     "in_use": Kind(409, "The resource is still in use"),
     "ended": Kind(409, "The schedule has ended"),
     "answered": Kind(409, "Somebody has answered already"),

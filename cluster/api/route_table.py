@@ -4,4 +4,4 @@ from pathlib import Path
 
 from cluster.api.routing import all_rows
 
-TABLE = all_rows("cluster.api", Path(__file__).parent)
+TABLE = all_rows("cluster.api", Path(__file__).parent, "cluster.cells")

@@ -277,10 +277,13 @@ def _matching_order(row: Endpoint) -> tuple[list[bool], bool]:
     return ["{" in part for part in row.path.split("/")], not row.often
 
 
-def all_rows(package: str, folder: Path) -> tuple[Endpoint, ...]:
-    """Imports every module below `package` and returns their endpoints in matching order: fixed
-    path segments before parameters, and frequently used routes before similar ones."""
-    modules = (import_module(each.name) for each in walk_packages([str(folder)], f"{package}."))
+def all_rows(package: str, folder: Path, *others: str) -> tuple[Endpoint, ...]:
+    """Imports every module below `package` and the `others`, and returns their endpoints in
+    matching order: fixed path segments before parameters, and frequently used routes before
+    similar ones."""
+    folders = {package: [str(folder)], **{name: import_module(name).__path__ for name in others}}
+    below = (each for name, paths in folders.items() for each in walk_packages(paths, f"{name}."))
+    modules = (import_module(each.name) for each in below)
     found = [row for module in modules for row in vars(module).get("routes", ())]
     return tuple(sorted(found, key=_matching_order))
 

@@ -316,6 +316,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     backup_store_seconds: Annotated[
         float, Meta(ge=1, le=LONG_SECONDS), _help("interval between uploads to backup_store")
     ] = 60.0
+    restore_awaits_cells: Annotated[
+        bool,
+        _help(
+            "only with cells: after a restore, start no jobs until the other cells have "
+            "reported, even if the backup is older than they are"
+        ),
+    ] = False
     feature_level_max: Annotated[
         int,
         Meta(ge=0, le=10_000),

@@ -17,6 +17,7 @@ from .options import (
     UsageError,
     common_options,
     switch_variable,
+    use_cell,
     use_key_file,
     verbs_of,
 )
@@ -116,6 +117,7 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
         "show how many workers each pool needs, or autoscale the pools", "cluster.scaling"
     ),
     "cluster": Noun("inspect and manage the nodes of the cluster", "cluster.commands"),
+    "cells": Noun("scale out: spread tenants over several clusters", "cluster.cells"),
     "stats": Command("count jobs by status and queue", "cluster.stats"),
     "backup": Noun("take, verify and restore backups", "backup"),
     "debug": Noun("collect diagnostics from the nodes", "cluster.debug"),
@@ -213,6 +215,10 @@ def run(argv: Sequence[str] | None = None) -> int:
     try:
         use_key_file(args)
         switch_variable("QUORATE_JSON")  # Reject a bad value before anything is changed.
+        if use_cell(args) == "all":
+            from .cluster.cells import run_in_all
+
+            return run_in_all(command, args)
         return int(command(args) or 0)
     except UsageError as error:
         return _complain(error, 2)

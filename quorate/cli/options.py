@@ -77,6 +77,7 @@ COMMON: dict[str, dict[str, Any]] = {
         "type": seconds,
         "help": "how long to retry while no node can answer (10) [QUORATE_RETRY_SECONDS]",
     },
+    "--cell": {"help": argparse.SUPPRESS},  # Only the manual's page on cells mentions it.
 }
 
 
@@ -189,6 +190,13 @@ def use_key_file(args: argparse.Namespace) -> None:
     if file is not None:
         os.environ.pop("QUORATE_KEY", None)
         os.environ["QUORATE_KEY_FILE"] = file
+
+
+def use_cell(args: argparse.Namespace) -> str:
+    """Exports --cell to the environment, where clients and workers read it. Returns the cell."""
+    if (cell := getattr(args, "cell", None)) is not None:
+        os.environ["QUORATE_CELL"] = cell
+    return bare(os.environ.get("QUORATE_CELL", ""))
 
 
 def command(

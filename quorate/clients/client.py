@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from .resources.alerts import Alerts, Channels
     from .resources.backups import Backups
     from .resources.calendars import Calendars
+    from .resources.cells import Cells
     from .resources.checkins import Checkins
     from .resources.clock import ClusterClock
     from .resources.debug import DebugBundles
@@ -97,6 +98,7 @@ class Client:
     templates: Templates
     alerts: Alerts
     channels: Channels
+    cells: Cells
     checkins: Checkins
     hooks: Hooks
     rules: Rules

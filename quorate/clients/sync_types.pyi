@@ -20,6 +20,7 @@ from quorate.wire.alerts import AlertView, IncidentView
 from quorate.wire.base import Page
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.calendars import CalendarSummary, CalendarView
+from quorate.wire.cells import CellView, PlacementView
 from quorate.wire.channels import ChannelView, DeliveryView
 from quorate.wire.checkins import CheckinView, Seconds
 from quorate.wire.clock import ClockCorrectionView, ClockView
@@ -331,6 +332,30 @@ class SyncChannels:
         ...
     def test(self, name: str) -> DeliveryView:
         """Sends a test notification and returns the outcome of the delivery."""
+        ...
+
+class SyncCells:
+    """Adds cells and places tenants in them. A cell is a cluster that serves some tenants."""
+    def get(self, name: str, *, consistency: Consistency | None=None) -> CellView:
+        """Returns the item with this name."""
+        ...
+    def list(self) -> Sequence[CellView]:
+        """Returns all cells with their load, oldest first."""
+        ...
+    def add(self, name: str, nodes: str | Sequence[str], key: str | None=None) -> CellView:
+        """Makes an unused cluster a cell, or registers the new addresses of a cell."""
+        ...
+    def remove(self, name: str) -> None:
+        """Removes a cell in which no tenant lives."""
+        ...
+    def confirm(self) -> CellView:
+        """Lets the restored cell that this client talks to work without the other cells."""
+        ...
+    def place(self, tenant: str, cell: str) -> PlacementView:
+        """Chooses the cell of a new tenant. Call this before you create the tenant's first key."""
+        ...
+    def placements(self) -> Sequence[PlacementView]:
+        """Returns all tenants with their cells."""
         ...
 
 class SyncCheckins:
@@ -740,6 +765,7 @@ class SyncCalls:
     templates: SyncTemplates
     alerts: SyncAlerts
     channels: SyncChannels
+    cells: SyncCells
     checkins: SyncCheckins
     hooks: SyncHooks
     rules: SyncRules

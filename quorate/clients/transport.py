@@ -34,6 +34,7 @@ from ..errors import (
     Unavailable,
     error_from_problem,
 )
+from ..wire.cluster import CELL_HEADER
 from ..wire.parsing import secret_markers as markers
 from ..wire.parsing.env_values import bare
 from ..wire.parsing.retry_after import retry_after_seconds
@@ -360,8 +361,11 @@ class Transport:
             self._addresses.answered(node)
             self._was_answered = True
             leader = outcome.headers.get(LEADER_HEADER)
-            if leader != self._node and method != "GET":
-                self._follow(leader)
+            if leader != self._node:
+                is_routed = CELL_HEADER in outcome.headers  # Another cell has answered.
+                self._addresses.prefers_members |= is_routed
+                if is_routed or method != "GET":
+                    self._follow(leader)
             if is_repeated:
                 return outcome._replace(is_repeated=True)
         return outcome

@@ -15,7 +15,7 @@ LAZY_IN_NODES = {
     *(*LAZY, "fsspec", "http.server", "joserfc", "prometheus_client"),
     *("importlib.metadata", "statistics", "tarfile", "tomllib", "zipfile", "zoneinfo"),
     *("cluster.insight.forecast", "cluster.api.route_table", "cluster.backup.bundle"),
-    "quorate.wire.outgoing.mail",
+    *("cluster.cells", "quorate.wire.outgoing.mail"),
 }
 LAZY_IN_WORKERS = {
     *(

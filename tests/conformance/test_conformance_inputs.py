@@ -52,6 +52,8 @@ EXEMPT = {
     "POST /v1/cluster/backup": "It reads the journal, which this node lacks. It takes one switch.",
     "GET /v1/cluster/log/entries": "It streams the journal, which this node lacks.",
     "GET /v1/workers/stream": "It is a WebSocket, and the document does not describe its frames.",
+    "POST /v1/cells/join": "Only cells call it, with MessagePack; see tests/cells.",
+    "POST /v1/cells/sync": "Only cells call it, with MessagePack; see tests/cells.",
 }
 # Routes that are varied although this node cannot accept any request to them, and why.
 NEVER_ACCEPTED = {
@@ -59,6 +61,9 @@ NEVER_ACCEPTED = {
     **{
         f"POST /v1/cluster/{verb}": "It needs nodes in two regions."
         for verb in ("switchover", "failover", "lease")
+    },
+    **{
+        f"{method} /v1/cells/{{name}}": "It needs a second cluster." for method in ("PUT", "DELETE")
     },
     "POST /v1/access/login": "It needs a token that an issuer has signed.",
     "GET /v1/access/return": "It needs a code that an issuer redeems.",

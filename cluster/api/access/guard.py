@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Iterable
+from typing import cast
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -104,6 +105,10 @@ class Guard:
                 await self._keyless.met(request.remote or "")
             raise _refusal(who, need)
         WHO.set(who)
+        if (cells := self._services.cells) is not None:
+            if (forwarded := await cells.forward(request, served, who)) is not None:
+                return cast(web.StreamResponse, forwarded)
+            handler = cells.around(served.endpoint, handler)
         if need.submits and self._services.raft.is_leader:
             size = request.content_length
             size = len(await request.read()) if size is None else size
@@ -151,6 +156,8 @@ class Guard:
         if who is None:
             await confirm(self._services)  # The key may be newer than this node's state.
             who = self._keyring.find(credential, or_ended=need.finishes)
+        if who is None and (cells := self._services.cells) and (problem := cells.unready()):
+            raise problem  # The key may be newer than this cell's copy of the keys.
         if who is None and self._keyring.awaits_first:
             raise ProblemError(
                 "not_ready", "this cluster has not stored its first key yet: try again shortly"

@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 
 from cluster.actors.services import Services
 from cluster.api.access.rights import ROLES, Need, Right
-from cluster.machine import views
+from cluster.machine import cells, views
 from cluster.machine.access.keys import Key
 from cluster.machine.access.roles import Role
 from cluster.machine.queues import SomeQueues
 
 if TYPE_CHECKING:
     from cluster.clock import Clock
+    from cluster.machine.state import State
     from cluster.raft_state import RaftState
 
 KEY_HEADER = "X-Quorate-Key"  # For deployments in which a proxy uses Authorization.
@@ -48,6 +49,9 @@ class Principal(NamedTuple):
     label: str = ""  # A readable name for records that outlive the key.
     signature: str = ""  # The name for the audit log, which includes the tenant.
     counted_as: str = ""  # The identity for submission quotas. All sessions of one person share it.
+    cell: str = ""  # The cell that serves this caller, if the cluster has cells.
+    is_pinned: bool = False  # The caller chose the cell, by ending its key with `@cell`.
+    is_foreign: bool = False  # Its requests need the router, so they must not take a fast path.
 
     def sees(self, queue: str) -> bool:
         return not self.queues or queue in self.queues or queue.startswith(self.beginnings)
@@ -177,8 +181,8 @@ class Keyring:
     def submitter(self, credential: str) -> Principal | None:
         """Returns the principal if it may submit jobs on the fast path, and otherwise None."""
         who = self.holder(credential)
-        if who is None or "submit" not in who.rights or not who.sees_payloads:
-            return None  # Only the ordinary server can refuse or redact.
+        if who is None or "submit" not in who.rights or not who.sees_payloads or who.is_foreign:
+            return None  # Only the ordinary server can refuse, redact or route.
         return who
 
     def has_ended(self, who: Principal) -> bool:
@@ -219,21 +223,35 @@ class Keyring:
             if token is not None and hmac.compare_digest(token.encode(), credential.encode()):
                 return Principal("", "a node", "", frozenset(("node",)))
             return None
+        credential, _, cell = credential.partition("@")
         row = self._row(credential)
         until_ms = 0 if row is None else _until_ms(row, credential)
         if row is None or not until_ms:
             return None
         role: Role = row.role
         beginnings = tuple(queue[:-1] for queue in row.queues if queue.endswith("*"))
-        return Principal(
+        who = Principal(
             row.id, row.name, role, ROLES[role], row.sees_payloads, frozenset(row.queues), until_ms,
             beginnings, row.tenant, prefix_of(row.tenant), f"{row.name} ({row.id})",
             signature_of(row), f"{row.name} of {row.tenant}" if row.is_session else row.id,
         )  # fmt: skip
+        state = self._raft.state
+        if cells.identity(state) is None:
+            return who if cell in ("", cells.HOME) else None
+        return _with_cell(state, who, cell)
 
     def _row(self, credential: str) -> Key | None:
         key_id = credential.removeprefix(KEY_PREFIX).partition("_")[0]
         return views.keys(self._raft.state).find(key_id)
+
+
+def _with_cell(state: State, who: Principal, chosen: str) -> Principal:
+    """Adds the cell that serves the caller: the chosen one, or else the one with all its queues."""
+    owners = {cells.owner_of(state, queue) or cells.HOME for queue in who.queues}
+    usual = owners.pop() if len(owners) == 1 else cells.HOME
+    cell, own = chosen or usual, cells.own_cell(state)
+    is_foreign = cell != own or (bool(who.tenant) and usual != own)
+    return who._replace(cell=cell, is_pinned=bool(chosen), is_foreign=is_foreign)
 
 
 def _until_ms(row: Key, credential: str) -> int:

@@ -75,6 +75,13 @@ def offered(queues: Sequence[str]) -> tuple[str, ...]:
     return named
 
 
+def require_this_cell(services: Services, queues: Sequence[str]) -> None:
+    """Raises ProblemError if a queue lives in another cell, so that a worker would get no jobs."""
+    if services.cells is not None:
+        for problem in filter(None, map(services.cells.problem_with, queues)):
+            raise problem
+
+
 def sees_worker(services: Services, worker_id: int) -> bool:
     """Whether the worker exists and serves only queues that the caller may use."""
     view = views.worker(services.raft.state, worker_id)

@@ -195,7 +195,7 @@ class Forwarding:
             if leader is None:
                 return await handler(request)  # this node became the leader meanwhile
             try:
-                return await self._ask(request, endpoint, leader, headers)
+                return await send_on(request, endpoint, leader, headers, self._waiting)
             except ClientLeftError:
                 raise
             except (*NEVER_SENT, HandedOverError):
@@ -214,7 +214,7 @@ class Forwarding:
         node_id = self._services.raft.node_id
         if len(hops) >= HOPS_MAX or node_id in hops:
             raise no_leader()
-        headers = _end_to_end(request.headers)
+        headers = end_to_end(request.headers)
         headers.add(FORWARDED_BY, node_id)
         return headers
 
@@ -257,42 +257,49 @@ class Forwarding:
             async with asyncio.timeout(LEADER_POLL_SECONDS):
                 await self._leader_changed.wait()
 
-    async def _ask(
-        self, request: web.Request, endpoint: Endpoint, leader: str, headers: CIMultiDict[str]
-    ) -> web.StreamResponse:
-        patience_s = endpoint.patience_s
-        has_body = headers.get("Content-Length") != "0"
-        timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=patience_s)
-        async with contextlib.AsyncExitStack() as stack:
-            if endpoint.for_client or issubclass(endpoint.query, ReadQuery):
-                # Close the upstream connection when the client leaves, so the leader stops waiting.
-                await stack.enter_async_context(while_connected(request))
-            # This timeout covers the response headers. The session's timeouts cover the body.
-            async with asyncio.timeout(patience_s) as limit:
-                if not endpoint.hands_over:
-                    self._waiting[limit] = leader, asyncio.get_running_loop().time()
-                try:
-                    answer = await stack.enter_async_context(
-                        request.app[SESSION].request(
-                            request.method,
-                            URL(leader + request.rel_url.raw_path_qs, encoded=True),
-                            data=await _body(request, limit, patience_s) if has_body else None,
-                            headers=headers,
-                            timeout=timeout,
-                            allow_redirects=False,
-                        )
+
+async def send_on(
+    request: web.Request,
+    endpoint: Endpoint,
+    node: str,
+    headers: CIMultiDict[str],
+    waiting: dict[asyncio.Timeout, tuple[str, float]],
+) -> web.StreamResponse:
+    """Sends a request to another node, and returns its response. Until the response headers arrive,
+    the request's timeout is in `waiting`, where the caller may shorten it."""
+    patience_s = endpoint.patience_s
+    has_body = headers.get("Content-Length") != "0"
+    timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=patience_s)
+    async with contextlib.AsyncExitStack() as stack:
+        if endpoint.for_client or issubclass(endpoint.query, ReadQuery):
+            # Close the upstream connection when the client leaves, so the leader stops waiting.
+            await stack.enter_async_context(while_connected(request))
+        # This timeout covers the response headers. The session's timeouts cover the body.
+        async with asyncio.timeout(patience_s) as limit:
+            if not endpoint.hands_over:
+                waiting[limit] = node, asyncio.get_running_loop().time()
+            try:
+                answer = await stack.enter_async_context(
+                    request.app[SESSION].request(
+                        request.method,
+                        URL(node + request.rel_url.raw_path_qs, encoded=True),
+                        data=await _body(request, limit, patience_s) if has_body else None,
+                        headers=headers,
+                        timeout=timeout,
+                        allow_redirects=False,
                     )
-                finally:
-                    self._waiting.pop(limit, None)
-            if HANDED_OVER in answer.headers:
-                raise HandedOverError
-            kept = _end_to_end(answer.headers)
-            length = answer.content_length
-            if length is not None and length <= WHOLE_BYTES_MAX and request.method != "HEAD":
-                del kept["Content-Length"]
-                body = await answer.read()
-                return web.Response(status=answer.status, body=body, headers=kept)
-            return await _pass_on(request, answer, kept)
+                )
+            finally:
+                waiting.pop(limit, None)
+        if HANDED_OVER in answer.headers:
+            raise HandedOverError
+        kept = end_to_end(answer.headers)
+        length = answer.content_length
+        if length is not None and length <= WHOLE_BYTES_MAX and request.method != "HEAD":
+            del kept["Content-Length"]
+            body = await answer.read()
+            return web.Response(status=answer.status, body=body, headers=kept)
+        return await _pass_on(request, answer, kept)
 
 
 def _move(limit: asyncio.Timeout, when_s: float) -> None:
@@ -339,7 +346,7 @@ async def _pass_on(
     return response
 
 
-def _end_to_end(headers: Mapping[str, str]) -> CIMultiDict[str]:
+def end_to_end(headers: Mapping[str, str]) -> CIMultiDict[str]:
     kept: CIMultiDict[str] = CIMultiDict()
     for name, value in headers.items():
         if name.lower() not in HOP_BY_HOP:

@@ -92,7 +92,9 @@ class JobWaits:
 
     def _reader(self, credential: str) -> Principal | None:
         who = self._keyring.holder(credential)
-        return who if who is not None and who.sees_payloads and who.may(READ_QUEUE) else None
+        if who is None or who.is_foreign:
+            return None
+        return who if who.sees_payloads and who.may(READ_QUEUE) else None
 
     def _answer(self, request: Wait, reply: Reply) -> None:
         try:

@@ -96,6 +96,8 @@ def problem_with(services: Services, queue: str, count: int) -> ProblemError | N
     Raises too_busy at the highest overload stage."""
     if (problem := queue_problem(queue)) is not None:
         return problem
+    if services.cells is not None and (problem := services.cells.problem_with(queue)) is not None:
+        return problem
     overload = services.proposer.overload
     if overload.stage == STAGE_MAX:
         text = "the cluster has too much to do and temporarily rejects new jobs; try again later"

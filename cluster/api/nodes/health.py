@@ -35,6 +35,7 @@ def warnings_of(services: Services) -> list[str]:
         *services.step_room.warnings(),
         *services.fetcher.warnings(),
         *channel_warnings(services),
+        *(services.cells.warnings() if services.cells is not None else ()),
         *(services.region_watch.warnings() if services.region_watch is not None else ()),
         *(services.backup_scheduler.warnings() if services.backup_scheduler is not None else ()),
     ]

@@ -16,7 +16,7 @@ from msgspec import UNSET, DecodeError, Raw, UnsetType, json
 from cluster.actors.services import AttemptError, Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.queue_scope import offered
+from cluster.api.access.queue_scope import offered, require_this_cell
 from cluster.api.access.rights import REPORT, WORK
 from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError
@@ -80,6 +80,7 @@ ATTEMPTS_AT_ONCE = 100  # converted between yields
 async def register_worker(call: Call[WorkerRequest, Query]) -> web.Response:
     request, services = call.body, call.services
     ttl_s = services.settings.worker_ttl_seconds
+    require_this_cell(services, offered(request.queues))
     spec = WorkerSpec(
         request.name or "poll",
         request.slots,

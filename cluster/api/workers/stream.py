@@ -21,7 +21,7 @@ from cluster.actors.dispatch.assigned_jobs import Assigned
 from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.workers.registry import SEND_AWAY_S
 from cluster.api.access.principals import WHO, Keyring, credential_in
-from cluster.api.access.queue_scope import offered, sees_worker
+from cluster.api.access.queue_scope import offered, require_this_cell, sees_worker
 from cluster.api.access.rights import WORK
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup import parse_worker_id
@@ -264,6 +264,7 @@ class Connection:
             await asyncio.sleep(0)
         try:
             queues = offered(offer.queues)
+            require_this_cell(self.services, queues)
         except ProblemError as problem:
             raise BadFrame(problem.detail) from None
         spec = WorkerSpec(

@@ -5,6 +5,7 @@ Queries about API keys are in `cluster.machine.views`, because every request nee
 
 from __future__ import annotations
 
+from cluster.machine import cells
 from cluster.machine.access.payload_keys import PayloadKeys
 from cluster.machine.access.secrets import Secrets
 from cluster.machine.access.sign_ons import SignOns
@@ -22,6 +23,8 @@ def tenants(state: State) -> set[str]:
     """Return the names of all tenants that have API keys, quotas or a payload key."""
     tables = state.tables
     names = {row.tenant for row in tables.keys.rows() if row.tenant}
+    if (own := cells.identity(state)) is not None:  # Every cell has the keys of all tenants.
+        names = {name for name in names if cells.cell_of(state, name) == own.name}
     names.update(row.name for row in tables.tenants.rows())
     names.update(row.tenant for row in tables.payload_keys.rows() if row.box)
     return names

@@ -67,6 +67,7 @@ class Addresses:
         self._named: dict[str, str] = {}  # Member id -> base URL, as last reported.
         self._avoided: dict[str, tuple[float, float]] = {}  # URL -> (end, length) of its backoff.
         self._left_at: dict[str, float] = {}
+        self.prefers_members = False  # Set when a configured address led to another cell.
         self._generation = 0  # The highest that a node has reported. Each failover raises it.
         self._doubted_at: float | None = None  # Since when that generation has not been found.
         self.superseded: frozenset[str] = frozenset()  # The nodes of earlier generations.
@@ -149,9 +150,12 @@ class Addresses:
         """Returns whether to prefer `node` over other nodes that also respond.
 
         If several members were configured, the current members are preferred. If a single node, a
-        proxy or a load balancer was configured, that address is preferred while it works.
+        proxy or a load balancer was configured, that address is preferred while it works,
+        unless it only forwards to another cell.
         """
         members = self._named.values()
+        if self.prefers_members and node in members:
+            return True
         if len(self._configured) == 1 or self._configured.isdisjoint(members):
             return node in self._configured
         return node in members

@@ -1,13 +1,15 @@
 """The API key with which a client or worker authenticates.
 
 The key comes from an argument, from QUORATE_KEY, or from the file named by QUORATE_KEY_FILE. The
-file is read again when it changes, so a key can be rotated without a restart.
+file is read again when it changes, so a key can be rotated without a restart. If QUORATE_CELL is
+set, `@cell` is appended to the key, which directs its requests to that cell.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -31,10 +33,20 @@ class Credentials:
         self._file = Path(file).expanduser() if file and not self._key else None
         self._checked_at = 0.0
         self._read: tuple[float, int] | None = None  # The file's modification time and size.
+        self._cell = bare(os.environ.get("QUORATE_CELL", ""))
         if self._key is not None:
-            self._key = _checked(self._key, "the key")
+            self._key = self._in_cell(_checked(self._key, "the key"))
         elif self._file is not None:
             self._reload()
+        elif self._cell:
+            raise ValueError("Choosing a cell needs an API key. Set QUORATE_KEY as well.")
+
+    def _in_cell(self, key: str) -> str:
+        if not self._cell or "@" in key:
+            return key
+        if not re.fullmatch("[a-z0-9_-]{1,40}", self._cell):
+            raise ValueError(f"{self._cell!r} is not the name of a cell. See `quorate cells list`.")
+        return f"{key}@{self._cell}"
 
     @property
     def file(self) -> Path | None:
@@ -54,7 +66,7 @@ class Credentials:
         try:
             facts = self._file.stat()
             if self._read != (facts.st_mtime, facts.st_size):
-                self._key = _checked(_text_of(self._file), str(self._file))
+                self._key = self._in_cell(_checked(_text_of(self._file), str(self._file)))
                 self._read = facts.st_mtime, facts.st_size
         except OSError as error:
             raise ValueError(

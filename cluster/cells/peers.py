@@ -1,0 +1,141 @@
+"""Chooses a node of another cell, and sends this node's own requests to it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+import aiohttp
+import msgspec
+
+from cluster.api.errors import ProblemError
+from cluster.api.http.minimal_http import LEADER_HEADER
+from cluster.api.http.tls import peer_context
+from cluster.raft_state import RaftState
+from cluster.settings import Settings
+
+CONNECT_SECONDS = 2.0
+ANSWER_SECONDS = 3.0
+SILENT_SECONDS = 3.0  # A node that owes an answer for this long is tried last ...
+RETRY_SECONDS = 30.0  # ... until this much time has passed.
+ANSWER_BYTES_MAX = 64 << 20
+
+
+class Reply(NamedTuple):
+    status: int
+    body: bytes
+
+    @property
+    def problem(self) -> tuple[str, str]:
+        """The code and the detail of an error response."""
+        try:
+            problem = msgspec.json.decode(self.body, type=_Problem)
+        except msgspec.DecodeError:
+            return "", f"The server answered with status {self.status}."
+        return problem.code, problem.detail[:500]
+
+
+class _Problem(msgspec.Struct):
+    code: str
+    detail: str
+
+
+def unreachable(cell: str, reason: object) -> ProblemError:
+    return ProblemError(
+        "no_quorum",
+        f"No node of the cell {cell} can be reached ({reason}). Nothing was applied. Try again.",
+    )
+
+
+def own_urls(raft: RaftState, recorded: Iterable[str] = ()) -> tuple[str, ...]:
+    """Return the API URLs of this cluster's members. While the URL of a member is unknown, the
+    `recorded` URLs are kept as well."""
+    urls = [url for _, url in raft.addresses()]
+    known = {url for url in urls if url is not None}
+    return tuple(sorted(known.union(recorded) if None in urls else known))[:64]
+
+
+class Peers:
+    """Remembers the leaders of the other cells, and which of their nodes do not answer."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._session: aiohttp.ClientSession | None = None
+        self._leaders: dict[str, str] = {}
+        self._owes_since: dict[str, float] = {}
+
+    def in_turn(self, cell: str, urls: Iterable[str]) -> list[str]:
+        """Return a cell's URLs with the most promising first."""
+        now_s = asyncio.get_running_loop().time()
+
+        def order(url: str) -> tuple[float, bool]:
+            since_s = self._owes_since.get(url, now_s)
+            if now_s - since_s > RETRY_SECONDS:
+                del self._owes_since[url]
+            is_silent = SILENT_SECONDS <= now_s - since_s <= RETRY_SECONDS
+            return since_s if is_silent else float("-inf"), url != self._leaders.get(cell)
+
+        return sorted(urls, key=order)
+
+    def asking(self, url: str) -> None:
+        self._owes_since.setdefault(url, asyncio.get_running_loop().time())
+
+    def failed(self, url: str) -> None:
+        self._owes_since[url] = asyncio.get_running_loop().time() - SILENT_SECONDS
+
+    def answered(self, cell: str, url: str, status: int, headers: Mapping[str, str]) -> None:
+        if status == 503:  # The node may be cut off from the rest of its cell.
+            self.failed(url)
+            return
+        self._owes_since.pop(url, None)
+        if (leader := headers.get(LEADER_HEADER)) is not None:
+            self._leaders[cell] = leader
+
+    async def call(
+        self,
+        cell: str,
+        urls: Iterable[str],
+        request: tuple[str, str],
+        *,
+        key: str,
+        body: bytes | None = None,
+        headers: Mapping[str, str] | None = None,
+        seconds: float = ANSWER_SECONDS,
+    ) -> Reply:
+        """Send an idempotent request, given as method and path, to one node after another until a
+        node handles it. Raises ProblemError if none does."""
+        method, path = request
+        head = {"Authorization": f"Bearer {key}", **(headers or {})}
+        timeout = aiohttp.ClientTimeout(total=60, connect=CONNECT_SECONDS, sock_read=seconds)
+        reason = "it has no nodes"
+        for url in self.in_turn(cell, urls):
+            try:
+                async with self._open().request(
+                    method, url + path, data=body, headers=head, timeout=timeout,
+                    allow_redirects=False,
+                ) as answer:  # fmt: skip
+                    if (answer.content_length or 0) > ANSWER_BYTES_MAX:
+                        raise ValueError("the answer is too large")
+                    reply = Reply(answer.status, await answer.read())
+            except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
+                self.failed(url)
+                reason = f"{url}: {str(error) or 'no answer in time'}"
+                continue
+            self.answered(cell, url, reply.status, answer.headers)
+            if reply.status < 500:
+                return reply
+            reason = f"{url}: {reply.problem[1]}"
+        raise unreachable(cell, reason)
+
+    def _open(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            connector = aiohttp.TCPConnector(limit=0, ssl=peer_context(self._settings))
+            self._session = aiohttp.ClientSession(
+                connector=connector, cookie_jar=aiohttp.DummyCookieJar()
+            )
+        return self._session
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()

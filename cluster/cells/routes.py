@@ -1,0 +1,371 @@
+"""/v1/cells and /v1/placements: adding cells, placing tenants, and the requests between cells."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import hmac
+from typing import Annotated, Any
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from cluster.actors.services import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.keys import require_on
+from cluster.api.access.principals import Keyring, credential_in, prefix_of
+from cluster.api.access.rights import ADMIN, NODE, READ, Need
+from cluster.api.access.tenants import require_tenant
+from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.submission import propose
+from cluster.api.nodes.health import warnings_of
+from cluster.api.pagination import in_slices
+from cluster.api.routing import Call, Empty, Query, ReadQuery, Routes
+from cluster.cells.directory import SyncRequest
+from cluster.cells.peers import Peers, own_urls
+from cluster.cells.runtime import MSGPACK, CellRuntime
+from cluster.machine import cells as tables
+from cluster.machine import views
+from cluster.machine.access import views as access_views
+from cluster.machine.base.named import NamedRows
+from cluster.machine.cells import (
+    HOME,
+    Cell,
+    CellName,
+    CopyDirectory,
+    JoinCells,
+    Number,
+    PlaceTenant,
+    PutCell,
+    Urls,
+)
+from cluster.machine.levels import ISOLATION
+from cluster.machine.queues import SomeQueues
+from cluster.machine.results import Rejected
+from cluster.machine.views import JobFilter
+from quorate.wire.base import Items
+from quorate.wire.cells import CellRequest, CellView, PlacementRequest, PlacementView
+
+routes = Routes("cells", {"name": CellName})
+
+JOIN_SECONDS = 5.0
+JOIN_POLL_SECONDS = 0.02
+BETWEEN_CELLS: dict[str, Any] = {"decodes": False, "gives": MSGPACK, "problems": ("conflict",)}
+
+
+class JoinRequest(Struct):
+    """`home`'s invitation. Without `home`, the cluster only checks that it could accept. `proof`
+    shows whether both clusters have the same cluster_secret."""
+
+    cell: Cell
+    node_secret: Annotated[bytes, Meta(max_length=64)]
+    proof: bytes
+    home: Cell | None = None
+
+
+class JoinAnswer(Struct):
+    """`number` is 0 if the cluster is not a cell yet."""
+
+    urls: Urls
+    number: Number
+
+
+def _runtime(services: Services) -> CellRuntime | None:
+    return services.cells if isinstance(services.cells, CellRuntime) else None
+
+
+def _active(services: Services) -> list[Cell]:
+    raft = services.raft
+    return tables.cells(raft.state).active() or [Cell(HOME, 0, own_urls(raft))]
+
+
+def _tenants_by_cell(services: Services) -> dict[str, list[str]]:
+    state = services.raft.state
+    placed = {row.tenant for row in tables.placements(state).rows() if row.cell != HOME}
+    found: dict[str, list[str]] = {}
+    for tenant in sorted(placed.union(views.keys(state).tenants)):
+        found.setdefault(tables.cell_of(state, tenant), []).append(tenant)
+    return found
+
+
+def _own_view(services: Services) -> CellView:
+    raft, runtime = services.raft, _runtime(services)
+    state, name = raft.state, tables.own_cell(raft.state)
+    jobs = views.jobs_by_status(state)
+    return CellView(
+        name, "ready" if runtime is None or runtime.is_ready else "unconfirmed", own_urls(raft),
+        raft.leader_http, len(_tenants_by_cell(services).get(name, ())), jobs["pending"],
+        jobs["running"], views.dead_count(state), views.active_workers(state),
+        tuple(warnings_of(services)),
+    )  # fmt: skip
+
+
+async def _view_of(services: Services, cell: Cell) -> CellView:
+    """Ask a cell's leader about the cell."""
+    runtime = _runtime(services)
+    is_own = cell.name == tables.own_cell(services.raft.state)
+    if runtime is None or (is_own and services.raft.is_leader):
+        return _own_view(services)
+    request, token = ("GET", f"/v1/cells/{cell.name}"), Keyring.of(services).node_token() or ""
+    urls = [services.raft.own_url] if is_own else cell.urls
+    try:
+        reply = await runtime.peers.call(cell.name, urls, request, key=token)
+        if reply.status == 200:
+            return msgspec.json.decode(reply.body, type=CellView)
+        reason = reply.problem[1]
+    except (ProblemError, msgspec.DecodeError) as error:
+        reason = str(error)
+    return CellView(cell.name, "unreachable", cell.urls, warnings=(reason,))
+
+
+@routes.add("GET", "/v1/cells", "List the cells with their load", need=READ, local=True)
+async def list_cells(call: Call[None, ReadQuery]) -> Items[CellView]:
+    """A cluster that was never given further cells is the only cell, `home`."""
+    asked = (_view_of(call.services, cell) for cell in _active(call.services))
+    return Items[CellView](await asyncio.gather(*asked))
+
+
+@routes.add(
+    "GET",
+    "/v1/cells/{name}",
+    "Show a cell",
+    need=Need(("read", "node")),
+    problems=("unknown_cell",),
+)
+async def get_cell(call: Call[None, Query]) -> CellView:
+    services, name = call.services, call.path("name")
+    if name == tables.own_cell(services.raft.state):
+        return _own_view(services)
+    cell = next((row for row in _active(services) if row.name == name), None)
+    # A node asks a cell only about that cell. If it got here, the address is outdated.
+    if cell is None or credential_in(call.request.headers) == Keyring.of(services).node_token():
+        raise refusal(Rejected.UNKNOWN, about=PutCell(name, ()))
+    return await _view_of(services, cell)
+
+
+@routes.add(
+    "PUT",
+    "/v1/cells/{name}",
+    "Add an unused cluster as a cell, or register the new addresses of a cell",
+    need=ADMIN,
+    problems=("conflict", "feature_level"),
+)
+async def put_cell(call: Call[CellRequest, Query]) -> CellView:
+    """The cluster must have the same `cluster_secret`, and must never have had a job. Its API keys
+    are replaced with those of `home`. If the request fails midway, repeat it."""
+    services, name, raft = call.services, call.path("name"), call.services.raft
+    require_on(services)
+    require_level(raft.feature_level, ISOLATION, "cells need")
+    if name in (HOME, "all"):
+        raise ProblemError("conflict", f"The name {name} is reserved. Choose another.")
+    scheme = raft.own_url.partition("://")[0]
+    if any(not url.startswith(f"{scheme}://") for url in call.body.nodes):
+        raise refuse("/nodes", f"All cells must use {scheme}, like the cell home.")
+    opening = views.opening(raft.state)
+    assert opening is not None
+    invitation = JoinRequest(
+        Cell(name, 0), opening.node_secret, _proof(services, opening.node_secret)
+    )
+    found = await _invite(call, invitation)
+    _require_free(services, name, found)
+    table = tables.cells(raft.state)
+    for cell, urls in ((HOME, own_urls(raft)), (name, found.urls)):
+        row, is_new = table.find(cell), cell != HOME and not found.number
+        if row is None or row.urls != urls or is_new:
+            await propose(services, PutCell(cell, urls, is_new))
+    added = table.find(name)
+    assert added is not None
+    await _invite(call, replace(invitation, cell=added, home=table.find(HOME)))
+    view = await _view_of(services, added)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(JOIN_SECONDS):
+            while view.status != "ready":
+                await asyncio.sleep(JOIN_POLL_SECONDS)
+                view = await _view_of(services, added)
+    return view
+
+
+def _proof(services: Services, node_secret: bytes) -> bytes:
+    key = node_secret + (services.settings.cluster_secret or "").encode()
+    return hmac.new(key, b"quorate cells", hashlib.sha256).digest()
+
+
+async def _invite(call: Call[CellRequest, Query], invitation: JoinRequest) -> JoinAnswer:
+    urls = [url.rstrip("/") for url in call.body.nodes]
+    key = call.body.key or credential_in(call.request.headers).partition("@")[0]
+    peers = Peers(call.services.settings)
+    try:
+        reply = await peers.call(
+            invitation.cell.name, urls, ("POST", "/v1/cells/join"), key=key,
+            body=msgspec.msgpack.encode(invitation), headers={"Content-Type": MSGPACK},
+        )  # fmt: skip
+    except ProblemError as problem:
+        raise refuse("/nodes", problem.detail) from None
+    finally:
+        await peers.close()
+    if reply.status in (401, 403):
+        raise refuse(
+            "/key", "The new cluster does not accept this key. Give one of its admin keys."
+        )
+    if reply.status == 409:
+        raise ProblemError("conflict", reply.problem[1])
+    with contextlib.suppress(msgspec.DecodeError):
+        if reply.status == 200:
+            return msgspec.msgpack.decode(reply.body, type=JoinAnswer)
+    raise refuse("/nodes", "No Quorate node that knows cells answers there. Check the address.")
+
+
+def _require_free(services: Services, name: str, found: JoinAnswer) -> None:
+    """Raise ProblemError if the cluster that was found would take the place of another cell."""
+    for row in tables.cells(services.raft.state).rows():
+        shares_urls = not set(row.urls).isdisjoint(found.urls)
+        if row.name != name and shares_urls:
+            raise ProblemError("conflict", f"The cell {row.name} already has these addresses.")
+        # An unused cluster at the cell's own addresses replaces a cell that has lost its data.
+        is_other = row.number != found.number if found.number else row.urls and not shares_urls
+        if row.name == name and is_other:
+            raise ProblemError(
+                "conflict", f"Another cluster is already the cell {name}. Choose another name."
+            )
+
+
+@routes.add(
+    "DELETE",
+    "/v1/cells/{name}",
+    "Remove a cell in which no tenant lives",
+    need=ADMIN,
+    problems=("unknown_cell", "in_use", "conflict"),
+)
+async def delete_cell(call: Call[None, Query]) -> None:
+    """The cell's nodes keep running, and hold a copy of the directory, until you stop them."""
+    require_on(call.services)
+    await propose(call.services, PutCell(call.path("name"), ()))
+
+
+@routes.add(
+    "POST",
+    "/v1/cells/confirm",
+    "Let a restored cell work although it cannot reach the other cells",
+    need=ADMIN,
+    body_optional=True,
+    problems=("conflict",),
+)
+async def confirm_cell(call: Call[Empty, Query]) -> CellView:
+    """The cell then trusts the directory in its backup. It accepts keys that were revoked since,
+    and runs the jobs of tenants that have moved away."""
+    runtime = _runtime(call.services)
+    if runtime is not None and not runtime.is_ready:
+        await runtime.confirm()
+    return _own_view(call.services)
+
+
+def _decoded(call: Call[None, Query], kind: Any) -> Any:
+    try:
+        return msgspec.msgpack.decode(call.raw, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProblemError("bad_request", f"Only cells call this route: {error}") from None
+
+
+def _packed(answer: Struct) -> web.Response:
+    return web.Response(body=msgspec.msgpack.encode(answer), content_type=MSGPACK)
+
+
+@routes.add("POST", "/v1/cells/join", "Become a cell (called by home)", need=ADMIN, **BETWEEN_CELLS)
+async def join_cells(call: Call[None, Query]) -> web.Response:
+    services, raft = call.services, call.services.raft
+    request: JoinRequest = _decoded(call, JoinRequest)
+    require_level(raft.feature_level, ISOLATION, "a new cell needs")
+    own, opening = tables.identity(raft.state), views.opening(raft.state)
+    is_related = opening is not None and hmac.compare_digest(
+        opening.node_secret, request.node_secret
+    )
+    if not hmac.compare_digest(request.proof, _proof(services, request.node_secret)):
+        reason = "Its cluster_secret differs from that of home. Give all cells the same."
+    elif is_related and tables.own_cell(raft.state) != request.cell.name:
+        reason = f"It is already the cell {tables.own_cell(raft.state)}."
+    elif not is_related and not tables.is_unused(raft.state):
+        reason = "It has had jobs, schedules, tenants or cells of its own. Start a new cluster."
+    else:
+        reason = ""
+    if reason:
+        raise ProblemError("conflict", f"This cluster cannot become that cell. {reason}")
+    if (home := request.home) is not None and own is None:
+        await propose(services, JoinCells(request.cell, home, request.node_secret))
+    elif home is not None:
+        # A restored `home` may have lower versions, and the cell still has to learn its address.
+        known = tables.cells(raft.state).find(HOME)
+        if known is not None and known.urls != home.urls:
+            home = replace(home, version=max(home.version, known.version + 1))
+        await propose(services, CopyDirectory((home, request.cell)))
+    return _packed(JoinAnswer(own_urls(raft), 0 if own is None else own.number))
+
+
+@routes.add(
+    "POST", "/v1/cells/sync", "Get the changes of the directory (called by cells)", need=NODE,
+    **BETWEEN_CELLS,
+)  # fmt: skip
+async def sync_cell(call: Call[None, Query]) -> web.Response:
+    services = call.services
+    request: SyncRequest = _decoded(call, SyncRequest)
+    if tables.own_cell(services.raft.state) != HOME or request.cell.name == HOME:
+        raise ProblemError("conflict", "Only the cell home hands out the directory to other cells.")
+    if services.cells is None:  # This cluster was restored from a backup older than its cells.
+        await propose(services, CopyDirectory((request.cell,)))
+    runtime = _runtime(services)
+    if runtime is None or runtime.publisher is None:
+        raise ProblemError("not_ready", "This node does not lead the cell home. Try again.")
+    return _packed(await runtime.publisher.answer(request))
+
+
+@routes.add("GET", "/v1/placements", "List the tenants with their cells", need=READ)
+async def list_placements(call: Call[None, Query]) -> Items[PlacementView]:
+    found = _tenants_by_cell(call.services).items()
+    answers = (PlacementView(tenant, cell) for cell, tenants in found for tenant in tenants)
+    return Items[PlacementView](await in_slices(call.services, answers))
+
+
+@routes.add(
+    "PUT",
+    "/v1/placements/{name}",
+    "Choose the cell of a new tenant",
+    need=ADMIN,
+    problems=("unknown_cell", "conflict"),
+)
+async def place_tenant(call: Call[PlacementRequest, Query]) -> PlacementView:
+    """The tenant must have no keys and no data yet. A tenant that is not placed lives in `home`."""
+    services, tenant, cell = call.services, call.path("name"), call.body.cell
+    require_tenant(tenant, "/name")
+    present = tables.cell_of(services.raft.state, tenant)
+    if present != cell:
+        if present != HOME or await _has_data(services, tenant):
+            raise ProblemError(
+                "conflict",
+                f"The tenant {tenant} already lives in the cell {present}. Only a new tenant can "
+                "be placed, before it gets its first key. To start anew, delete the tenant.",
+            )
+        await propose(services, PlaceTenant(tenant, cell))
+    return PlacementView(tenant, cell)
+
+
+async def _has_data(services: Services, tenant: str) -> bool:
+    """Whether this cell has something under the tenant's prefix that a move would strand."""
+    state, prefix = services.raft.state, prefix_of(tenant)
+    named = (each for each in state.tables.standalone.values() if isinstance(each, NamedRows))
+    if (
+        tenant in access_views.tenants(state)
+        or access_views.pending(state, tenant) + access_views.running(state, tenant)
+        or views.schedules_named(state, prefix)
+        or any(table.page(prefix, "", 1) for table in named)
+        or any(row.name.startswith(prefix) for row in access_views.secrets(state).rows())
+    ):
+        return True
+    slices = Slices(services.clock)
+    for dead in views.failures(state, JobFilter(queues=SomeQueues(beginnings=(prefix,)))):
+        if dead:
+            return True
+        await slices.step()
+    return False

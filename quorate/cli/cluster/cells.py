@@ -1,0 +1,111 @@
+"""`quorate cells`: add cells and place tenants in them. Also runs any command in all cells."""
+
+from __future__ import annotations
+
+import os
+import sys
+from argparse import Namespace
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ..options import Commands, UsageError, option, with_client
+from ..output import complain, print_rows, wants_json
+from ..request_commands import Shown, ask, done, plain, rows
+
+if TYPE_CHECKING:
+    from ...clients.client import Client
+
+COLUMNS = ("name", "status", "tenants", "pending", "running", "dead", "workers", "leader")
+
+
+def add(verbs: Commands) -> None:
+    """Adds the subcommands to the parser."""
+    ask(verbs, "list", run_list, "list the cells with their load and their warnings")
+    adding = ask(
+        verbs, "add", run_add, "make an unused cluster a cell, or register a cell's new addresses"
+    )
+    adding.add_argument("name")
+    adding.add_argument("urls", help="API URLs of the cluster, separated by commas; one is enough")
+    option(
+        adding,
+        "--its-key-file",
+        scope="cells",
+        help="file with an admin key of that cluster, if it does not accept your key",
+    )
+    removing = ask(verbs, "remove", run_remove, "remove a cell in which no tenant lives")
+    removing.add_argument("name")
+    placing = ask(verbs, "place", run_place, "choose the cell of a tenant that has no keys yet")
+    placing.add_argument("tenant")
+    placing.add_argument("name", help="the cell")
+    ask(verbs, "tenants", run_tenants, "list the tenants with their cells")
+    ask(
+        verbs,
+        "confirm",
+        run_confirm,
+        "let the restored cell at --nodes work although it cannot reach the other cells",
+    )
+
+
+async def run_list(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cells list`."""
+    cells = await client.cells.list()
+
+    def show(args: Namespace) -> None:
+        print_rows(args, plain(cells), COLUMNS)
+        for cell in () if wants_json(args) else cells:
+            for warning in cell.warnings:
+                print(f"{cell.name}: {warning}")
+
+    return show
+
+
+async def run_add(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cells add`."""
+    file = args.its_key_file
+    key = Path(file).read_text(encoding="utf-8-sig").strip() if file else None
+    cell = await client.cells.add(args.name, args.urls, key)
+    return done(" ".join([f"The cell {cell.name} is {cell.status}.", *cell.warnings]), cell)
+
+
+async def run_remove(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cells remove`."""
+    await client.cells.remove(args.name)
+    return done(f"The cell {args.name} was removed. Stop its nodes now.", {"name": args.name})
+
+
+async def run_place(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cells place`."""
+    placed = await client.cells.place(args.tenant, args.name)
+    return done(f"The tenant {placed.tenant} lives in the cell {placed.cell}.", placed)
+
+
+async def run_tenants(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cells tenants`."""
+    return rows(await client.cells.placements(), ("tenant", "cell"))
+
+
+async def run_confirm(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cells confirm`."""
+    cell = await client.cells.confirm()
+    return done(f"The cell {cell.name} is {cell.status}.", cell)
+
+
+def run_in_all(command: Callable[[Namespace], int | None], args: Namespace) -> int:
+    """Runs a command in one cell after another, for `--cell all`. A cell that fails does not stop
+    the others, but the exit code is then 1."""
+    from ...errors import QuorateError
+
+    if args.command in ("worker", "dev", "node", "mcp", "cells"):
+        raise UsageError(f"`quorate {args.command}` cannot run in all cells. Name one cell.")
+    del os.environ["QUORATE_CELL"]
+    code = 0
+    for cell in with_client(args, lambda client: client.cells.list()):
+        os.environ["QUORATE_CELL"] = cell.name
+        print(f"== {cell.name}", file=sys.stderr if wants_json(args) else sys.stdout, flush=True)
+        try:
+            code = max(code, command(args) or 0)
+        except QuorateError as error:
+            complain(f"{cell.name}: {error}")
+            code = max(code, 1)
+    return code

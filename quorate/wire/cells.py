@@ -1,0 +1,54 @@
+"""Requests and responses about cells, and about the placement of tenants in them."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from .base import Answer, Request, choice
+from .keys import TenantName
+
+NodeUrl = Annotated[str, Meta(max_length=300, pattern=r"^https?://[A-Za-z0-9._:\[\]-]+/?$")]
+
+
+class CellView(Answer):
+    """A cell and its load. An `unconfirmed` cell is new or restored, and has not yet compared its
+    directory with the other cells. The counts of an `unreachable` cell are null."""
+
+    name: str
+    status: Annotated[str, choice("ready", "unconfirmed", "unreachable")] = "ready"
+    nodes: tuple[str, ...] = ()
+    leader: str | None = None
+    tenants: int | None = None
+    pending: int | None = None
+    running: int | None = None
+    dead: int | None = None
+    workers: int | None = None
+    warnings: tuple[str, ...] = ()
+
+
+class CellRequest(Request):
+    """The cluster that becomes a cell."""
+
+    nodes: Annotated[
+        list[NodeUrl],
+        Meta(min_length=1, max_length=8, description="API URLs of the cluster. One is enough."),
+    ]
+    key: Annotated[
+        Annotated[str, Meta(max_length=300, pattern=r"^[!-~]+$")] | None,
+        Meta(description="An admin key of that cluster, if it does not accept the caller's key."),
+    ] = None
+
+
+class PlacementView(Answer):
+    """The cell in which a tenant lives."""
+
+    tenant: str
+    cell: str = "home"
+
+
+class PlacementRequest(Request):
+    """The cell for a new tenant."""
+
+    cell: TenantName
