@@ -48,7 +48,7 @@ from cluster.machine.queues import SomeQueues
 from cluster.machine.results import Rejected
 from cluster.machine.views import JobFilter
 from quorate.wire.base import Items
-from quorate.wire.cells import CellRequest, CellView, PlacementRequest, PlacementView
+from quorate.wire.cells import CellRequest, CellView, TenantCellRequest, TenantCellView
 
 routes = Routes("cells", {"name": CellName})
 
@@ -322,10 +322,10 @@ async def sync_cell(call: Call[None, Query]) -> web.Response:
 
 
 @routes.add("GET", "/v1/placements", "List the tenants with their cells", need=READ)
-async def list_placements(call: Call[None, Query]) -> Items[PlacementView]:
+async def list_placements(call: Call[None, Query]) -> Items[TenantCellView]:
     found = _tenants_by_cell(call.services).items()
-    answers = (PlacementView(tenant, cell) for cell, tenants in found for tenant in tenants)
-    return Items[PlacementView](await in_slices(call.services, answers))
+    answers = (TenantCellView(tenant, cell) for cell, tenants in found for tenant in tenants)
+    return Items[TenantCellView](await in_slices(call.services, answers))
 
 
 @routes.add(
@@ -335,7 +335,7 @@ async def list_placements(call: Call[None, Query]) -> Items[PlacementView]:
     need=ADMIN,
     problems=("unknown_cell", "conflict"),
 )
-async def place_tenant(call: Call[PlacementRequest, Query]) -> PlacementView:
+async def place_tenant(call: Call[TenantCellRequest, Query]) -> TenantCellView:
     """The tenant must have no keys and no data yet. A tenant that is not placed lives in `home`."""
     services, tenant, cell = call.services, call.path("name"), call.body.cell
     require_tenant(tenant, "/name")
@@ -348,7 +348,7 @@ async def place_tenant(call: Call[PlacementRequest, Query]) -> PlacementView:
                 "be placed, before it gets its first key. To start anew, delete the tenant.",
             )
         await propose(services, PlaceTenant(tenant, cell))
-    return PlacementView(tenant, cell)
+    return TenantCellView(tenant, cell)
 
 
 async def _has_data(services: Services, tenant: str) -> bool:

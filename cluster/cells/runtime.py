@@ -308,10 +308,10 @@ class CellRuntime:
             lambda: {self.name: float(self.is_ready)},
         )  # fmt: skip
         metrics.add_gauge(
-            "quorate_cell_directory_age_seconds", "Time since a cell last copied the directory", "name",
-            self.ages_s,
+            "quorate_cell_directory_age_seconds", "Time since a cell last copied the directory",
+            "name", self.ages_s,
         )  # fmt: skip
         metrics.add_gauge(
-            "quorate_cell_forwarded_requests", "Requests that this node has forwarded to a cell", "name",
-            lambda: dict(self._router.forwarded),
+            "quorate_cell_forwarded_requests", "Requests that this node has forwarded to a cell",
+            "name", lambda: dict(self._router.forwarded),
         )  # fmt: skip

@@ -20,7 +20,7 @@ from quorate.wire.alerts import AlertView, IncidentView
 from quorate.wire.base import Page
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.calendars import CalendarSummary, CalendarView
-from quorate.wire.cells import CellView, PlacementView
+from quorate.wire.cells import CellView, TenantCellView
 from quorate.wire.channels import ChannelView, DeliveryView
 from quorate.wire.checkins import CheckinView, Seconds
 from quorate.wire.clock import ClockCorrectionView, ClockView
@@ -351,10 +351,10 @@ class SyncCells:
     def confirm(self) -> CellView:
         """Lets the restored cell that this client talks to work without the other cells."""
         ...
-    def place(self, tenant: str, cell: str) -> PlacementView:
+    def place(self, tenant: str, cell: str) -> TenantCellView:
         """Chooses the cell of a new tenant. Call this before you create the tenant's first key."""
         ...
-    def placements(self) -> Sequence[PlacementView]:
+    def placements(self) -> Sequence[TenantCellView]:
         """Returns all tenants with their cells."""
         ...
 

@@ -41,14 +41,14 @@ class CellRequest(Request):
     ] = None
 
 
-class PlacementView(Answer):
+class TenantCellView(Answer):
     """The cell in which a tenant lives."""
 
     tenant: str
     cell: str = "home"
 
 
-class PlacementRequest(Request):
+class TenantCellRequest(Request):
     """The cell for a new tenant."""
 
     cell: TenantName

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ...wire.base import Items
-from ...wire.cells import CellRequest, CellView, PlacementRequest, PlacementView
+from ...wire.cells import CellRequest, CellView, TenantCellRequest, TenantCellView
 from ..connection.url_paths import path_of
 from ..transport import node_list
 from .base import Readable
@@ -41,11 +41,11 @@ class Cells(Readable[CellView]):
         """Lets the restored cell that this client talks to work without the other cells."""
         return await self._ask(CellView, "POST", "/v1/cells/confirm")
 
-    async def place(self, tenant: str, cell: str) -> PlacementView:
+    async def place(self, tenant: str, cell: str) -> TenantCellView:
         """Chooses the cell of a new tenant. Call this before you create the tenant's first key."""
         path = path_of("placements", tenant)
-        return await self._ask(PlacementView, "PUT", path, PlacementRequest(cell))
+        return await self._ask(TenantCellView, "PUT", path, TenantCellRequest(cell))
 
-    async def placements(self) -> Sequence[PlacementView]:
+    async def placements(self) -> Sequence[TenantCellView]:
         """Returns all tenants with their cells."""
-        return (await self._ask(Items[PlacementView], "GET", "/v1/placements")).items
+        return (await self._ask(Items[TenantCellView], "GET", "/v1/placements")).items
