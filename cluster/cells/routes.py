@@ -22,9 +22,10 @@ from cluster.api.access.tenants import require_tenant
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.submission import propose
+from cluster.api.nodes.cluster import ClusterQuery
 from cluster.api.nodes.health import warnings_of
 from cluster.api.pagination import in_slices
-from cluster.api.routing import Call, Empty, Query, ReadQuery, Routes
+from cluster.api.routing import Call, Empty, Query, Routes
 from cluster.cells.directory import SyncRequest
 from cluster.cells.peers import Peers, own_urls
 from cluster.cells.runtime import MSGPACK, CellRuntime
@@ -122,8 +123,8 @@ async def _view_of(services: Services, cell: Cell) -> CellView:
     return CellView(cell.name, "unreachable", cell.urls, warnings=(reason,))
 
 
-@routes.add("GET", "/v1/cells", "List the cells with their load", need=READ, local=True)
-async def list_cells(call: Call[None, ReadQuery]) -> Items[CellView]:
+@routes.add("GET", "/v1/cells", "List the cells with their load", need=READ)
+async def list_cells(call: Call[None, ClusterQuery]) -> Items[CellView]:
     """A cluster that was never given further cells is the only cell, `home`."""
     asked = (_view_of(call.services, cell) for cell in _active(call.services))
     return Items[CellView](await asyncio.gather(*asked))
