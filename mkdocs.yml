@@ -118,6 +118,7 @@ nav:
       - run/operate.md
       - run/backup.md
       - run/regions.md
+      - run/cells.md
       - run/upgrade.md
       - run/runbooks.md
   - Reference:

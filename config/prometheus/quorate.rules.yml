@@ -4,7 +4,7 @@ groups:
   - name: quorate
     rules:
       - alert: QuorateNoLeader
-        expr: min by (job) (quorate_no_leader_seconds) > 5
+        expr: min by (job, cell) (quorate_no_leader_seconds) > 5
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -44,14 +44,14 @@ groups:
           description: Repair the standby or fail over to it. If it is down, run `quorate cluster lease off`.
 
       - alert: QuorateDeadLettersGrow
-        expr: max by (job) (delta(dead_letters_total[15m])) > 0
+        expr: max by (job, cell) (delta(dead_letters_total[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: Jobs have failed permanently and are in the dead-letter queue
           description: "Run `quorate dlq list` to see the errors, and `quorate dlq replay` to run the jobs again."
 
       - alert: QuorateJobsWait
-        expr: max by (job, queue) (quorate_oldest_ready_seconds) > 600
+        expr: max by (job, cell, queue) (quorate_oldest_ready_seconds) > 600
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -61,7 +61,7 @@ groups:
       - alert: QuorateScheduleWithoutSuccess
         # A schedule that has never succeeded is measured from its creation.
         expr: >-
-          time() - max by (job, schedule) (quorate_schedule_last_success_timestamp_seconds != 0
+          time() - max by (job, cell, schedule) (quorate_schedule_last_success_timestamp_seconds != 0
           or quorate_schedule_created_timestamp_seconds) > 90000
         for: 1m
         labels: {severity: warning}
@@ -85,7 +85,7 @@ groups:
           description: Free some space. The node then recovers automatically.
 
       - alert: QuorateStepResultsNearlyFull
-        expr: max by (job) (quorate_step_results_fill_ratio) > 0.8
+        expr: max by (job, cell) (quorate_step_results_fill_ratio) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -93,7 +93,7 @@ groups:
           description: New functions will soon wait. Cancel functions, or purge dead letters.
 
       - alert: QuorateStepResultsFull
-        expr: max by (job) (quorate_step_results_fill_ratio) >= 1
+        expr: max by (job, cell) (quorate_step_results_fill_ratio) >= 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -101,7 +101,7 @@ groups:
           description: Other jobs are not affected. Cancel functions, or purge dead letters.
 
       - alert: QuorateWorkersLost
-        expr: max by (job) (increase(workers_lost_total[15m])) > 0
+        expr: max by (job, cell) (increase(workers_lost_total[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: Workers were lost without a clean shutdown

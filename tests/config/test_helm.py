@@ -239,3 +239,15 @@ def test_bad_values_are_refused(values: dict[str, Any], message: str) -> None:
 
 def test_a_release_name_that_makes_no_host_name_is_refused() -> None:
     assert "cannot be the prefix of host names" in helm("template", "1.jobs").stderr
+
+
+def test_a_further_cell_shares_the_keys_of_home_and_adds_itself() -> None:
+    resources = render("cell: {name: c2, home: first}")
+    assert "Secret/quorate-keys" not in resources
+    assert "first-keys" in json.dumps(resources["StatefulSet/quorate"])
+    (container,) = pod_of(resources["Job/quorate-add-cell-1"])["containers"]
+    assert container["args"] == ["cells", "add", "c2", "http://quorate.shop.svc:8000"]
+    assert container["env"][0]["value"] == "http://first.shop.svc:8000"
+    (worker,) = pod_of(resources["Deployment/quorate-worker-default"])["containers"]
+    assert {"name": "QUORATE_CELL", "value": "c2"} in worker["env"]
+    assert "belong together" in helm("template", "quorate", values="cell: {name: c2}").stderr

@@ -60,6 +60,13 @@ nodes:
   volumes: []
   volumeMounts: []
 
+# Only for scaling out (docs/run/cells.md): makes this release a further cell of another release.
+cell:
+  name: ""
+  # The prefix of the other release's resource names, such as "quorate". This release uses the keys
+  # that the other has generated. If the other names existing Secrets under `keys`, name the same.
+  home: ""
+
 # The Service in front of the API, on port 8000.
 service:
   type: ClusterIP

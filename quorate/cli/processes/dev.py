@@ -14,6 +14,8 @@ from pathlib import Path
 
 from ..options import UsageError, json_value, option, queue_names
 
+CELLS_MAX = 64
+
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Adds the command's options. `--nodes` is a count here, so it has its own environment
@@ -27,6 +29,10 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=os.environ.get("QUORATE_DEV_NODES", "3"),
         help="how many nodes (3) [QUORATE_DEV_NODES]",
     )
+    option(
+        parser, "--cells", scope="dev", type=int, default=1,
+        help="how many such clusters to start as cells, which share API keys and one address (1)",
+    )  # fmt: skip
     option(parser, "--workers", type=int, default=2, help="how many workers (2)")
     option(parser, "--slots", type=int, help="slots of each worker (16)")
     option(parser, "--queues", help="queues of the workers, separated by commas")
@@ -61,6 +67,8 @@ def run(args: argparse.Namespace) -> int:
     """Runs the cluster until Ctrl-C or SIGTERM. Returns 1 if a child process failed."""
     if args.node_count < 1 or args.workers < 0:
         raise UsageError("--nodes must be at least 1 and --workers at least 0")
+    if not 1 <= args.cells <= CELLS_MAX:
+        raise UsageError(f"--cells must be between 1 and {CELLS_MAX}")
     if args.reload and not args.app:
         raise UsageError("--reload needs an application: quorate dev module:app --reload")
     if args.first_job:
@@ -68,8 +76,9 @@ def run(args: argparse.Namespace) -> int:
     queue_names(args.queues or None)  # Validate here, or each worker would fail.
     from .dev_ports import http_ports, raft_ports
 
-    http = http_ports(args.http_base, args.node_count)
-    raft = raft_ports(args.raft_base, args.node_count, Path(args.data) if args.data else None)
+    count = args.node_count * args.cells
+    http = http_ports(args.http_base, count)
+    raft = raft_ports(args.raft_base, count, Path(args.data) if args.data else None)
     import asyncio
 
     from .dev_cluster import DevCluster

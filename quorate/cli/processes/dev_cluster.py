@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import contextlib
 import os
+import secrets
 import shlex
 import signal
 import sys
@@ -78,8 +79,15 @@ def _child_environment() -> dict[str, str]:
     """Returns our environment without the variables of `quorate dev`. Children get explicit
     flags."""
     mine = {variable(flag) for flag in FLAGS} | {"QUORATE_DEV_NODES", "QUORATE_NODES"}
+    mine.add("QUORATE_DEV_CELLS")
     kept = {name: value for name, value in os.environ.items() if name not in mine}
     return {**kept, "PYTHONUNBUFFERED": "1"}
+
+
+def _write_key(file: Path, key: str) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.touch(mode=0o600)
+    file.write_text(key, encoding="utf-8")
 
 
 class DevCluster:
@@ -93,6 +101,9 @@ class DevCluster:
         self._raft = [f"{HOST}:{port}" for port in raft]
         self._http = [f"{HOST}:{port}" for port in http]
         self._urls = [f"http://{address}" for address in self._http]
+        self._cell_size = len(http) // args.cells
+        self._home = self._urls[: self._cell_size]
+        self._tenant_keys: dict[str, Path] = {}  # The key file of the tenant in each further cell.
         self._nodes: dict[str, Process] = {}
         self._workers: dict[str, Process] = {}
         self._pumps: list[asyncio.Task[None]] = []
@@ -123,19 +134,63 @@ class DevCluster:
         return 0
 
     async def _start(self) -> None:
-        peers = ",".join(self._raft)
+        size = self._cell_size
+        access = self._require_keys() if self._args.cells > 1 else []
         for index, (raft, http) in enumerate(zip(self._raft, self._http, strict=True), 1):
             data = self._folder / f"n{index}"
             data.mkdir(parents=True, exist_ok=True)
+            first = (index - 1) // size * size
+            peers = ",".join(self._raft[first : first + size])
             where = ["--listen", raft, "--peers", peers, "--http", http, "--data", str(data)]
-            await self._spawn(self._nodes, f"n{index}", command_of("cluster.main", *where))
+            await self._spawn(self._nodes, f"n{index}", command_of("cluster.main", *where, *access))
         if not await self._ready():
             return
+        if access and not await self._unless_stopped(self._add_cells()):
+            return
         await self._start_workers()
-        counts = f"{len(self._urls)} nodes and {self._args.workers} workers running"
-        steps = first_steps(self._urls, self._args.workers, self._args.first_job)
+        counts = f"{len(self._urls)} nodes and {len(self._workers)} workers running"
+        steps = first_steps(self._home, self._args.workers, self._args.first_job)
         if (message := await self._unless_stopped(steps)) is not None:
-            print(f"{counts}; data in {self._folder}\n{message}", flush=True)
+            print(f"{counts}; data in {self._folder}\n{self._about_cells()}{message}", flush=True)
+
+    def _require_keys(self) -> list[str]:
+        """Creates an admin key for this process and its children, because cells need API keys.
+        Returns the flags of the nodes."""
+        file = self._folder.resolve() / "admin.key"
+        if not file.exists():
+            _write_key(file, f"qrt_0_{secrets.token_hex(32)}")
+        os.environ.pop("QUORATE_KEY", None)
+        os.environ.pop("QUORATE_CELL", None)
+        os.environ["QUORATE_KEY_FILE"] = str(file)
+        return ["--access-key-file", str(file)]
+
+    async def _add_cells(self) -> bool:
+        """Adds the further cells to `home`, and gives each of them a tenant."""
+        async with Client(self._home) as client:
+            for number in range(2, self._args.cells + 1):
+                cell, tenant = f"c{number}", f"demo{number}"
+                await client.cells.add(cell, self._urls[(number - 1) * self._cell_size])
+                file = self._tenant_keys[cell] = self._folder.resolve() / f"{tenant}.key"
+                if not file.exists():
+                    await client.cells.place(tenant, cell)
+                    _write_key(
+                        file, (await client.access.create("dev", "admin", tenant=tenant)).key
+                    )
+        return True
+
+    def _about_cells(self) -> str:
+        if not self._tenant_keys:
+            return ""
+        lines = [
+            "The cells require API keys. In a second terminal, first type:",
+            f"  export QUORATE_KEY_FILE={shlex.quote(os.environ['QUORATE_KEY_FILE'])}",
+            *(
+                f"For the tenant {file.stem} in the cell {cell}, use {file} instead."
+                for cell, file in self._tenant_keys.items()
+            ),
+            "`quorate cells list` shows all cells.",
+        ]
+        return "".join(f"{line}\n" for line in lines)
 
     async def _unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
         """Returns the result of `work`, or cancels it and returns None if the cluster is stopped
@@ -151,8 +206,10 @@ class DevCluster:
         return None
 
     async def _start_workers(self) -> None:
-        for index in range(1, self._args.workers + 1):
+        keys = [[], *(["--key-file", str(file)] for file in self._tenant_keys.values())]
+        for index, key in enumerate((key for key in keys for _ in range(self._args.workers)), 1):
             command = [sys.executable, "-m", "quorate", "worker", "--nodes", ",".join(self._urls)]
+            command += key
             command += ["--name", f"dev-{index}"]
             if self._args.slots:
                 command += ["--slots", str(self._args.slots)]

@@ -18,11 +18,22 @@ export class Problem extends Error {
 /** Returns the Authorization header for this tab's API key, if it has one. */
 export const shown = () => {
   const key = sessionStorage.getItem("key");
-  return key ? { Authorization: `Bearer ${key}` } : {};
+  const cell = chosenCell() && !key?.includes("@") ? `@${chosenCell()}` : "";
+  return key ? { Authorization: `Bearer ${key}${cell}` } : {};
 };
+
+export const chosenCell = () => sessionStorage.getItem("cell");
+
+/** Shows another cell. The page is loaded again, because everything on it belongs to one cell. */
+export function chooseCell(name) {
+  sessionStorage.setItem("cell", name);
+  sessionStorage.setItem("key", sessionStorage.getItem("key").split("@")[0]);
+  window.location.reload();
+}
 
 export function useKey(key) {
   sessionStorage.setItem("key", key.trim());
+  sessionStorage.removeItem("cell");
   document.dispatchEvent(new Event("look"));
 }
 
@@ -60,6 +71,7 @@ async function send(method, path, body, signal, isText = false, headers = {}) {
   if (!answer.ok) throw new Problem(answer.status, value || {});
   if (value) {
     value.isIncomplete = answer.headers.get("X-Quorate-History") === "incomplete";
+    value.ownCell = answer.headers.get("X-Quorate-Own-Cell");
     value.isHidden = answer.headers.get("X-Quorate-Payloads") === "hidden";
   }
   return value;

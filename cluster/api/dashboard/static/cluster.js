@@ -1,6 +1,7 @@
 // The Cluster screen: nodes, releases, worker pools and workers.
 import { useState } from "./hooks.js";
 import { change, query } from "./api.js";
+import { Cells } from "./cells.js";
 import { count, duration, inLine } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
@@ -117,4 +118,4 @@ function Workers({ fields }) {
   </section>`;
 }
 
-export const Cluster = ({ cluster, fields }) => html`<${Nodes} cluster=${cluster} /><${Releases} /><${Pools} /><${Workers} fields=${fields} />`;
+export const Cluster = ({ cluster, fields, live }) => html`${live.hasCells && html`<${Cells} />`}<${Nodes} cluster=${cluster} /><${Releases} /><${Pools} /><${Workers} fields=${fields} />`;

@@ -1,12 +1,13 @@
 // The page's frame: navigation, connection status, the API key form and keyboard shortcuts.
 import { useEffect, useLayoutEffect, useState } from "./hooks.js";
 import { render } from "./preact.js";
-import { readLocal, useKey } from "./api.js";
+import { chooseCell, chosenCell, readLocal, useKey } from "./api.js";
 import { brief } from "./format.js";
 import { html } from "./html.js";
 import { begin, pause, useLive, usePoll } from "./live.js";
 import { Dialog, Drawer, go, link, place, visit } from "./parts.js";
 import { Alerts } from "./alerts.js";
+import { CellChoice } from "./cells.js";
 import { Cluster } from "./cluster.js";
 import { Failures } from "./failures.js";
 import { Job } from "./job.js";
@@ -149,7 +150,14 @@ function Page() {
   const [keyless, setKeyless] = useState(""); // "ask" shows the form, and "told" a banner after it was closed.
   const [members, setMembers] = useState([]);
   const cluster = usePoll("/v1/cluster", 5000).data;
-  live.isReadOnly = usePoll("/v1/access", 60_000).data?.role === "viewer";
+  const access = usePoll("/v1/access", 60_000).data;
+  live.isReadOnly = access?.role === "viewer";
+  live.hasCells = Boolean(access?.ownCell && access.key_id && !access.tenant && !access.queues.length);
+  useEffect(() => {
+    // Without a choice, the nodes would be those of this node's cell, and the jobs those of home.
+    const named = sessionStorage.getItem("key")?.split("@")[1];
+    if (live.hasCells && !chosenCell() && (named || access.ownCell !== "home")) chooseCell(named || access.ownCell);
+  }, [live.hasCells]);
   const isLeaderless = useLasting(live.counts ? live.counts.leader === null : cluster?.has_quorum === false);
   useKeys(live, setHelp);
   useEffect(() => document.addEventListener("keyless", () => setKeyless((before) => before || "ask")), []);
@@ -170,6 +178,7 @@ function Page() {
           ${number > 0 && html`<span class=${isBad ? "number bad" : "number"}>${brief(number)}</span>`}</a>`;
       })}
       <div class="foot">
+        ${live.hasCells && html`<${CellChoice} />`}
         <${State} live=${live} />
         <button class="quiet" onClick=${turnTheme} title="Light or dark (t)">Theme</button>
         <button class="quiet" onClick=${() => setHelp(!isHelp)} title="Keyboard shortcuts (?)">Shortcuts</button>

@@ -5,6 +5,10 @@
 {{- fail (printf "The name %q cannot be the prefix of host names. Use a release name or fullnameOverride that starts with a letter, has no dots and gives at most 40 characters." $name) -}}
 {{- end -}}
 
+{{- if ne (empty .Values.cell.name) (empty .Values.cell.home) -}}
+{{- fail "cell.name and cell.home belong together. Set both, or neither." -}}
+{{- end -}}
+
 {{- $managed := dict "data" "nodes.storage" "peers" "nodes.count" "join" "nodes.rejoin" "access_key_file" "keys.adminKey" -}}
 {{- range list "listen" "http" "advertise" "advertise_http" "name" "config" }}{{ $_ := set $managed . "service or fullnameOverride" }}{{ end -}}
 {{- range list "" "_file" -}}

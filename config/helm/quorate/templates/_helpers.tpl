@@ -42,7 +42,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- if $given.existingSecret -}}
 {{- dict "name" $given.existingSecret "key" $given.key | toJson -}}
 {{- else -}}
-{{- dict "name" (printf "%s-keys" (include "quorate.name" $root)) "key" (snakecase (index . 1)) | toJson -}}
+{{- dict "name" (printf "%s-keys" ($root.Values.cell.home | default (include "quorate.name" $root))) "key" (snakecase (index . 1)) | toJson -}}
 {{- end -}}
 {{- end -}}
 

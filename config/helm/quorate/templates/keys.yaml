@@ -5,7 +5,7 @@ rollback or uninstallation touches them, even after an operator has added an enc
 {{- $name := printf "%s-keys" (include "quorate.name" .) -}}
 {{- $keys := .Values.keys -}}
 {{- $isNeeded := not (and $keys.clusterSecret.existingSecret $keys.adminKey.existingSecret $keys.encryptionKey.existingSecret) -}}
-{{- if and $isNeeded (not (lookup "v1" "Secret" .Release.Namespace $name)) -}}
+{{- if and $isNeeded (not .Values.cell.home) (not (lookup "v1" "Secret" .Release.Namespace $name)) -}}
 {{- if include "quorate.recorded" . | fromJson -}}
 {{- fail (printf "The Secret %s is missing, and new keys would not fit the existing cluster. Restore the Secret, or name your own Secrets under `keys`. If you deleted the volumes and want a new cluster, uninstall the release and delete the ConfigMap %s-members." $name (include "quorate.name" .)) -}}
 {{- end -}}

@@ -26,7 +26,11 @@ spec:
         ca: {secret: {name: {{ quote . }}, key: ca.crt}}
       {{- end }}
       # The alerts in config/prometheus expect this job name.
-      relabelings: [{action: replace, targetLabel: job, replacement: quorate}]
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: quorate}
+        {{- with .Values.cell.name }}
+        - {action: replace, targetLabel: cell, replacement: {{ quote . }}}
+        {{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

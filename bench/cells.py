@@ -1,0 +1,170 @@
+"""CPU time per job and memory per pending job with several cells: `python -m bench.cells`.
+
+Each cell is one node with one tenant and one worker. All programs know only the address of `home`,
+and find their cell as they would in production. The cells are loaded one after another while all of
+them run, so that they do not compete for the cores of one machine. The CPU time is that of the
+loaded cell and of `home`. The row with one cell is an ordinary cluster, for comparison.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import math
+import os
+import secrets
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+import aiohttp
+
+from bench.harness import QUIET, batch_body, post_batch
+from bench.usage import rss_bytes, usage_of
+from chaos.live.processes import WORKER, Child, LocalCluster
+from quorate import Client
+
+BATCH = 1_000
+SUBMITTERS = 64
+PAYLOAD = "x" * 98
+END_S = 600.0
+TARGET_RATE = 100_000  # single submissions per second
+BUSY_SHARE = 0.6  # of a core, which leaves room for peaks
+NODES_PER_CELL, CORES_PER_MACHINE = 3, 8
+
+
+@dataclass(frozen=True)
+class Row:
+    cells: int
+    cpu_us: float  # per job that is submitted singly and runs to its end
+    pending_bytes: float
+
+    def line(self, alone: Row) -> str:
+        cpu, memory = self.cpu_us / alone.cpu_us - 1, self.pending_bytes / alone.pending_bytes - 1
+        return (
+            f"| {self.cells} | {self.cpu_us:.1f} | {cpu:+.0%} | {self.pending_bytes:.0f} | "
+            f"{memory:+.0%} |"
+        )
+
+
+@dataclass(frozen=True)
+class Cell:
+    cluster: LocalCluster
+    key: str  # of its tenant
+    client: Client
+
+    @property
+    def pid(self) -> int:
+        return self.cluster.nodes[0].pid
+
+    async def run_jobs(self, count: int) -> None:
+        """Submits jobs one at a time from many tasks, and waits until all have ended."""
+        left = iter(range(count))
+
+        async def submit() -> None:
+            for _ in left:
+                await self.client.submit("noop", PAYLOAD)
+
+        await asyncio.gather(*(submit() for _ in range(SUBMITTERS)))
+
+        async def have_ended() -> bool:
+            return not any(each.ready or each.running for each in await self.client.queues.list())
+
+        await self.cluster.until(have_ended, "all jobs to end", END_S)
+
+    async def go_direct(self) -> None:
+        """Runs jobs until the client has found this cell's node."""
+
+        async def is_direct() -> bool:
+            await self.run_jobs(SUBMITTERS)
+            return self.client.transport.node == self.cluster.urls
+
+        await self.cluster.until(is_direct, "the client to find its cell", END_S)
+
+    async def hold_jobs(self, count: int) -> None:
+        """Submits jobs to a queue that no worker serves."""
+        body = batch_body(BATCH, "noop", extra=',"queue":"held"')
+        async with aiohttp.ClientSession(
+            headers={"Authorization": f"Bearer {self.key}"}
+        ) as session:
+            for _ in range(count // BATCH):
+                await post_batch(session, self.cluster.urls, body)
+
+
+async def start_cells(stack: contextlib.AsyncExitStack, folder: Path, count: int) -> list[Cell]:
+    flags = (*QUIET, "--access-key-file", str(folder / "admin.key"))
+    flags += ("--queue-jobs-max", "1000000000")
+    cells: list[Cell] = []
+    for number in range(1, count + 1):
+        (own := folder / f"{count}-{number}").mkdir()
+        cluster = await stack.enter_async_context(LocalCluster(own, nodes=1, flags=flags))
+        home, tenant = (cells[0].cluster if cells else cluster).urls, f"tenant{number}"
+        async with Client(home) as admin:
+            if cells:
+                await admin.cells.add(f"c{number}", cluster.urls)
+                await admin.cells.place(tenant, f"c{number}")
+            key = (await admin.access.create("bench", "admin", tenant=tenant)).key
+            quotas = {"submissions_per_minute": None}
+            await admin.transport.json("PUT", f"/v1/tenants/{tenant}", quotas)
+        client = await stack.enter_async_context(Client(home, key=key))
+        cells.append(Cell(cluster, key, client))
+        argv = [*WORKER, "bench.tasks:app", "--nodes", home, "--slots", "256"]
+        cluster.workers.append(Child("worker", argv, own, {"QUORATE_KEY": key}))
+        await cluster.workers[0].start()
+    return cells
+
+
+async def measure(folder: Path, count: int, jobs: int, pending: int) -> Row:
+    """`jobs` and `pending` are per cell, so that every node does the same work in every row."""
+    async with contextlib.AsyncExitStack() as stack:
+        cells = await start_cells(stack, folder, count)
+        await asyncio.gather(*(cell.go_direct() for cell in cells))
+        cpu_s = 0.0
+        for cell in cells:
+            await cell.run_jobs(jobs // 10)  # Warm up.
+            # `home` counts too, because it answers this cell's polls meanwhile.
+            busy = {cell.pid, cells[0].pid}
+            cpu_s -= sum(usage_of(pid).cpu_s for pid in busy)
+            await cell.run_jobs(jobs)
+            cpu_s += sum(usage_of(pid).cpu_s for pid in busy)
+        grown = -sum(rss_bytes(cell.pid) for cell in cells)
+        for cell in cells:
+            await cell.hold_jobs(pending)
+        grown += sum(rss_bytes(cell.pid) for cell in cells)
+    return Row(count, cpu_s * 1e6 / (jobs * count), grown / (pending // BATCH * BATCH * count))
+
+
+def calculation(row: Row) -> str:
+    cells = math.ceil(TARGET_RATE * row.cpu_us / 1e6 / BUSY_SHARE)
+    machines = max(NODES_PER_CELL, math.ceil(cells * NODES_PER_CELL / CORES_PER_MACHINE))
+    return (
+        f"Calculation, not a measurement: at {row.cpu_us:.0f} microseconds per job and "
+        f"{BUSY_SHARE:.0%} of a core per node, {TARGET_RATE:,} single submissions per second need "
+        f"{cells} cells. With {NODES_PER_CELL} nodes each, that is {machines} machines of "
+        f"{CORES_PER_MACHINE} cores. The cost of replication is not included."
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.cells", description=__doc__)
+    parser.add_argument("--cells", default="1,2,4,8", help="numbers of cells, separated by commas")
+    parser.add_argument("--jobs", type=int, default=20_000, help="jobs to run in each cell")
+    parser.add_argument("--pending", type=int, default=500_000, help="jobs to hold in each cell")
+    arguments = parser.parse_args()
+    if arguments.jobs < 1 or arguments.pending < BATCH:
+        parser.error(f"--jobs must be at least 1, and --pending at least {BATCH}")
+    print("| cells | CPU per job (microseconds) | change | bytes per pending job | change |")
+    print("|---|---|---|---|---|")
+    rows: list[Row] = []
+    with tempfile.TemporaryDirectory(prefix="quorate-bench-") as name:
+        os.environ["QUORATE_KEY"] = f"qrt_0_{secrets.token_hex(32)}"
+        Path(name, "admin.key").write_text(os.environ["QUORATE_KEY"])
+        for count in map(int, arguments.cells.split(",")):
+            rows.append(asyncio.run(measure(Path(name), count, arguments.jobs, arguments.pending)))
+            print(rows[-1].line(rows[0]), flush=True)
+    print(f"\n{calculation(rows[-1])}")
+
+
+if __name__ == "__main__":
+    main()
