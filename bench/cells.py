@@ -3,7 +3,7 @@
 Each cell is one node with one tenant and one worker. All programs know only the address of `home`,
 and find their cell as they would in production. The cells are loaded one after another while all of
 them run, so that they do not compete for the cores of one machine. The CPU time is that of the
-loaded cell and of `home`. The row with one cell is an ordinary cluster, for comparison.
+loaded node, with its share of copying the directory. One cell is an ordinary cluster.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from chaos.live.processes import WORKER, Child, LocalCluster
 from quorate import Client
 
 BATCH = 1_000
-SUBMITTERS = 64
+SUBMITTERS = 32
 PAYLOAD = "x" * 98
 END_S = 600.0
 TARGET_RATE = 100_000  # single submissions per second
@@ -52,7 +52,7 @@ class Row:
 class Cell:
     cluster: LocalCluster
     key: str  # of its tenant
-    client: Client
+    clients: list[Client]  # One for each submitter, because a client joins concurrent submissions.
 
     @property
     def pid(self) -> int:
@@ -62,25 +62,26 @@ class Cell:
         """Submits jobs one at a time from many tasks, and waits until all have ended."""
         left = iter(range(count))
 
-        async def submit() -> None:
+        async def submit(client: Client) -> None:
             for _ in left:
-                await self.client.submit("noop", PAYLOAD)
+                await client.submit("noop", PAYLOAD)
 
-        await asyncio.gather(*(submit() for _ in range(SUBMITTERS)))
+        await asyncio.gather(*map(submit, self.clients))
 
         async def have_ended() -> bool:
-            return not any(each.ready or each.running for each in await self.client.queues.list())
+            queues = await self.clients[0].queues.list()
+            return not any(each.ready or each.running for each in queues)
 
         await self.cluster.until(have_ended, "all jobs to end", END_S)
 
     async def go_direct(self) -> None:
-        """Runs jobs until the client has found this cell's node."""
+        """Runs jobs until the clients have found this cell's node."""
 
         async def is_direct() -> bool:
             await self.run_jobs(SUBMITTERS)
-            return self.client.transport.node == self.cluster.urls
+            return all(client.transport.node == self.cluster.urls for client in self.clients)
 
-        await self.cluster.until(is_direct, "the client to find its cell", END_S)
+        await self.cluster.until(is_direct, "the clients to find their cell", END_S)
 
     async def hold_jobs(self, count: int) -> None:
         """Submits jobs to a queue that no worker serves."""
@@ -107,8 +108,10 @@ async def start_cells(stack: contextlib.AsyncExitStack, folder: Path, count: int
             key = (await admin.access.create("bench", "admin", tenant=tenant)).key
             quotas = {"submissions_per_minute": None}
             await admin.transport.json("PUT", f"/v1/tenants/{tenant}", quotas)
-        client = await stack.enter_async_context(Client(home, key=key))
-        cells.append(Cell(cluster, key, client))
+        clients = [Client(home, key=key) for _ in range(SUBMITTERS)]
+        for client in clients:
+            await stack.enter_async_context(client)
+        cells.append(Cell(cluster, key, clients))
         argv = [*WORKER, "bench.tasks:app", "--nodes", home, "--slots", "256"]
         cluster.workers.append(Child("worker", argv, own, {"QUORATE_KEY": key}))
         await cluster.workers[0].start()
@@ -123,11 +126,9 @@ async def measure(folder: Path, count: int, jobs: int, pending: int) -> Row:
         cpu_s = 0.0
         for cell in cells:
             await cell.run_jobs(jobs // 10)  # Warm up.
-            # `home` counts too, because it answers this cell's polls meanwhile.
-            busy = {cell.pid, cells[0].pid}
-            cpu_s -= sum(usage_of(pid).cpu_s for pid in busy)
+            cpu_s -= usage_of(cell.pid).cpu_s
             await cell.run_jobs(jobs)
-            cpu_s += sum(usage_of(pid).cpu_s for pid in busy)
+            cpu_s += usage_of(cell.pid).cpu_s
         grown = -sum(rss_bytes(cell.pid) for cell in cells)
         for cell in cells:
             await cell.hold_jobs(pending)

@@ -77,6 +77,12 @@ class Router:
         if len(cells) > 1:
             return await self._search(request, endpoint, cells)
         answer = await self._send(request, endpoint, cells[0])
+        if answer.status == 401 and own == HOME and who.id and not endpoint.need.is_open:
+            # `home` knows the key, and a 401 would make a worker give up.
+            raise ProblemError(
+                "not_ready",
+                f"The cell {cells[0]} has not copied this key yet. Nothing was applied. Try again.",
+            )
         if cells[0] == who.cell and not answer.prepared:
             answer.headers[CELL_HEADER] = who.cell
         return answer

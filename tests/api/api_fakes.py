@@ -79,7 +79,8 @@ class FakeRaft:
         self.node_id = node_id
         self.is_leader = True
         self.leader_id: str | None = node_id
-        self.leader_http: str | None = f"http://{node_id}"
+        self.own_url = f"http://{node_id}"
+        self.leader_http: str | None = self.own_url
         self.epoch = 1
         self.applied_index = 0
         self.caught_up = True

@@ -18,6 +18,7 @@ from cell_rig import ADMIN, Cells, running_cells, until
 from cluster.cells import sync
 from cluster.machine import cells as tables
 from cluster.machine import views
+from cluster.machine.access.sign_ons import SetSignOn, SignOn
 from cluster.machine.cells import CopyDirectory, Placement, first_id
 from quorate import Client, Scheduler, Worker
 from quorate.cli.command_line import run
@@ -180,6 +181,28 @@ async def test_keys_are_managed_through_any_cell_and_a_revocation_holds_everywhe
         assert b"unauthorized" in last.data
     trail = await cells.must("c2", "GET", "/v1/audit", key=f"{red}@home")
     assert "revoke" in [entry["action"] for entry in trail["items"]]
+
+
+async def test_sign_ons_are_copied_and_removed(cells: Cells) -> None:
+    async def names_are(*names: str) -> bool:
+        return (await cells.must("c2", "GET", "/v1/access", key=""))["sign_on"] == list(names)
+
+    for name in ("ci", "people"):
+        await cells.nodes["home"].proposer.propose(SetSignOn(SignOn(name, "https://127.0.0.1")))
+    await until(lambda: names_are("ci", "people"))
+    await cells.must("c2", "DELETE", "/v1/sign-on/ci")
+    assert await names_are("people")
+
+
+async def test_a_new_key_is_not_called_invalid_by_a_cell_that_is_behind(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cells.tenant("red", "c2")
+    runtime: Any = cells.nodes["c2"].services.cells
+    await runtime.close()  # The cell stops copying.
+    monkeypatch.setattr(sync, "COPY_SECONDS", 0.01)
+    new = await cells.key(tenant="red")
+    assert (await cells.call("home", "GET", "/v1/jobs", key=new)).refusal == (503, "not_ready")
 
 
 async def test_a_cell_works_while_another_is_down_and_catches_up(

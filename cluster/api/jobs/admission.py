@@ -94,9 +94,10 @@ def _room(services: Services, queue: str, count: int) -> int:
 def problem_with(services: Services, queue: str, count: int) -> ProblemError | None:
     """Returns an error if the API key may not use the queue, memory is short, or the queue is full.
     Raises too_busy at the highest overload stage."""
-    if (problem := queue_problem(queue)) is not None:
-        return problem
-    if services.cells is not None and (problem := services.cells.problem_with(queue)) is not None:
+    problem: ProblemError | None = queue_problem(queue)
+    if problem is None and services.cells is not None:
+        problem = services.cells.problem_with(queue)
+    if problem is not None:
         return problem
     overload = services.proposer.overload
     if overload.stage == STAGE_MAX:

@@ -208,7 +208,7 @@ class DevCluster:
     async def _start_workers(self) -> None:
         keys = [[], *(["--key-file", str(file)] for file in self._tenant_keys.values())]
         for index, key in enumerate((key for key in keys for _ in range(self._args.workers)), 1):
-            command = [sys.executable, "-m", "quorate", "worker", "--nodes", ",".join(self._urls)]
+            command = [sys.executable, "-m", "quorate", "worker", "--nodes", ",".join(self._home)]
             command += key
             command += ["--name", f"dev-{index}"]
             if self._args.slots:
