@@ -32,7 +32,11 @@ METRIC = re.compile(r"`((?:quorate|clock|queue|job|jobs|schedule|workers|raft)_[
 NO_METRICS = {*Settings.__struct_fields__, *KINDS, "schedule_id", "queue_paused", "queue_limit"}
 NO_METRICS |= {"workers_lost"}  # A kind of alert.
 # Only nodes with TLS, and with a folder for backups, have these.
-SOME_NODES = {"quorate_raft_tls_days_left", "quorate_backup_place_refused"}
+SOME_NODES = {
+    "quorate_standby_lease_expired",
+    "quorate_raft_tls_days_left",
+    "quorate_backup_place_refused",
+}
 CONCERNS_NODES = re.compile(r"^export |node\.py|^quorate node| -- ")
 SERVERS = (["python", "node.py"], ["quorate", "node"])
 

@@ -317,7 +317,9 @@ class RegionWorld(World):
     async def _fail_over(self, seconds: float) -> None:
         rng, old, new = self.rng, REGIONS[self.primary], REGIONS[self.standby]
         generation = _layout(self.lives()[0]).generation
-        unrest = self.loop.create_task(self._disturb(old, rng.uniform(0, seconds)))
+        # Only an undisturbed leader keeps acknowledging writes until its lease ends.
+        unrest_s = rng.choice((0.0, rng.uniform(0, seconds)))
+        unrest = self.loop.create_task(self._disturb(old, unrest_s))
         if rng.random() < 0.2 and (leader := self._serving()) is not None:
             await self._ask(leader, leader.consensus.switch_over(self.standby, CHANGE_MS))
             await asyncio.sleep(rng.uniform(0, 0.1))  # The disaster interrupts a switchover.
@@ -329,7 +331,7 @@ class RegionWorld(World):
         ):  # The standby's members end up with unequal logs.
             self.fabric.cut(*link)
             await asyncio.sleep(rng.choice((0.0, 0.0, 0.05)))
-        if rng.random() < 0.4:
+        if rng.random() < 0.25:
             await unrest
             for node_id in old:
                 self.machines[node_id].power_off()
