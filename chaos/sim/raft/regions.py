@@ -340,7 +340,10 @@ class RegionWorld(World):
 
         async def attempt() -> None:
             life = self.machines[rng.choice(new)].life
-            if life is not None and life.is_started:
+            if life is not None and life.raft.lacks_lease:  # The switchover got this far.
+                self._leased.discard(generation)
+                await self._ask(life, life.consensus.set_lease(0, CHANGE_MS))
+            elif life is not None and life.is_started:
                 await self._ask(life, life.consensus.fail_over(self.standby))
 
         def is_done() -> bool:

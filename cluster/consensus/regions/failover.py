@@ -131,7 +131,9 @@ def _refusal(core: Core, region: str, replies: Replies, own: Replies) -> str:
         return ""  # An earlier failover has taken the region from the primary, and must finish.
     leader = core.engine.leader()
     if leader in founders:
-        return f"{region} is the primary region already, and {leader} leads"
+        hint = "; if the lease has stopped it, run `quorate cluster lease off`"
+        has_lease = bool(core.lease.period_ms)
+        return f"{region} is the primary region already, and {leader} leads{hint * has_lease}"
     hearing = sorted(peer for peer, reply in replies.items() if reply.silent_ms < HEARD_WITHIN_MS)
     voting = {p for p, r in replies.items() if generation_of(r.own_term) == current.generation}
     if hearing or core.roster.is_majority(voting):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from argparse import Namespace
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress
@@ -121,6 +120,8 @@ def add(verbs: Commands) -> None:
 
 async def run_status(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster status`."""
+    import asyncio
+
     view = await client.transport.json("GET", "/v1/cluster")
     if not view.get("is_leader") and view.get("leader") and _has_learners(view):
         with suppress(QuorateError, TimeoutError):

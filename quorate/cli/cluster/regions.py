@@ -5,9 +5,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import subprocess
 import time
 from argparse import Namespace
 from collections import Counter
@@ -85,6 +83,8 @@ def add(verbs: Commands) -> None:
 
 async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0) -> View:
     """Starts a switchover and waits for its end. Returns the cluster's status."""
+    import asyncio
+
     give_up_at = time.monotonic() + timeout_seconds
     await client.transport.json("POST", "/v1/cluster/switchover", {"to": region})
     while True:
@@ -127,6 +127,8 @@ def _client_of(client: Client, url: str) -> Client:
 
 
 async def _view_of(client: Client, url: str, timeout_seconds: float) -> View | QuorateError:
+    import asyncio
+
     async with _client_of(client, url) as single:
         try:
             async with asyncio.timeout(timeout_seconds):
@@ -149,6 +151,8 @@ async def _views(client: Client, is_wanted: Callable[[View], object] = bool) -> 
 
 async def _probe(client: Client, timeout_seconds: float) -> dict[str, View]:
     """Asks the client's nodes, and then all members that they name, for their status."""
+    import asyncio
+
     found: dict[str, View | QuorateError] = {}
     urls: Iterable[str] = client.transport.nodes
     while fresh := [url for url in dict.fromkeys(urls) if url not in found]:
@@ -243,6 +247,8 @@ async def run_lease(client: Client, args: Namespace) -> Shown:
 def run_lost(args: Namespace) -> int:
     """Runs `quorate cluster lost`. It needs the cluster only to submit jobs, or if no folder has
     been fenced yet."""
+    import subprocess
+
     from ...wire.temp_folders import OwnFolder
 
     arguments = [*args.data, *["--with-finished"] * args.with_finished]
@@ -285,6 +291,8 @@ async def _foundings(client: Client) -> list[list[Any]]:
 
 async def _resubmit(client: Client, export: Path, jobs: list[View]) -> list[str]:
     """Submits the exported requests, and notes each new id in `jobs`. Returns the refusals."""
+    import asyncio
+
     from ...wire.parsing import secret_markers as markers
 
     lines = (await asyncio.to_thread(export.read_bytes)).splitlines()
