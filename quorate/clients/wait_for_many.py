@@ -89,7 +89,11 @@ class Waiter(_Reported):
         return self._blocking >= BLOCKING_MAX
 
     async def wait(self, job_id: str, seconds: float) -> JobView:
-        """Returns the job when it finishes, or in its current state after `seconds`."""
+        """Returns the job when it finishes, or in its current state after `seconds`.
+
+        The wait uses its own long poll. If BLOCKING_MAX long polls are already open, it shares
+        periodic status requests with the other waits until a long poll is free.
+        """
         if self._blocking < BLOCKING_MAX:
             self._blocking += 1
             return await self._block(job_id, seconds)

@@ -27,7 +27,7 @@ LOOK_S = 15.0
 _GET = ord("G")
 
 
-class Submitter(Protocol):
+class FastRequestHandler(Protocol):
     """The handler of the requests that fast connections read."""
 
     body_bytes_max: int  # Larger bodies go straight to the ordinary server.
@@ -85,8 +85,8 @@ class FastConnections:
 class FastConnection(asyncio.Protocol):
     """The asyncio protocol of one connection, until it is handed to the ordinary server."""
 
-    def __init__(self, submitter: Submitter, connections: FastConnections) -> None:
-        self._submitter = submitter
+    def __init__(self, handler: FastRequestHandler, connections: FastConnections) -> None:
+        self._handler = handler
         self._fast_connections = connections
         self._transport: asyncio.Transport | None = None
         self._received = b""  # unanswered bytes, including the current request
@@ -105,14 +105,14 @@ class FastConnection(asyncio.Protocol):
         self._transport = None
         self._fast_connections.discard(self)
         if self._length:
-            self._submitter.left(self._answer)
+            self._handler.left(self._answer)
 
     def data_received(self, data: bytes) -> None:
         self._idle_checks = 0
         self._received = self._received + data if self._received else data
         if not self._length and not self._is_write_paused:
             self._next()
-        elif len(self._received) > self._submitter.body_bytes_max and self._transport is not None:
+        elif len(self._received) > self._handler.body_bytes_max and self._transport is not None:
             self._transport.pause_reading()  # backpressure for pipelined requests
 
     def pause_writing(self) -> None:
@@ -132,12 +132,12 @@ class FastConnection(asyncio.Protocol):
         if end > 0 and received[0] == _GET:
             self._length = end + len(HEAD_END)
             request = plain_wait(received[:end])
-            if request is None or not self._submitter.wait(request, self._answer):
+            if request is None or not self._handler.wait(request, self._answer):
                 self._length = 0
                 self._hand_over(is_refused=request is not None)
             return
         head = plain_head(received[:end]) if end > 0 else None
-        if head is None or head.length > self._submitter.body_bytes_max:
+        if head is None or head.length > self._handler.body_bytes_max:
             self._hand_over()
             return
         start = end + len(HEAD_END)
@@ -145,7 +145,7 @@ class FastConnection(asyncio.Protocol):
         if len(received) < stop:
             return
         self._length = stop
-        if not self._submitter.take(head, received[start:stop], self._answer):
+        if not self._handler.take(head, received[start:stop], self._answer):
             self._length = 0
             self._hand_over(is_refused=True)
 
@@ -172,7 +172,7 @@ class FastConnection(asyncio.Protocol):
         self._transport, self._received = None, b""
         self._fast_connections.discard(self)
         transport.resume_reading()
-        self._submitter.pass_on(transport, received, is_refused=is_refused)
+        self._handler.pass_on(transport, received, is_refused=is_refused)
 
     # -- the end ---------------------------------------------------------------------------------
 

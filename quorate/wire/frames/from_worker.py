@@ -33,9 +33,12 @@ class Held(Struct, array_like=True, gc=False):
 
 
 class Offer(Struct):
-    """A worker's description of itself. On a reconnect, `worker_id` is its previous id, and
-    `running` lists its attempts as `[[job_id, attempt], ...]`, including those with unacknowledged
-    results. `speaks` lists its capabilities; see `quorate.wire.frames`."""
+    """The body of the `Register` frame: the slots, queues, tasks and labels that a worker offers.
+
+    On a reconnect, `worker_id` is the worker's previous id, and `running` lists its attempts as
+    `[[job_id, attempt], ...]`, including those with unacknowledged results. `speaks` lists its
+    capabilities; see `quorate.wire.frames`.
+    """
 
     slots: Annotated[int, Meta(ge=1, le=100_000)] = 1
     name: Annotated[str, Meta(max_length=128)] = ""
