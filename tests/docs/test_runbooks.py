@@ -34,7 +34,8 @@ NO_METRICS |= {"workers_lost"}  # A kind of alert.
 # Only nodes with TLS, and with a folder for backups, have these.
 SOME_NODES = {
     "quorate_standby_lease_expired",
-    "quorate_raft_tls_days_left",
+    *("quorate_cell_ready", "quorate_cell_directory_age_seconds"),
+    *("quorate_cell_forwarded_requests", "quorate_raft_tls_days_left"),
     "quorate_backup_place_refused",
 }
 CONCERNS_NODES = re.compile(r"^export |node\.py|^quorate node| -- ")

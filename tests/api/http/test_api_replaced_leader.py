@@ -35,7 +35,7 @@ def address(row: Endpoint) -> str:
     """With names that only the new leader knows, if anybody."""
     parts = {"job_id": "1", "worker_id": "w1", "schedule_id": "x", "name": "c"}
     parts |= {"backfill_id": "1", "member_id": MEMBER, "key_id": "k", "workflow_id": "1"}
-    parts |= {"undo_id": "1"}
+    parts |= {"undo_id": "1", "incident_id": "1"}
     parts |= {"secret": "s", "ending": "start", "link": "l", "question_id": "1", "tag": "t"}
     path = row.path.format(**parts, key="customer", value="c42")
     return f"{path}?owner=o" if name_of(row) == "DELETE /v1/locks/{name}" else path
