@@ -140,6 +140,7 @@ Check-ins | | machine.checkins.Checkins.rows_max
 Alerts | | machine.alerts.table.Alerts.rows_max
 Alert channels | | machine.alerts.channels.Channels.rows_max
 Open incidents | | machine.alerts.table.OPEN_MAX
+Cells | | machine.cells.CELLS_MAX
 """
 UNITS = {
     "bytes": {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10},
