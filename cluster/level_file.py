@@ -57,10 +57,12 @@ class LevelFile:
             is_new = not joins and not (self._folder / JOURNAL_FOLDER).exists()
             self._note.born = self._highest if is_new else 0
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise LevelError(f"{self._path} cannot be read ({error}): {ADVICE}") from error
+            raise LevelError(
+                f"The feature-level file {self._path} cannot be read ({error}): {ADVICE}"
+            ) from error
         check = self._note.check
         if check is not None and check != self._note.sum():
-            raise LevelError(f"{self._path} is damaged: {ADVICE}")
+            raise LevelError(f"The feature-level file {self._path} has a wrong checksum: {ADVICE}")
         if too_new := refusal(self._note.level, self._highest):
             hint = ""
             if check is None:
@@ -85,4 +87,6 @@ class LevelFile:
             self._note.check = self._note.sum()
             write_file(FILES, self._path, msgspec.json.encode(self._note) + b"\n")
         except OSError as error:
-            log.warning("%s cannot be written: %s", self._path, error.strerror)
+            log.warning(
+                "The feature-level file %s cannot be written: %s", self._path, error.strerror
+            )

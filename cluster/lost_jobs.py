@@ -226,8 +226,16 @@ def find_losses(
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser("python -m cluster.lost_jobs", description=__doc__)
     parser.add_argument("folders", nargs="+", type=Path)
-    parser.add_argument("--foundings", default="[]", help="the cluster's foundings, as JSON")
-    parser.add_argument("--export", type=Path, help="a new file for the requests")
+    parser.add_argument(
+        "--foundings",
+        default="[]",
+        help="the cluster's record of its failovers (foundings), as JSON",
+    )
+    parser.add_argument(
+        "--export",
+        type=Path,
+        help="a new file to which the lost jobs' submission requests are written",
+    )
     parser.add_argument("--with-finished", action="store_true")
     parser.add_argument("--encryption-key-file", type=Path)
     args = parser.parse_args(argv)

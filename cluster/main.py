@@ -110,7 +110,7 @@ async def _start(node: Node, stop: asyncio.Event) -> bool:
     if starting.done():
         starting.result()
         return True
-    log.info("stopping before the start was complete")
+    log.info("this node is stopping before the start was complete")
     starting.cancel()
     with contextlib.suppress(asyncio.CancelledError, NodeStartError, HistoryError):
         await starting

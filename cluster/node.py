@@ -454,7 +454,9 @@ class Node:
             joining.cancel()
             ending.cancel()
         if not done:
-            raise TimeoutError(f"not ready after {timeout_s:g} s: {self.leader_watch.missing()}")
+            raise TimeoutError(
+                f"the node is not ready after {timeout_s:g} s: {self.leader_watch.missing()}"
+            )
         if joining not in done:
             raise NodeStartError(self.failure or "the node was stopped before it was ready")
 

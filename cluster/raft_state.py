@@ -46,7 +46,11 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def _report_bug(bug: Exception) -> None:
-    log.critical("a reducer raised: this is a bug, please report it", exc_info=bug)
+    log.critical(
+        "an exception occurred while a command was applied to the state machine, because a "
+        "reducer raised: this is a bug, please report it",
+        exc_info=bug,
+    )
 
 
 def _dispose(state: State) -> None:
@@ -206,7 +210,11 @@ class RaftState:
             is_large = len(entry) > LARGE_BYTES
             batch = (yield from decode_in_steps(entry)) if is_large else decode_batch(entry)
         except msgspec.MsgspecError:
-            log.critical("log entry %d is not a batch; refused on every node", index)
+            log.critical(
+                "log entry %d is not a batch of commands that can be decoded, so it is "
+                "refused on every node",
+                index,
+            )
             self._applied_index = index
             return [Rejected.UNDECODABLE]
         if self._is_refused:

@@ -59,7 +59,10 @@ class TimerWheel:
 
     def __init__(self, now_ms: int = 0) -> None:
         if now_ms < 0:
-            raise ValueError(f"now_ms {now_ms} is negative: the wheel counts from zero")
+            raise ValueError(
+                f"the timer wheel cannot be created, because now_ms {now_ms} is negative: the "
+                "wheel counts from zero"
+            )
         self._now_ms = now_ms
         self._count = 0
         self._overdue: dict[Timer, None] = {}  # Timers that were already due when inserted.
@@ -93,7 +96,10 @@ class TimerWheel:
         Raises OverflowError above DUE_MS_MAX.
         """
         if due_ms > DUE_MS_MAX:
-            raise OverflowError(f"due_ms {due_ms} is beyond the wheel's range, {DUE_MS_MAX}")
+            raise OverflowError(
+                f"the timer cannot be set, because due_ms {due_ms} is beyond the wheel's range, "
+                f"{DUE_MS_MAX}"
+            )
         timer = Timer(due_ms, payload)
         self._count += 1
         # Slots do not overlap, so a later timer cannot lower the bound.

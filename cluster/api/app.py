@@ -112,7 +112,10 @@ class _Edge:
             problem = self._misaddressed(request, error) or problem_of(error)
             if problem is None and isinstance(error, ConnectionError) and _is_gone(request):
                 log.debug("%s %s: the client left before its answer", request.method, request.path)
-                problem = ProblemError("bad_request", "the connection was closed")
+                problem = ProblemError(
+                    "bad_request",
+                    "the connection was closed by the client before its answer was sent",
+                )
             if problem is None:
                 log.exception("%s %s failed", request.method, request.path)
                 problem = ProblemError(

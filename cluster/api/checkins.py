@@ -173,7 +173,10 @@ async def _record_ping(call: Call[None, Any], signal: Signal) -> None:
     given = call.path("secret").encode(errors="replace")
     secret = "" if row is None else call.services.data_keys.opened_text(row.secret)
     if row is None or secret == GONE.decode() or not hmac.compare_digest(secret.encode(), given):
-        raise ProblemError("unknown_checkin", "no check-in has this address")
+        raise ProblemError(
+            "unknown_checkin",
+            "no check-in has this address: check the URL that the program reports to",
+        )
     now_ms, text = call.services.planner.now_ms, call.raw.decode(errors="replace").strip()
     is_repeated = signal == "success" and not (row.began_ms or row.failed or text or row.message)
     if is_repeated and 0 <= now_ms - row.heard_ms < REPEATED_MS:

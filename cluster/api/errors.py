@@ -147,7 +147,11 @@ REJECTED: dict[Rejected, tuple[str, str]] = {
     Rejected.STALE_EPOCH: ("no_quorum", "leadership changed; nothing was applied"),
     Rejected.INTERNAL: ("internal", "an internal error rejected the command; nothing was applied"),
     Rejected.UNDECODABLE: ("internal", "the cluster could not read the command"),
-    Rejected.CONFLICT: ("conflict", "the key or id is taken"),
+    Rejected.CONFLICT: (
+        "conflict",
+        "the request conflicts with the current state, usually because the key or id is taken by "
+        "another resource: choose another one, or read the current state and try again",
+    ),
     Rejected.KEY_MISMATCH: (
         "idempotency_mismatch",
         "this Idempotency-Key was already used for a different request: use a new key, "

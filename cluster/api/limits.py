@@ -77,7 +77,7 @@ def _rate(change: LimitChange, old: Rate) -> Rate | None:
         return NO_RATE
     if change.rate is UNSET:
         if not old.count:
-            raise refuse("/burst", "a burst belongs to a rate: give both")
+            raise refuse("/burst", "a burst belongs to a rate: give both `burst` and `rate`")
         count, period_ms = old.count, old.period_ms
     else:
         count, period_ms = _count_and_period(change.rate)
@@ -111,7 +111,11 @@ def limit_command(
     old = views.limit(services.raft.state, subject)
     rate, concurrency = _rate(change, old.rate), change.concurrency
     if concurrency == 0:
-        raise refuse("/concurrency", "with 0 nothing would ever run: pause it instead")
+        raise refuse(
+            "/concurrency",
+            "the concurrency limit must be at least 1, because with 0 nothing would ever run: "
+            "pause it instead",
+        )
     if more.get("probe_ms") and not more.get("breaker", old.breaker):
         raise refuse("/probe_seconds", "probe_seconds needs a circuit breaker: set `breaker` too")
     if rate is None and concurrency is UNSET and not more:
@@ -160,7 +164,11 @@ def subject_of(call: Call[Any, Any]) -> Subject:
     for text in (key, value):
         check_label(text, "")
         if len(text) > LABEL_CHARACTERS_MAX:
-            raise refuse("", f"a name has at most {LABEL_CHARACTERS_MAX} characters")
+            raise refuse(
+                "",
+                "the name or value of a limit's key is too long: a name has at most "
+                f"{LABEL_CHARACTERS_MAX} characters",
+            )
     return Subject("key", own(key), value)
 
 

@@ -142,11 +142,18 @@ def _locked(row: Lock | None) -> ProblemError:
         )
     holder, *others = row.holders
     if others:  # The lock was shrunk after they acquired it.
-        return ProblemError("locked", f"{len(row.holders)} owners have it, and all must release it")
+        return ProblemError(
+            "locked",
+            f"the lock is taken: {len(row.holders)} owners have it, and all must release it",
+        )
     if not holder.ttl_ms:
-        return ProblemError("locked", f"{holder.owner} has it for as long as it runs")
+        return ProblemError(
+            "locked", f"the lock is taken: {holder.owner} has it for as long as it runs"
+        )
     until = time_text(holder.expires_ms)
-    return ProblemError("locked", f"{holder.owner!r} has it until {until}, unless it is renewed")
+    return ProblemError(
+        "locked", f"the lock is taken: {holder.owner!r} has it until {until}, unless it is renewed"
+    )
 
 
 @routes.add(

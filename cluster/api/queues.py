@@ -82,7 +82,11 @@ async def _answers(services: Services, found: list[QueueView]) -> list[wire.Queu
 def name_of(call: Call[Any, Any]) -> str:
     name = call.path("name")
     if name == EVERY and WHO.get().prefix:
-        raise ProblemError("validation", "a tenant pauses its queues one by one, by their names")
+        raise ProblemError(
+            "validation",
+            "a tenant's key cannot address all queues at once: a tenant pauses its queues one by "
+            "one, by their names",
+        )
     name = own(name)
     require_queue(name)
     return name
@@ -125,7 +129,10 @@ async def change_queue(call: Call[wire.QueueChange, Query]) -> wire.QueueView:
     more = _more(call.body)
     limits = jobs_max, call.body.concurrency, call.body.rate, call.body.burst
     if name == EVERY and (more or any(each is not UNSET for each in limits)):
-        raise ProblemError("validation", "all queues together can only be paused")
+        raise ProblemError(
+            "validation",
+            "all queues together can only be paused: set limits on one queue at a time",
+        )
     bound = None if jobs_max is UNSET else jobs_max or 0
     subject = Subject("queue", name)
     limit_command(call.services, subject, call.body, **more)  # validates before any change
@@ -173,7 +180,10 @@ async def resume_queue(call: Call[Empty, Query]) -> wire.QueueView:
 async def purge_queue(call: Call[wire.PurgeQueueRequest, Query]) -> wire.PurgedQueue:
     services, wanted = call.services, JobFilter("pending", name_of(call))
     if wanted.queue == EVERY:
-        raise ProblemError("validation", "purge the queues one by one, by their names")
+        raise ProblemError(
+            "validation",
+            "all queues cannot be purged at once: purge the queues one by one, by their names",
+        )
     chosen = await live_by_filter(services, wanted)
     valid = chosen.valid()
     undo = await open_undo(services, "purge queue", len(valid), call.body.undo)

@@ -49,7 +49,11 @@ def note(data: Path, places: Places) -> None:
     try:
         write_file(FILES, data / FILE, msgspec.json.encode(places) + b"\n")
     except OSError as error:
-        log.warning("%s cannot be written: %s", data / FILE, error.strerror)
+        log.warning(
+            "Cannot record the backup destinations in %s: %s. The previous record is kept.",
+            data / FILE,
+            error.strerror,
+        )
 
 
 def require_place(address: str) -> None:
@@ -60,4 +64,6 @@ def require_place(address: str) -> None:
     try:
         Store(address).require_bucket()
     except PermissionError as error:
-        raise BackupError(f"{address} refuses these credentials: {error}") from error
+        raise BackupError(
+            f"the backup store {address} refuses these credentials: {error}"
+        ) from error

@@ -60,14 +60,18 @@ def decode_manifest(data: bytes) -> Manifest:
     try:
         found = msgspec.json.decode(data, type=_Format).format
         if found != FORMAT:
-            raise ValueError(f"format {found} is unknown to this release, which reads {FORMAT}")
+            raise ValueError(
+                f"the backup's format {found} is unknown to this release, which reads {FORMAT}"
+            )
         manifest = msgspec.json.decode(data, type=Manifest)
     except msgspec.DecodeError as error:
-        raise ValueError(f"{MANIFEST} is unreadable: {error}") from error
+        raise ValueError(f"the backup's {MANIFEST} is unreadable: {error}") from error
     # Hash the raw bytes, because a later release may have added fields that this one drops.
     digest = hashlib.sha256(CHECK.sub(NO_CHECK, data)).hexdigest()
     if manifest.check != digest:
-        raise ValueError(f"{MANIFEST} is damaged: take another backup")
+        raise ValueError(
+            f"{MANIFEST} has a wrong checksum, so the backup is damaged: take another backup"
+        )
     return manifest
 
 

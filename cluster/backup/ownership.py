@@ -52,7 +52,9 @@ def decode_life(data: bytes, where: str) -> FolderOwner:
     try:
         return msgspec.json.decode(data, type=FolderOwner)
     except msgspec.DecodeError as error:
-        raise BackupError(f"{MARK} in {where} is unreadable: {error}") from error
+        raise BackupError(
+            f"the backup folder's owner file {MARK} in {where} is unreadable: {error}"
+        ) from error
 
 
 def refusal(mark: FolderOwner | None, reach: int, own: FolderOwner, applied: int) -> str:

@@ -120,7 +120,10 @@ def _examine(snap: BinaryIO) -> tuple[bytes, int, int, Part]:
         for _ in chunks:
             pass
     except SnapshotFileError as error:
-        raise BackupError(f"{snap.name}: {error}; ask another node for a backup") from error
+        raise BackupError(
+            f"the snapshot for this backup is damaged: {snap.name}: {error}; ask another node for "
+            "a backup"
+        ) from error
     snap.seek(0)
     return cluster, index, term, measured.part()
 

@@ -202,7 +202,9 @@ class Consensus:
     async def start(self) -> None:
         """Recover from disk, listen and connect to peers. Raises ConsensusStartError."""
         if self._loop is not None:
-            raise ConsensusError("a consensus node starts once")
+            raise ConsensusError(
+                "a consensus node starts once, and this one has been started already"
+            )
         config = self._config
         self._loop = asyncio.get_running_loop()
         members = tuple(sorted((config.node_id, *config.peers)))
@@ -422,7 +424,9 @@ class Consensus:
         reason, as text.
         """
         if self._core is None or self._loop is None:
-            raise ConsensusError("propose() before start()")
+            raise ConsensusError(
+                "the consensus node is not running: it was asked to propose() before start()"
+            )
         self._core.propose(entry, callback)
         if self._core.halted:
             self._loop.call_soon(self._core.proposals.call_back)
@@ -457,7 +461,7 @@ class Consensus:
         """
         core = self._running
         if core is None:
-            raise TransferError("this node is not running")
+            raise TransferError("this node is not running, so it cannot transfer leadership")
         return await transfer_leadership(core, self.wake, target, timeout_ms)
 
     async def add_member(
@@ -472,7 +476,9 @@ class Consensus:
         split_address(node_id)
         core = self._leading()
         if standing == "joining" and (why := core.regions.obstacle_of(node_id)):
-            raise MembershipError("unsafe", f"{node_id} is a learner that {why}")
+            raise MembershipError(
+                "unsafe", f"this member cannot become a voter: {node_id} is a learner that {why}"
+            )
         add = functools.partial(core.membership.add, node_id, standing)
         return await change_members(core, self.wake, add, timeout_ms)
 
@@ -518,7 +524,9 @@ class Consensus:
         Raises SnapshotError with what went wrong; the log is then kept as it is.
         """
         if self._snapshotter is None:
-            raise ConsensusError("snapshot_now() before start()")
+            raise ConsensusError(
+                "the consensus node is not running: it was asked to snapshot_now() before start()"
+            )
         return await self._snapshotter.take()
 
     @property

@@ -429,7 +429,10 @@ class Core:
         elif kind == "response_vote":
             self.send_queue.say(peer, VoteReply(term))
         else:
-            raise FatalError(f"the engine sent {kind}")
+            raise FatalError(
+                f"internal error in the Raft library: the engine sent {kind}, which is an "
+                "unexpected type of message"
+            )
 
     def role_changes(self, old: Role, new: Role) -> None:
         if new is Role.LEADER:

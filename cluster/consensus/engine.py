@@ -308,16 +308,23 @@ class Engine(SyncObj):  # type: ignore[misc]
         """Do nothing. `Snapshotter` compacts the log."""
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
-        raise FatalError("the engine tried to load a snapshot by itself")
+        raise FatalError(
+            "internal error in the Raft library: the engine tried to load a snapshot by itself"
+        )
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> object:
-        raise FatalError("the engine tried to apply a command by itself")
+        raise FatalError(
+            "internal error in the Raft library: the engine tried to apply a command by itself"
+        )
 
     def _SyncObj__parseChangeClusterRequest(self, command: bytes) -> None:
         """Do nothing. Membership uses our own entries, and the log is never unpickled (A7)."""
 
     def _applyCommand(self, command: bytes, callback: object, commandType: object = None) -> None:
-        raise FatalError("commands enter through the proposals only")
+        raise FatalError(
+            "internal error: a command was given directly to the Raft library, but commands "
+            "enter through the proposals only"
+        )
 
 
 for _name, _field in FIELDS.items():

@@ -140,7 +140,10 @@ class Guards:
     def __init__(self, disabled: Collection[str] = ()) -> None:
         unknown = set(disabled) - set(GUARDS)
         if unknown:
-            raise ValueError(f"unknown guards: {sorted(unknown)}")
+            raise ValueError(
+                "cannot switch off these Raft safety checks, because they are unknown guards: "
+                f"{sorted(unknown)}"
+            )
         self._disabled = frozenset(disabled)
 
     def on(self, name: str) -> bool:

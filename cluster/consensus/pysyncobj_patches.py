@@ -43,10 +43,10 @@ class NullPoller:
     sockets."""
 
     def subscribe(self, descr: int, callback: object, mask: int) -> None:
-        raise AssertionError("the engine must not own sockets")
+        raise AssertionError("internal error in the Raft library: the engine must not own sockets")
 
     def unsubscribe(self, descr: int) -> None:
-        raise AssertionError("the engine must not own sockets")
+        raise AssertionError("internal error in the Raft library: the engine must not own sockets")
 
     def poll(self, timeout: float) -> None:
         return None
@@ -85,7 +85,10 @@ def install_hooks() -> None:
 
     def create_journal(given: Any) -> Any:
         if not isinstance(given, library_journal.Journal):
-            raise AssertionError("consensus never runs on a journal of the library")
+            raise AssertionError(
+                "internal error: consensus never runs on a journal of the library pysyncobj, "
+                "only on Quorate's own journal"
+            )
         return given
 
     library.createJournal = create_journal

@@ -462,7 +462,7 @@ class History:
         if self._failing:
             self._failing = False
             self._failing_bytes = 0
-            log.info("history %s is written again", self._path)
+            log.info("history %s is written again after an earlier write error", self._path)
 
     def _put_back(self, replaying: bool, error: Exception) -> None:
         """Returns the rows of a failed write to the buffer for the next attempt."""

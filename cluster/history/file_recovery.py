@@ -50,7 +50,11 @@ def renew(
         except HistoryError as error:
             writer.close()
             aside = set_aside(path, now_ms)
-            log.error("%s; it is set aside as %s", error, aside.name)
+            log.error(
+                "%s; it is set aside as %s, and this node starts a new history file",
+                error,
+                aside.name,
+            )
             writer.open_again()
         _note_lost(writer, known_to(), now_ms)
         for store in readers:

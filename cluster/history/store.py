@@ -106,7 +106,11 @@ class Store:
             return store
         except HistoryDamagedError as error:
             aside = set_aside(path, now_ms)
-            log.error("%s; it is set aside as %s", error, aside.name)
+            log.error(
+                "%s; it is set aside as %s, and this node starts a new history file",
+                error,
+                aside.name,
+            )
             return cls(path)
 
     @property

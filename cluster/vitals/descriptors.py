@@ -33,7 +33,9 @@ def raise_limit() -> None:
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (ValueError, OSError) as error:
-        log.warning("the limit of %d file descriptors stays: %s", soft, error)
+        log.warning(
+            "the limit of %d file descriptors stays: %s (the node could not raise it)", soft, error
+        )
     else:
         log.info("the limit of file descriptors was raised from %d to %d", soft, hard)
 

@@ -204,7 +204,9 @@ class Scheduler:
             TaskDefinitionError: The function or an option is invalid, or the name is taken.
         """
         if callable(name):
-            raise TaskDefinitionError("write @app.task() with parentheses")
+            raise TaskDefinitionError(
+                "the decorator was not called: write @app.task() with parentheses"
+            )
         given = {
             "queue": queue,
             "priority": priority,
@@ -405,7 +407,8 @@ class Scheduler:
 
         if not isinstance(task, Task | Flow):
             raise TaskDefinitionError(
-                "put @app.cron / @app.every above @app.task, or call it with a workflow"
+                "the decorators are in the wrong order, or the function is not a task: put "
+                "@app.cron / @app.every above @app.task, or call it with a workflow"
             )
         schedule_id = id or task.name
         if any(spec.id == schedule_id for spec in self.schedules):

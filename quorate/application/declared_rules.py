@@ -80,7 +80,10 @@ def begun_by(app: Scheduler, given: Any) -> Task[Any]:
     from .workflow_functions import Flow
 
     if not isinstance(given, Flow):
-        raise TaskDefinitionError("put @app.on above @app.task, or call it with a workflow")
+        raise TaskDefinitionError(
+            "the decorators are in the wrong order, or the function is not a task: put @app.on "
+            "above @app.task, or call it with a workflow"
+        )
 
     async def begin(event: str, body: Any, ctx: Context) -> str:
         run = await given.submit(payload={"event": event, "body": body}, key=f"job {ctx.job_id}")

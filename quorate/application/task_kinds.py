@@ -23,9 +23,15 @@ def kind_of(
     """Validates the requested kind, or chooses the default. Raises TaskDefinitionError."""
     is_async = inspect.iscoroutinefunction(function)
     if asked == "async" and not is_async:
-        raise TaskDefinitionError(f"{function.__name__} is not `async def`, so it runs in a thread")
+        raise TaskDefinitionError(
+            f"{function.__name__} is not `async def`, so it runs in a thread and cannot have "
+            'kind="async"'
+        )
     if asked in ("thread", "process") and is_async:
-        raise TaskDefinitionError(f"{function.__name__} is `async def`, so it cannot be a {asked}")
+        raise TaskDefinitionError(
+            f"{function.__name__} is `async def`, so it cannot be a {asked} task: remove `kind`, "
+            "or use a plain `def`"
+        )
     if asked in ELSEWHERE:
         _check_place(function.__name__, asked, runs_in or {})
     elif runs_in is not None:

@@ -229,7 +229,10 @@ def declare(
 
     def take(given: Any) -> Any:
         if not isinstance(given, Flow) and given not in app.tasks.values():
-            raise TaskDefinitionError("put @app.template above @app.task, or call it with a flow")
+            raise TaskDefinitionError(
+                "the decorators are in the wrong order, or the function is not a task: put "
+                "@app.template above @app.task, or call it with a flow"
+            )
         if isinstance(given, Flow) and options:
             raise TaskDefinitionError(
                 "a template of a workflow takes no job options: set them on its steps"

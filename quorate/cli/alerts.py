@@ -190,7 +190,7 @@ def run_test(args: Namespace) -> int:
     """Runs `quorate channels test`."""
     view = with_client(args, lambda client: client.channels.test(args.name))
     if not view.delivered:
-        complain(f"not delivered: {view.detail}")
+        complain(f"the test notification was not delivered: {view.detail}")
         return 1
     print_done(args, f"delivered: {view.detail}", {"name": args.name, "detail": view.detail})
     return 0

@@ -129,8 +129,8 @@ class Round:
             self._reached = (await asyncio.to_thread(check, first))["index"]
             if 0 < self._began < self._reached:
                 complain(
-                    f"entries {self._began + 1} to {self._reached} were not followed: the nodes no "
-                    "longer had them. Rehearse again to have them applied"
+                    f"log entries {self._began + 1} to {self._reached} were not followed: the "
+                    "nodes no longer had them. Rehearse again to have them applied"
                 )
             self._began = self._reached
             self._has_begun.set()

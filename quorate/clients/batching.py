@@ -113,7 +113,10 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
             f"the node's response to a batch submission is malformed: {error}"
         ) from error
     if len(answer.ids) != len(jobs):
-        raise QuorateError(f"the node answered {len(answer.ids)} ids for {len(jobs)} jobs")
+        raise QuorateError(
+            "the response to a batch submission is inconsistent: the node answered "
+            f"{len(answer.ids)} ids for {len(jobs)} jobs"
+        )
     _warn(answer.warnings)
     ids = answer.ids
     for place in answer.existing:

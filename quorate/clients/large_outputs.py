@@ -140,7 +140,9 @@ class LargeOutputs:
                 outputs[name] = self._read(name)
             if (found_bytes := len(outputs[name])) != size:
                 message = f"{self._shown}/{name} has {found_bytes} bytes, and not the {size}"
-                raise OutputMissing(f"{message} that its reference names")
+                raise OutputMissing(
+                    f"the large output is damaged: {message} that its reference names"
+                )
         parts, at = list[bytes](), 0
         for each, name in zip(found, names, strict=True):
             parts += text[at : each.start()], outputs[name]
@@ -252,7 +254,11 @@ class LargeOutputs:
             else:
                 removed += 1
         if trouble is not None and not removed:
-            raise _store_error(f"nothing can be removed from {self._shown}", trouble) from trouble
+            raise _store_error(
+                "the store of large outputs cannot be cleaned up: nothing can be removed from "
+                f"{self._shown}",
+                trouble,
+            ) from trouble
         return removed
 
     def _ask(self, work: Callable[[Any, str], T]) -> T:
@@ -332,7 +338,10 @@ def _remove(files: Any, root: str, name: str) -> None:
 def _remove_all(files: Any, root: str, names: Sequence[str]) -> None:
     """Deletes files with one bulk call."""
     if not _PATTERN.isdisjoint(root):
-        raise NotImplementedError("the folder's name would be read as a glob pattern")
+        raise NotImplementedError(
+            "the large outputs cannot be deleted in bulk, because the folder's name would be "
+            "read as a glob pattern"
+        )
     files.rm([f"{root}/{name}" for name in names])
 
 

@@ -76,9 +76,14 @@ class PoolProcess:
             async with asyncio.timeout(START_SECONDS):
                 ready = await self.read()
         except TimeoutError:
-            raise ProcessGone(f"a process was not ready after {START_SECONDS:g} s") from None
+            raise ProcessGone(
+                "the worker's process pool failed: a process was not ready after "
+                f"{START_SECONDS:g} s"
+            ) from None
         if isinstance(ready, wire.Ready) and ready.error:
-            raise ProcessGone(f"a process could not start: {ready.error}")
+            raise ProcessGone(
+                f"the worker's process pool failed: a process could not start: {ready.error}"
+            )
         self.is_ready = True
 
     @property

@@ -83,7 +83,7 @@ class ProcessFunction(Executor):
             raise ProcessCrashed(str(error)) from None
         except asyncio.CancelledError:
             kind = asyncio.CancelledError if pool.is_broken else NeverBegun
-            raise kind("no process was ready for it") from None
+            raise kind("the job was cancelled while no process was ready for it") from None
         where: list[str] = []
         try:
             ended = await self._converse(process, payload, context, where)

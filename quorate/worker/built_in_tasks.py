@@ -73,7 +73,9 @@ def require_valid_built_in_queues(
         if name in WANTED and name in without:
             raise ValueError(WANTED[name])
         if name in without:
-            raise ValueError(f"{name} is switched off and has queues: leave out one of the two")
+            raise ValueError(
+                f"the built-in task {name} is switched off and has queues: leave out one of the two"
+            )
         if app is not None and name in app.tasks:
             raise ValueError(
                 f"the application has a {name} of its own, so set the queue on that task instead"

@@ -60,7 +60,9 @@ class LeaderFinder:
                 return Way(node.rstrip("/") if is_relayed else leader, leader)
             reachable = node
         if reachable is None:
-            raise LinkLost(f"none of {', '.join(sorted(asked))} answers")
+            raise LinkLost(
+                f"the worker cannot reach the cluster: none of {', '.join(sorted(asked))} answers"
+            )
         # This node knows no leader, but may have become the leader when the worker connects.
         return Way(reachable, reachable)
 

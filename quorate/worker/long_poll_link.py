@@ -215,7 +215,7 @@ class PollLink:
                 self._parts.credentials.key(),
             )
             nodes = ", ".join(map(masked, self._parts.nodes))
-            logger.info("worker %s polls %s", welcome.worker_id, nodes)
+            logger.info("worker %s polls %s for jobs", welcome.worker_id, nodes)
             self._parts.on_registered()
 
     def _path(self, verb: str) -> str:

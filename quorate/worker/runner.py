@@ -322,7 +322,11 @@ class Runner(JobTasks):
         run.insisted_at = now
         if not run.is_hung and now - run.stop_since >= HUNG_SECONDS:
             run.is_hung = True
-            logger.error("job %s (%s) hangs: nothing can stop it", run.key[0], run.kind.name)
+            logger.error(
+                "job %s (%s) hangs: nothing can stop it, although it was told to stop",
+                run.key[0],
+                run.kind.name,
+            )
             self.on_hung(run)
             if self._changed is not None:
                 self._changed.set()
@@ -416,4 +420,6 @@ class LoopAlarm:
         except RuntimeError:  # between two turns of the loop
             return
         if task is not None and self._is_out_of_time(task):
-            raise asyncio.CancelledError("blocked the event loop beyond its timeout")
+            raise asyncio.CancelledError(
+                "the task was cancelled, because it blocked the event loop beyond its timeout"
+            )

@@ -117,7 +117,10 @@ class StoreSweeper:
             wanted = max(view.kept_seconds / SWEEPS, EVERY_SECONDS_MIN)
             self._every_seconds = min(wanted, EVERY_SECONDS_MAX)
         if await self._is_taken():
-            raise Conflict("another worker is cleaning up the store, or did so recently")
+            raise Conflict(
+                "another worker is cleaning up the store, or did so recently, so this worker "
+                "skips the cleanup of large outputs"
+            )
         self._owner = f"sweep {random.getrandbits(64):016x}"  # no other sweep has the same
         await self._locks.acquire(self._lock, self._owner, ttl=self._every_seconds)
         self._renewed_at = time.monotonic()
@@ -153,7 +156,10 @@ class StoreSweeper:
             body = StoredJobsRequest([str(job_id) for job_id in ids])
             answer = await self._ask("POST", "/jobs", body, StoredJobsAnswer)
             if not answer.complete:
-                raise QuorateError("the cluster is still fetching its history")
+                raise QuorateError(
+                    "the cluster is still fetching its history, so it is unknown which stored "
+                    "files are still needed"
+                )
             forgotten = [int(job_id) for job_id in answer.forgotten]
             await run_apart(partial(index.forget, forgotten))
             last = ids[-1]

@@ -78,6 +78,9 @@ async def test_who_asks_for_a_lock_that_has_fewer_places_than_owners_waits(api: 
         await api("POST", "/v1/locks/licence", {"owner": owner})
     await api("PATCH", "/v1/locks/licence", {"size": 1})
     full = await api("POST", "/v1/locks/licence", {"owner": "cid"})
-    assert (full.status, full.json["detail"]) == (409, "2 owners have it, and all must release it")
+    assert (full.status, full.json["detail"]) == (
+        409,
+        "the lock is taken: 2 owners have it, and all must release it",
+    )
     await api("DELETE", "/v1/locks/licence?owner=ann")
     assert (await api("POST", "/v1/locks/licence", {"owner": "cid"})).code == "locked"

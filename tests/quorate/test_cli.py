@@ -243,7 +243,7 @@ async def test_a_member_stays_until_the_others_have_its_finished_jobs(
     assert (lost.code, lost.err, "n:2" in fake.members) == (1, "quorate: only it has them\n", True)
     forced = await typed(capsys, fake.urls, "cluster", "replace", "n:2", "n:4", "--force")
     assert (forced.code, "n:2" in fake.members) == (0, False)
-    assert forced.err == "quorate: removed by force: only it has them\n"
+    assert forced.err == "quorate: the node was removed by force: only it has them\n"
 
 
 async def test_the_feature_level_is_raised(

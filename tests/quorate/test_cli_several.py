@@ -172,7 +172,9 @@ async def test_a_file_with_a_bad_schedule_changes_nothing(
     code, rows, err = await cli("schedules", "apply", "--file", file)
     assert (code, rows) == (1, [])
     assert "quorate: schedule b: " in err
-    assert err.endswith("quorate: nothing was applied\n")
+    assert err.endswith(
+        "quorate: nothing was applied, because some schedules in the file were refused\n"
+    )
     async with Client(url) as client:
         assert await client.schedules.list() == []
 

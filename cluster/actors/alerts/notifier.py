@@ -235,7 +235,10 @@ class Notifier(Actor):
         """Build the message for a job that announces a durable function's question."""
         row = questions(self._raft.state).find(_payload(job).question)
         if row is None or row.message != job.job_id:
-            raise NotSent("this notification does not belong to any question", True)
+            raise NotSent(
+                "this notification does not belong to any question of a job, so it is not sent",
+                True,
+            )
         channel = self._raft.state.tables.channels.find(row.to)
         if channel is None or channel.kind == "pagerduty":
             raise NotSent(
@@ -266,7 +269,7 @@ class Notifier(Actor):
             return self._question(job)
         incident = next((row for row in tables.incidents.rows() if job.job_id in row.job_ids), None)
         if incident is None:
-            raise NotSent("this notification does not belong to any alert", True)
+            raise NotSent("this notification does not belong to any alert, so it is not sent", True)
         payload = _payload(job)
         channel = tables.channels.by_name.get(payload.channel)
         if channel is None:
@@ -328,7 +331,7 @@ def _failure(job: Assignment, error: NotSent | None) -> AttemptError:
             job.job_id,
             job.attempt,
             "not_sent",
-            "the notification is deferred, because its channel is busy",
+            "the notification is deferred, because its channel is busy with other notifications",
             True,
             None,
             FULL_MS,

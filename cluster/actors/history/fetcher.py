@@ -207,7 +207,7 @@ class Fetcher(Actor):
             except (AskError, HistoryError, TimeoutError) as error:
                 self.counts["sources_failed"] += 1
                 self.last_error = f"{peer.id}: {str(error) or 'no answer in time'}"
-                log.info("history could not be fetched from %s", self.last_error)
+                log.info("the job history could not be fetched from %s", self.last_error)
             finally:
                 self.source_id = ""
             if not self._history.lacks:

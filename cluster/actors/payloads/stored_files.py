@@ -61,7 +61,7 @@ def _scan(
     found: set[bytes] = set()
     for record in records:
         if os.getppid() != parent:
-            raise OSError("the node is gone")
+            raise OSError("the node is gone, so its scan for file references stops")
         text = opened(record) if opened is not None and MARK in record else record
         found.update(wanted.intersection(_FILE.findall(text)))
     return found

@@ -184,7 +184,9 @@ class Proposer:
         if not self._raft.is_leader:
             raise NotLeader(self._raft.leader_http)
         if len(self._queue) >= QUEUE_COMMANDS_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
-            raise Overloaded("the proposal queue is full")
+            raise Overloaded(
+                "the proposal queue is full: too many commands are waiting to be written to the log"
+            )
 
     def _require_level(self, commands: Sequence[Command]) -> None:
         """Raise LevelTooLow if a command needs a higher feature level than the cluster has."""

@@ -117,7 +117,12 @@ class Replanner(Actor):
             try:
                 following = await self._first(row, views.calendar_days(state), slices)
             except TimingError as error:
-                log.error("schedule %s ends: %s", schedule_id, error)
+                log.error(
+                    "schedule %s ends: %s (its next run cannot be computed, so it will not fire "
+                    "again)",
+                    schedule_id,
+                    error,
+                )
                 following = None
             if (row.version, row.next_fire_ms) == known and schedule_id in state.astray:
                 await self._propose(_replanning(row, following, TIME_REASON))

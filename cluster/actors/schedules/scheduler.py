@@ -148,7 +148,11 @@ class Scheduler(Actor):
         except (ValueError, ArithmeticError, LookupError) as error:
             # A TimingError or a bug. Launch this run and end the schedule, because raising would
             # crash every leader in turn.
-            log.error("schedule %s ends: %s", case.schedule_id, error)
+            log.error(
+                "schedule %s ends: %s (its next run cannot be computed, so it will not fire again)",
+                case.schedule_id,
+                error,
+            )
             self._launch(case, None, f"broken: {error}")
         else:
             self._long.append(case)

@@ -149,7 +149,10 @@ class ClockWatch(Actor):
         if self._is_ahead and not was_ahead:
             log.error("%s", _ahead(ahead_ms))
         elif was_ahead and not self._is_ahead:
-            log.warning("the clock has caught up with the cluster's time")
+            log.warning(
+                "the clock has caught up with the cluster's time, which is no longer ahead of "
+                "this leader's clock"
+            )
 
     def _watch_releases(self) -> None:
         differing = self.differing_releases()

@@ -70,7 +70,7 @@ class TimeCorrector(Actor):
             try:
                 await self._set_back(self._clock.now_ms())
             except (NotLeader, OutcomeUnknown, Overloaded) as error:
-                log.debug("time was not set back: %s", error)
+                log.debug("the cluster's time was not set back: %s", error)
         self._call_in(LOOK_S, self.tell, "look")
 
     def _is_safe(self) -> bool:

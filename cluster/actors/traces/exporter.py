@@ -128,7 +128,7 @@ class TraceExporter(Actor):
         else:
             if self._is_failing:
                 self._is_failing = False
-                log.info("the collector accepts traces again")
+                log.info("the collector accepts traces again, so the export of traces has resumed")
             self._look_for_refused(answer)
         for each in some:
             if self._ended and self._ended[0] is each:  # Otherwise the full buffer has dropped it.
@@ -159,7 +159,8 @@ class TraceExporter(Actor):
         is_refused = partly is not None and (partly.message or int(partly.refused or 0) > 0)
         if partly is not None and is_refused and not self._was_partly_refused:
             log.warning(
-                "the collector refuses some traces (%s of this request): %.500s",
+                "the export of traces partly failed: the collector refuses some traces (%s of "
+                "this request): %.500s",
                 partly.refused, partly.message or "it does not say why",
             )  # fmt: skip
         self._was_partly_refused = bool(is_refused)

@@ -81,8 +81,8 @@ async def get_audit(call: Call[None, AuditQuery]) -> AuditAnswer:
         if asked not in ("", tenant):
             raise ProblemError(
                 "forbidden",
-                f"this key belongs to the tenant {tenant} and cannot read the entries of "
-                "other tenants",
+                f"this key belongs to the tenant {tenant} and cannot read the entries of other "
+                "tenants in the audit trail",
             )
         own, next_cursor = await own_page(call.services, tenant, limit, cursor)
         return AuditAnswer(

@@ -45,6 +45,14 @@ _STEP = re.compile(r"\.([^.\[\]]+)|\[(\d+|\.\.\.)\]")
 _NAMED = re.compile(r"(?:unknown field|missing required field) `(?P<field>.*)`$", re.DOTALL)
 
 _POINTED = re.compile(r"Expected `.*\bint\b.*`, got `float`$")
+_BOUND = re.compile(r"Expected `(\w+)` (of length )?([<>])(=? \S+)$")
+_BOUND_WORDS = {  # the subject, and the fault for a maximum and for a minimum
+    "int": ("this number", "is too large", "is too small"),
+    "float": ("this number", "is too large", "is too small"),
+    "str": ("this text", "is too long", "is too short"),
+    "array": ("this list", "has too many items", "has too few items"),
+    "object": ("this object", "has too many fields", "has too few fields"),
+}
 _NUMBER = re.compile(rb"-?\d{1,19}(?:\.\d{1,99})?(?:[eE][+-]?\d\d?)?")
 START_BYTES = 24  # how much of a non-JSON body an error quotes
 TOLD_CHARACTERS = 4_000  # kept from each end of an error that quotes the body
@@ -82,6 +90,11 @@ def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, s
         if kind is not None and text.startswith("there is no field"):
             text += similar_field(kind, tuple(steps))
         text = text.replace("Object missing required field", "this field is required:")
+    elif (bound := _BOUND.match(text)) and bound[1] in _BOUND_WORDS:
+        subject, above, below = _BOUND_WORDS[bound[1]]
+        fault = above if bound[3] == "<" else below
+        verb = "have a length" if bound[2] else "be"
+        text = f"{subject} {fault}: it must {verb} {bound[3]}{bound[4]}"
     elif kind is not None and text.startswith("Invalid enum value"):
         text += f": write one of {choices(kind, tuple(steps))}"
     elif kind is not None and text.startswith("Expected `object"):

@@ -35,7 +35,11 @@ def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
     if len(values) < len(query):  # Otherwise only the first of several values would count.
         for name, value in query.items():
             if name not in lists and value != values[name]:
-                raise _wrong("this is given with two values, and takes one", f"/{name}")
+                raise _wrong(
+                    "this is given with two values, and takes one: give this query parameter "
+                    "only once",
+                    f"/{name}",
+                )
     for name in values.keys() & readers:
         try:
             values[name] = readers[name](query[name])

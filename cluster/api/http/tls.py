@@ -47,7 +47,11 @@ class ServerCertificate:
             self._current = self._load()
         except NodeStartError as error:
             if str(error) != self._complained:
-                log.error("the changed certificate is not used: %s", error)
+                log.error(
+                    "the changed certificate is not used: %s (the API keeps serving its previous "
+                    "TLS certificate)",
+                    error,
+                )
             self._complained = str(error)
             return
         self._stamps, self._complained = stamps, ""

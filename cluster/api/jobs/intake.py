@@ -168,7 +168,10 @@ def _command_payload(command: str | list[str]) -> bytes:
 
 def retry_of(request: RetryRequest) -> RetrySpec:
     if request.max_seconds < request.base_seconds:
-        raise refuse("/retry/max_seconds", "this must not be less than base_seconds")
+        raise refuse(
+            "/retry/max_seconds",
+            "max_seconds is too small: this must not be less than base_seconds",
+        )
     return RetrySpec(
         request.strategy, ms(request.base_seconds), ms(request.max_seconds), request.jitter
     )
@@ -275,7 +278,10 @@ def logical_time_of(request: LogicalTimeRequest | None) -> LogicalTime | None:
     if not 0 < nominal_ms < INSTANT_MS_END - 86_400_000:
         raise refuse("/logical_time/nominal_at", "this time must be between 1970 and 9999")
     if not 0 <= start_ms <= nominal_ms:
-        raise refuse("/logical_time/interval_start", "this must be between 1970 and nominal_at")
+        raise refuse(
+            "/logical_time/interval_start",
+            "interval_start is out of range: this must be between 1970 and nominal_at",
+        )
     if request.schedule_id:
         check_label(request.schedule_id, "/logical_time/schedule_id")
     return LogicalTime(nominal_ms, start_ms, request.timezone, request.schedule_id)
@@ -313,12 +319,14 @@ def opening_of(payload: bytes) -> bytes:
     except msgspec.DecodeError:
         raise refuse(
             "/payload",
-            "this must be an object, because the field `job` with the other job's "
-            "outcome is added to it",
+            "the payload is not a JSON object: this must be an object, because the field `job` "
+            "with the other job's outcome is added to it",
         ) from None
     if "job" in fields:
         raise refuse(
-            "/payload/job", "this field is reserved for the other job's outcome: use another name"
+            "/payload/job",
+            "the payload has a field `job`, but this field is reserved for the other job's "
+            "outcome: use another name",
         )
     return respelled(encode_json(fields), payload)[:-1] + (b"," if fields else b"")
 

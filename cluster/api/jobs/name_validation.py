@@ -13,5 +13,9 @@ def refuse(pointer: str, detail: str) -> ProblemError:
 def check_label(value: str, pointer: str) -> str:
     """Returns the name if it is printable and has no surrounding whitespace, or raises an error."""
     if not is_label(value):
-        raise refuse(pointer, "use only printable characters, without leading or trailing spaces")
+        raise refuse(
+            pointer,
+            "this name is not valid: use only printable characters, without leading or trailing "
+            "spaces",
+        )
     return value

@@ -106,7 +106,10 @@ def pairs_of(texts: Iterable[str]) -> list[tuple[str, str]]:
 def _pair_of(text: str) -> tuple[str, str]:
     name, *value = _SPLIT.split(text, maxsplit=1)
     if not (name and value):
-        raise refuse("/metadata", "write a name and its value, as order:42")
+        raise refuse(
+            "/metadata",
+            "this metadata filter is not valid: write a name and its value, as order:42",
+        )
     return name, value[0]
 
 

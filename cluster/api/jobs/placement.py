@@ -125,7 +125,10 @@ def job_keys_of(keys: Mapping[str, str], costs: Mapping[str, int]) -> tuple[JobK
     """Validates keys and costs, and returns them sorted by name. Raises ProblemError."""
     for name in costs:
         if name not in keys:
-            raise refuse(f"/costs/{name}", "the job has no such key: name it in `keys`, too")
+            raise refuse(
+                f"/costs/{name}",
+                "a cost is given for a key, but the job has no such key: name it in `keys`, too",
+            )
     if len(keys) > KEYS_MAX:
         detail = (
             f"the job has {len(keys)} keys, including those of its workflow: {KEYS_MAX} are allowed"

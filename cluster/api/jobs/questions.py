@@ -184,7 +184,10 @@ async def _give(call: Call[wire.AnswerRequest, Any], row: Question, by: str) -> 
 
 def _require_open(services: Services, row: Question) -> None:
     if row.end == ANSWERED:
-        raise ProblemError("answered", f"{row.by} answered at {time_text(row.ended_ms)}")
+        raise ProblemError(
+            "answered",
+            f"the question is closed, because {row.by} answered at {time_text(row.ended_ms)}",
+        )
     if row.end or (row.due_ms and row.due_ms <= services.raft.now_ms):
         message = (
             "nobody waits for an answer any more: the job has ended, or the question has timed out"

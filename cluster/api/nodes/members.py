@@ -240,7 +240,8 @@ async def _remove(services: Services, member_id: str) -> MembersAnswer:
         # response.
         raise ProblemError(
             "handed_over",
-            f"{services.raft.leader_id} leads now; ask again to remove this node",
+            f"leadership was handed over before the removal: {services.raft.leader_id} leads now; "
+            "ask again to remove this node",
             leader=services.raft.leader_http,
             headers={HANDED_OVER: "1"},
         ) from None

@@ -141,7 +141,9 @@ async def create_calendar(call: Call[wire.CalendarRequest, Query]) -> web.Respon
     services, request = call.services, call.body
     named = named_days(request.days, "/days")
     if calendars.calendar(services.raft.state, request.name) is not None:
-        raise ProblemError("conflict", f"{request.name} exists already", pointer="/name")
+        raise ProblemError(
+            "conflict", f"the calendar {request.name} exists already", pointer="/name"
+        )
     row = await _put(services, request.name, named, request.description, [], None)
     assert row is not None  # No version was expected, so there is no conflict.
     return _created(row)
@@ -231,7 +233,10 @@ async def change_calendar(call: Call[wire.CalendarChange, Query]) -> wire.Calend
     removed = {number_of(day, f"/remove/{i}") for i, day in enumerate(change.remove)}
     if both := sorted(added.keys() & removed):
         raise ProblemError(
-            "validation", f"{text_of(both[0])} is both added and removed", pointer="/remove"
+            "validation",
+            f"the day {text_of(both[0])} is both added and removed: list it in only one of "
+            "`add` and `remove`",
+            pointer="/remove",
         )
     for _ in range(CHANGE_TRIES):
         seen = _find(call.services, name)
@@ -265,6 +270,10 @@ async def delete_calendar(call: Call[None, Query]) -> None:
     if result is Rejected.IN_USE:
         row = _find(call.services, name)
         shown = ", ".join(_users(row)[:5]) + (", ..." if len(row.users) > 5 else "")
-        raise ProblemError("in_use", f"{name} is named by {len(row.users)} schedule(s): {shown}")
+        raise ProblemError(
+            "in_use",
+            f"the calendar cannot be deleted while it is in use: {name} is named by "
+            f"{len(row.users)} schedule(s): {shown}",
+        )
     if isinstance(result, Rejected):
         raise refusal(result)

@@ -21,7 +21,9 @@ def named_days(days: list[date | LabelledDay], where: str) -> Named:
         number = number_of(given.date, f"{where}/{index}")
         if number in named:
             raise ProblemError(
-                "validation", f"{given.date} is given twice", pointer=f"{where}/{index}"
+                "validation",
+                f"the day {given.date} is given twice: list each day of a calendar once",
+                pointer=f"{where}/{index}",
             )
         named[number] = given.label
     return named
@@ -30,7 +32,11 @@ def named_days(days: list[date | LabelledDay], where: str) -> Named:
 def number_of(day: date, where: str) -> int:
     number = day.toordinal() - EPOCH_ORDINAL
     if number < 0:
-        raise ProblemError("validation", f"{day} is before 1970", pointer=where)
+        raise ProblemError(
+            "validation",
+            f"the date {day} is before 1970, which is the earliest supported year",
+            pointer=where,
+        )
     return number
 
 

@@ -99,7 +99,7 @@ def moment_ms(moment: datetime, pointer: str) -> int:
     """Converts to epoch milliseconds. Raises ProblemError for a time before 1970."""
     epoch_ms = instant_ms(moment, pointer)
     if epoch_ms < 0:
-        raise refuse(pointer, "this time is before 1970")
+        raise refuse(pointer, "this time is before 1970, which is the earliest supported year")
     return epoch_ms
 
 
@@ -187,9 +187,16 @@ def refuse_past_times(plan: Plan, request: wire.ScheduleRequest, now_ms: int) ->
         for place, times in lists:
             for number, time in enumerate(times or ()):
                 if _epoch_ms(time) <= now_ms:
-                    raise refuse(f"{place}/at/{number}", "this time has passed")
+                    raise refuse(
+                        f"{place}/at/{number}",
+                        "this time has passed, so the schedule would never fire: give a future "
+                        "end_at",
+                    )
     if plan.end_ms and plan.end_ms <= now_ms:
-        raise refuse("/end_at", "this time has passed")
+        raise refuse(
+            "/end_at",
+            "this time has passed, so the schedule would never fire at it: give a future time",
+        )
 
 
 def adopt_anchors(plan: Plan, request: wire.ScheduleRequest, stored: Plan) -> Plan:

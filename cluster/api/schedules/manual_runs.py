@@ -146,7 +146,9 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
     if request.dry_run or (planned and not nominals):
         return respond(answer, 200)
     if not nominals:
-        raise refuse("/from", "the schedule has no occurrence in this range")
+        raise refuse(
+            "/from", "the schedule has no occurrence in this range, so there is nothing to backfill"
+        )
     command = StartBackfill(schedule_id, nominals, overlap, request.per_minute, request.note)
     if first_ms := await _interval_start(services, view, planned[0]):
         starts = dict(zip(planned, (first_ms, *planned), strict=False))
@@ -233,7 +235,9 @@ async def get_backfill(call: Call[None, ReadQuery]) -> wire.BackfillProgress:
     for progress in (await list_backfills(call)).items:
         if progress.backfill_id == number:
             return progress
-    raise ProblemError("unknown_backfill", f"none of the last backfills has the number {number}")
+    raise ProblemError(
+        "unknown_backfill", f"none of the last backfills has the number {number} in this schedule"
+    )
 
 
 def _progress(view: BackfillView) -> wire.BackfillProgress:

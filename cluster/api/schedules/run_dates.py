@@ -83,7 +83,7 @@ def bound_ms(timezone: str, text: str, pointer: str, days_later: int = 0) -> int
             "2026-03-01T00:00:00Z",
         ) from None
     if day.year == date.max.year:
-        raise refuse(pointer, "this date is too far in the future")
+        raise refuse(pointer, "this date is too far in the future: use one before the year 9999")
     return max(zone(timezone).instant_s((number_of(day, pointer) + days_later) * 86_400), 0) * 1000
 
 
@@ -151,7 +151,11 @@ async def list_dates(call: Call[None, DatesQuery]) -> wire.RunDates:
     from_ms, until_ms = time_range(timezone, query.from_, query.to)
     if query.cursor:
         if not (query.cursor.isascii() and query.cursor.isdigit() and len(query.cursor) < 17):
-            raise refuse("/cursor", "query parameter: this cursor did not come from a page")
+            raise refuse(
+                "/cursor",
+                "query parameter: this cursor did not come from a page; use the next_cursor of "
+                "the previous page",
+            )
         until_ms = min(until_ms, int(query.cursor))
     items, scanned = list[wire.RunDate](), 0
     while until_ms > from_ms and scanned < SCANNED_MAX:

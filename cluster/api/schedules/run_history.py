@@ -157,7 +157,9 @@ class TimelineCursor(NamedTuple):
         seq, dot, job_id = cursor.partition(".")
         if not (dot and seq.isascii() and seq.isdigit() and job_id.isascii() and job_id.isdigit()):
             raise ProblemError(
-                "validation", "query parameter: this cursor did not come from a page",
+                "validation",
+                "query parameter: this cursor did not come from a page; use the next_cursor "
+                "of the previous page",
                 pointer="/cursor",
             )  # fmt: skip
         return cls(int(seq[:19]), int(job_id[:19]))

@@ -136,7 +136,11 @@ async def _build(
 async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[StepPlan, ...]:
     for name in ("key", "traceparent", "logical_time"):
         if getattr(workflow, name) is not None:
-            raise refuse(f"/{name}", f"all runs would share this `{name}`: leave it out")
+            raise refuse(
+                f"/{name}",
+                f"the workflow is started by a schedule, so all runs would share this `{name}`: "
+                "leave it out",
+            )
     slices = Slices(services.clock)
     steps = await slices.run(
         plans_of(workflow, services.settings, partial(with_defaults, services))

@@ -99,7 +99,9 @@ class Condition(NamedTuple):
         elif self.must_be_new:
             raise mismatch("the schedule exists already")
         elif self.version and view.version != self.version:
-            raise mismatch(f"the schedule is at version {view.version}")
+            raise mismatch(
+                f"the schedule is at version {view.version}, which is not the version in If-Match"
+            )
 
 
 def mismatch(detail: str) -> ProblemError:
@@ -412,7 +414,9 @@ async def resume(services: Services, view: ScheduleView, version: int = 0) -> li
     try:
         decision = await planner.resume(view.plan, view.id, view.accounted_ms, now_ms)
     except TimingError as error:
-        raise ProblemError("validation", f"change the schedule first: {error}") from None
+        raise ProblemError(
+            "validation", f"the next run cannot be computed, so change the schedule first: {error}"
+        ) from None
     first = decision.next
     next_fire_ms, next_nominal_ms = (first.fire_ms, first.nominal_ms) if first else (0, 0)
     missed = decision.missed

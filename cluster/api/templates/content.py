@@ -223,7 +223,11 @@ async def try_request(services: Services, kind: str, request: Any) -> None:
         await draft(services, asked, "template")
         return
     if len(request.tags or ()) > TAGS_MAX:
-        raise ProblemError("validation", f"{TAGS_MAX - 1} tags are allowed", pointer="/tags")
+        raise ProblemError(
+            "validation",
+            f"the template's job has too many tags: {TAGS_MAX - 1} tags are allowed",
+            pointer="/tags",
+        )
     group_alone(request, services.clock.now_ms(), services.settings)
     extras_of(request)
 

@@ -301,7 +301,9 @@ def _with_options(kind: str, made: dict[str, Any], wanted: wire.FillRequest) -> 
     }
     if given and kind != "job":
         raise ProblemError(
-            "validation", f"a {kind} has no {next(iter(given))}", pointer=f"/{next(iter(given))}"
+            "validation",
+            f"a {kind} has no {next(iter(given))}: this option applies only to templates of jobs",
+            pointer=f"/{next(iter(given))}",
         )
     return {
         **{k: v for k, v in made.items() if not given or k not in ("run_at", "delay_seconds")},

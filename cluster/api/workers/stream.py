@@ -253,7 +253,10 @@ class Connection:
             async with asyncio.timeout(REGISTER_SECONDS):
                 message = await self._socket.receive()
         except TimeoutError:
-            raise BadFrame("no register frame came") from None
+            raise BadFrame(
+                f"no register frame came from the worker within {REGISTER_SECONDS:g} s of "
+                "connecting"
+            ) from None
         if message.type in (WSMsgType.CLOSE, WSMsgType.CLOSING, WSMsgType.CLOSED, WSMsgType.ERROR):
             return False
         frame = frames.decode(message.data) if message.type is WSMsgType.BINARY else None

@@ -93,7 +93,10 @@ def _plans(laid: Sequence[Laid], settings: Settings) -> Steps[tuple[StepPlan, ..
     for place, request in enumerate(requests):
         require_fit(names[request.id], STEP_ID, STEP_ID_RULE, f"/steps/{place}/id")
         if request.id in places:
-            raise refuse(f"/steps/{place}/id", f"step {places[request.id]} has this id, too")
+            raise refuse(
+                f"/steps/{place}/id",
+                f"step ids must be unique, but step {places[request.id]} has this id, too",
+            )
         places[request.id] = place
     groups = {request.id for request in requests if request.each is not UNSET}
     edges: list[list[AfterRequest]] = []
@@ -168,7 +171,9 @@ def _each(request: StepRequest, place: int) -> str | bytes | None:
     try:
         found = _text_of(request.each)
     except msgspec.ValidationError:
-        raise refuse(f"/steps/{place}/each", "give a list, or the id of a step") from None
+        raise refuse(
+            f"/steps/{place}/each", "`each` is not valid: give a list, or the id of a step"
+        ) from None
     return found if isinstance(found, str) else bytes(request.each)
 
 
@@ -299,7 +304,11 @@ def _split_payload(
         kind, name = found.groups()
         if kind is None:
             if not has_item:
-                raise refuse("/payload", "there is no item: this step has no `each`")
+                raise refuse(
+                    "/payload",
+                    "the payload refers to the current item, but there is no item: this step has "
+                    "no `each`",
+                )
             inputs.append(ITEM)
         else:
             step = number.get(name.decode())

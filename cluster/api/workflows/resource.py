@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
@@ -366,7 +367,7 @@ def head(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
         "name": view.name,
         "key": key_as_given(view.key) or None,
         "status": view.status,
-        "reason": shown_cause(view.reason) or None,
+        "reason": explained(shown_cause(view.reason)) or None,
         "created_at": time_field(view.created_ms),
         "deadline": time_field(view.deadline_ms),
         "finished_at": time_field(view.ended_ms),
@@ -382,9 +383,48 @@ async def workflow_answer(services: Services, view: WorkflowView) -> wire.Workfl
         if output is None and step.job_id and step.status == "completed" and lookups < LOOKUPS_MAX:
             lookups += 1
             output = await _output(services, step.job_id)
-        reason = shown_cause(step.reason) or _pending_reason(services, step)
+        reason = explained(shown_cause(step.reason)) or _pending_reason(services, step)
         steps.append(step_answer(step, reason, output_json(output)))
     return wire.WorkflowView(**head(view), steps=steps)
+
+
+# The state machine stores these failures of steps, so their texts cannot change. Each pattern
+# matches the start of one, and the API appends the explanation.
+_EXPLANATIONS = {
+    r"the output of step \S+ is no list to go through": (
+        "a step with `each` runs once for each item of a list, so that step must return a list"
+    ),
+    r"nobody can go through what step \S+ returned": (
+        "the cluster cannot read a list for `each` from the store of large outputs"
+    ),
+    r"nobody can tell whether step \S+ returned": (
+        "the cluster cannot check a condition on an output in the store of large outputs"
+    ),
+    r"\d+ items are too many": "the list for `each` is too long, so put more values in each item",
+    r"its items have \d+ bytes": (
+        "the payloads of the jobs for `each` are too large in total, so pass ids instead of data"
+    ),
+    r"the outputs that it is given have": (
+        "the step's payload, which includes the outputs of earlier steps, is too large"
+    ),
+    r"the steps that begin with it are given": (
+        "the payloads of the steps that start at the same time are too large in total"
+    ),
+    r"what it is given is nested too deeply": (
+        "the step's payload includes the outputs of earlier steps, so return flatter values"
+    ),
+}
+
+
+def explained(reason: str) -> str:
+    """Appends an explanation if the reason is one of the state machine's terse step failures."""
+    if not reason:
+        return reason
+    cause = re.sub(r"^(step \S+ failed: )+", "", reason)
+    for pattern, explanation in _EXPLANATIONS.items():
+        if re.match(pattern, cause):
+            return f"{reason} ({explanation})"
+    return reason
 
 
 def _pending_reason(services: Services, step: StepView) -> str | None:

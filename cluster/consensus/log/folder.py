@@ -99,7 +99,12 @@ class DataFolder:
         try:
             write_file(self._storage, self.root / PARTED_FILE, why.encode())
         except OSError as error:
-            logger.error("%s cannot be written: %s", self.root / PARTED_FILE, error)
+            logger.error(
+                "%s cannot be written: %s. This file marks a data folder with jobs that other "
+                "members have lost, so keep the folder",
+                self.root / PARTED_FILE,
+                error,
+            )
 
     def _refuse_parted(self) -> None:
         path = self.root / PARTED_FILE
@@ -121,7 +126,12 @@ class DataFolder:
         try:
             write_file(self._storage, path, msgspec.json.encode(FenceMark(founding, why)))
         except OSError as error:
-            logger.error("%s cannot be written: %s", path, error)
+            logger.error(
+                "%s cannot be written: %s. This file records that a failover has replaced this "
+                "node, so do not restart the node on this folder",
+                path,
+                error,
+            )
 
     def _refuse_fenced(self) -> None:
         path = self.root / FENCED_FILE
@@ -197,7 +207,9 @@ class DataFolder:
         try:
             identity = decode_identity(self._storage.read(path), str(path))
         except OSError as error:
-            raise ConsensusStartError(f"{path} is unreadable ({error}); restore it") from error
+            raise ConsensusStartError(
+                f"the node's identity file {path} is unreadable ({error}); restore it from a backup"
+            ) from error
         if identity.node_id != self._node_id:
             raise ConsensusStartError(
                 f"data folder {self.root} belongs to node {identity.node_id}, this is "

@@ -130,7 +130,10 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     def add(self, command: bytes, idx: int, term: int) -> None:
         if idx != self.last_index + 1 or term < self.last_term:
             end = f"{self.last_index} ({self.last_term})"
-            raise FatalError(f"entry {idx} (term {term}) does not follow {end}")
+            raise FatalError(
+                f"internal error in the Raft journal: entry {idx} (term {term}) does not follow "
+                f"{end}"
+            )
         self._record(records.record(records.ENTRY, idx, term, command))
         self.grown_bytes += len(command) + records.RECORD.size
         self._log.append((command, idx, term))
@@ -153,7 +156,9 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         first = self._log[entryFrom][1]
         if entryFrom < 1:
-            raise FatalError(f"the log must not be cut at its base ({first})")
+            raise FatalError(
+                f"internal error in the Raft journal: the log must not be cut at its base ({first})"
+            )
         self._record(records.record(records.TRUNCATE, first, self._log[entryFrom - 1][2]))
         self.log_bytes -= sum(len(entry[0]) for entry in self._log[entryFrom:])
         del self._log[entryFrom:]
@@ -167,7 +172,10 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         if term < self._term:
-            raise FatalError(f"the term must not go back from {self._term} to {term}")
+            raise FatalError(
+                f"internal error in the Raft journal: the term must not go back from {self._term} "
+                f"to {term}"
+            )
         parts = records.hard_state(term, votedForNodeId)
         if self._keeps_hard_state:
             self._record(parts)
@@ -193,10 +201,10 @@ class Journal(LibraryJournal):  # type: ignore[misc]
                 self.read_ahead.clear()
 
     def clear(self) -> None:
-        raise FatalError("the engine tried to clear the log")
+        raise FatalError("internal error in the Raft library: the engine tried to clear the log")
 
     def deleteEntriesTo(self, entryTo: int) -> None:
-        raise FatalError("the engine tried to compact the log")
+        raise FatalError("internal error in the Raft library: the engine tried to compact the log")
 
     def _destroy(self) -> None:
         """Do nothing. The owner of the disk closes the files."""
@@ -310,7 +318,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self._parts, self._opening = [], []
         self._in_flight.append(batch)
         if self._disk is None:
-            raise FatalError("the journal has no disk")
+            raise FatalError("internal error: the journal has no disk to write its entries to")
         self._disk.write(batch)
 
     def on_durable(self, finished: Batch) -> None:
@@ -321,7 +329,10 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             self.durable_index = max(self.durable_index, batch.last_index)
             if batch is finished:
                 return
-        raise FatalError("the disk finished a batch that was never given to it")
+        raise FatalError(
+            "internal error in the Raft journal: the disk finished a batch that was never given "
+            "to it"
+        )
 
     @property
     def disk_is_full(self) -> bool:

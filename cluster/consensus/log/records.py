@@ -66,7 +66,7 @@ def frame_batch(nonce: bytes, sequence: int, parts: list[bytes]) -> list[bytes]:
     """Puts the CRC'd header before the parts; hashing large parts releases the GIL."""
     size = sum(map(len, parts))
     if size > BODY_BYTES_MAX:
-        raise OverflowError(f"a journal batch of {size} bytes")
+        raise OverflowError(f"a journal batch of {size} bytes is too large to be written")
     head = BATCH_HEADER.pack(nonce, size, sequence, 0)[:BATCH_CHECKED]
     crc = crc32(head)
     for part in parts:

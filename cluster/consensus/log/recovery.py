@@ -187,7 +187,7 @@ def _replay(found: Recovered, kind: int, a: int, b: int, payload: bytes) -> None
         found.entries.clear()
         found.base_index, found.base_term = a, b
     else:
-        raise ValueError(f"a record of unknown kind {kind}")
+        raise ValueError(f"the journal has a record of unknown kind {kind}")
 
 
 def _truncate(found: Recovered, first: int, term_before: int) -> None:
@@ -197,7 +197,9 @@ def _truncate(found: Recovered, first: int, term_before: int) -> None:
         return
     del found.entries[first - found.base_index - 1 :]
     if found.last_index != first - 1 or found.last_term != term_before:
-        raise ValueError(f"the cut at {first} does not fit the log")
+        raise ValueError(
+            f"the recorded truncation is inconsistent: the cut at {first} does not fit the log"
+        )
 
 
 def _begin_segment(found: Recovered, segment: Segment, index: int, term: int) -> None:

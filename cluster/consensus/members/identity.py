@@ -78,7 +78,9 @@ def decode_identity(data: bytes, where: str) -> Identity:
         identity = msgspec.json.decode(data, type=Identity)
         bytes.fromhex(identity.cluster_id)
     except (msgspec.DecodeError, ValueError) as error:
-        raise ConsensusStartError(f"{where} is unreadable ({error}); restore it") from error
+        raise ConsensusStartError(
+            f"the node's identity file {where} is unreadable ({error}); restore it from a backup"
+        ) from error
     return identity
 
 

@@ -106,7 +106,9 @@ def first_members(ids: Iterable[str]) -> MemberList:
     """The configuration that all nodes of a new cluster are started with."""
     chosen = tuple(sorted(set(ids)))
     if len(chosen) > MEMBERS_MAX:
-        raise ConsensusStartError(f"{len(chosen)} members; at most {MEMBERS_MAX} are possible")
+        raise ConsensusStartError(
+            f"the cluster would have {len(chosen)} members; at most {MEMBERS_MAX} are possible"
+        )
     return MemberList(0, tuple(Member(node_id, "voter") for node_id in chosen))
 
 
@@ -124,9 +126,11 @@ def decode_members(data: bytes) -> MemberList:
     try:
         members = _decoder.decode(data)
     except msgspec.MsgspecError as error:
-        raise ValueError(f"not a configuration: {error}") from error
+        raise ValueError(f"the stored member list is not a configuration: {error}") from error
     if list(members.ids) != sorted(set(members.ids)) or len(members.ids) > MEMBERS_MAX:
-        raise ValueError("members are not sorted, not unique or too many")
+        raise ValueError(
+            "the stored member list is not valid: members are not sorted, not unique or too many"
+        )
     return members
 
 

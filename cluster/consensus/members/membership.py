@@ -68,7 +68,9 @@ class Membership(Side):
         for member in self._roster.current.members:
             if member.standing == "joining":
                 raise MembershipError(
-                    "change_pending", f"{member.id} is joining; wait for it or remove it first"
+                    "change_pending",
+                    f"only one member can be added at a time, and {member.id} is joining; "
+                    "wait for it or remove it first",
                 )
         self._enter(after, callback)
 
@@ -102,7 +104,7 @@ class Membership(Side):
             return
         for member in roster.current.members:
             if member.standing == "joining" and self.has_caught_up(member.id):
-                logger.info("%s has caught up and votes from now on", member.id)
+                logger.info("the new member %s has caught up and votes from now on", member.id)
                 self._enter(promoting(roster.current, member.id), _ignore)
                 return
 
@@ -198,11 +200,19 @@ class Membership(Side):
     def _enter(self, members: MemberList, callback: ProposalCallback) -> None:
         before = self._roster.current
         if not is_single_step(before, members) or self._config.node_id not in members.voters:
-            raise FatalError(f"an unsafe change of members: {before} to {members}")
+            raise FatalError(
+                f"internal error: the leader attempted an unsafe change of members: {before} to "
+                f"{members}"
+            )
         index = self._engine.append(config_entry(members))
         self._proposals.enter(index, self._engine.term, callback)
         self._counters.member_changes += 1
-        logger.info("members %d at entry %d: %s", members.epoch, index, members.members)
+        logger.info(
+            "the cluster's membership has changed: members %d at entry %d: %s",
+            members.epoch,
+            index,
+            members.members,
+        )
 
 
 def _ignore(outcome: ProposalOutcome, result: object) -> None:

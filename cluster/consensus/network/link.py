@@ -248,7 +248,7 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None and self.state is LinkState.UP:
-            logger.info("the link with %s broke: %r", self.peer, exc)
+            logger.info("the Raft connection is lost: the link with %s broke: %r", self.peer, exc)
         if isinstance(exc, ssl.SSLError):
             self._finish(reason_of(exc))
         elif self.state is LinkState.UP:

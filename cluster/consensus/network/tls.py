@@ -111,11 +111,18 @@ class Certificates:
             self._load()
         except ConsensusStartError as error:
             if str(error) != self._last_error:
-                logger.error("the changed certificate is not used: %s", error)
+                logger.error(
+                    "the changed certificate is not used: %s (this node keeps its previous Raft "
+                    "TLS certificate)",
+                    error,
+                )
             self._last_error = str(error)
             return False
         self._last_error = ""
-        logger.info("new certificate, valid until %s", f"{self.expires:%Y-%m-%d %H:%M} UTC")
+        logger.info(
+            "the connections between nodes now use a new certificate, valid until %s",
+            f"{self.expires:%Y-%m-%d %H:%M} UTC",
+        )
         return True
 
     def days_left(self, now: datetime | None = None) -> float:

@@ -124,7 +124,13 @@ class Acceptor:
         known = engine.leader()
         if term == engine.term and (engine.is_leader or known not in (None, peer)):
             self.counters.errors["two_leaders"] += 1
-            logger.critical("%s claims term %d, which %s leads", peer, term, known)
+            logger.critical(
+                "two Raft leaders in one term: %s claims term %d, which %s leads; its message is "
+                "ignored",
+                peer,
+                term,
+                known,
+            )
             return False
         return True
 

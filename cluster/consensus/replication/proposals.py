@@ -144,7 +144,10 @@ class Proposals:
                 proposal.callback(outcome, result)
             except Exception:  # A bug in a callback must not stop the node.
                 self._counters.errors["callback"] += 1
-                logger.exception("a proposal's callback raised")
+                logger.exception(
+                    "a proposal's callback raised an exception: this is a bug, and the node "
+                    "keeps running"
+                )
 
     def _no_room(self, size: int) -> str | None:
         config = self._config

@@ -146,7 +146,10 @@ class Reads(Side):
                 read.callback(answer)
             except Exception:  # A bug in a callback must not stop the node.
                 self._counters.errors["callback"] += 1
-                logger.exception("a read's callback raised")
+                logger.exception(
+                    "a read's callback raised an exception: this is a bug, and the node keeps "
+                    "running"
+                )
 
     # The leader's side ---------------------------------------------------------------------
 

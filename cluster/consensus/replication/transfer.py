@@ -31,9 +31,9 @@ async def transfer_leadership(
     unresponsive target thus costs no more than a crashed leader would.
     """
     if not core.engine.is_leader:
-        raise TransferError("this node does not lead")
+        raise TransferError("this node does not lead, so it cannot transfer leadership")
     if core.handing_over:
-        raise TransferError("a transfer is already running")
+        raise TransferError("leadership is being handed over: a transfer is already running")
     target = choose(core, target)
     core.handing_over = True
     try:
@@ -41,7 +41,9 @@ async def transfer_leadership(
             while not await _try(core, wake, target):
                 pass
     except TimeoutError as error:
-        raise TransferError(f"{target} did not take over within {timeout_ms} ms") from error
+        raise TransferError(
+            f"{target} did not take over within {timeout_ms} ms of the leadership transfer"
+        ) from error
     finally:
         core.handing_over = False
     return core.engine.leader() or target
@@ -74,7 +76,9 @@ async def _try(core: Core, wake: Callable[[], None], target: str) -> bool:
             await _until(lambda: not core.engine.is_leader)
     except TimeoutError:
         if was_requested:
-            raise TransferError(f"{target} did not take over when it was told to") from None
+            raise TransferError(
+                f"{target} did not take over when it was told to become the leader"
+            ) from None
     finally:
         core.intake_open = True
         wake()
@@ -91,7 +95,7 @@ def choose(core: Core, target: str | None) -> str:
     connected = [peer for peer in core.roster.voters if core.network.epoch(peer)]
     if target is None:
         if not connected:
-            raise TransferError("no other node is connected")
+            raise TransferError("no other node is connected, so none can become the leader")
         lately = now() - core.config.election_min_ms / 1000
         return max(
             connected,
@@ -100,14 +104,14 @@ def choose(core: Core, target: str | None) -> str:
     if target not in core.roster.voters:
         raise TransferError(f"{target} is not another voting member of this cluster")
     if target not in connected:
-        raise TransferError(f"{target} is not connected")
+        raise TransferError(f"{target} is not connected, so it cannot become the leader")
     return target
 
 
 def _behind(core: Core, target: str) -> int:
     """Return how many entries the target's disk lacks."""
     if not core.engine.is_leader:
-        raise TransferError("leadership was lost")
+        raise TransferError("leadership was lost during the leadership transfer")
     return max(core.journal.last_index - core.replicator.acked(target), 0)
 
 

@@ -79,7 +79,9 @@ def write_content(
         if not keep_going():
             raise InterruptedError("the node that wanted this snapshot is gone")
         if len(chunk) > CHUNK_BYTES_MAX:
-            raise OverflowError(f"a snapshot chunk of {len(chunk)} bytes")
+            raise OverflowError(
+                f"a snapshot chunk of {len(chunk)} bytes is too large to be written"
+            )
         crc = crc32(chunk)
         file.write(CHUNK.pack(len(chunk), crc))
         file.write(chunk)
@@ -116,7 +118,7 @@ def read_copy(file: Readable) -> tuple[bytes, int, int, Iterator[bytes]]:
     """
     data = file.read(HEADER.size)
     if len(data) < HEADER.size:
-        raise SnapshotFileError("the header is cut off")
+        raise SnapshotFileError("the header is cut off in the snapshot file")
     _, _, cluster, index, term, _ = HEADER.unpack(data)
     _check_header(data, cluster, index, term)
     all_chunks = _chunks_in(file)
@@ -151,16 +153,18 @@ def _chunks_in(file: Readable) -> Generator[bytes, None, None]:
     while True:
         head = file.read(CHUNK.size)
         if len(head) < CHUNK.size:
-            raise SnapshotFileError("the file ends too early")
+            raise SnapshotFileError("the snapshot is cut off: the file ends too early")
         length, crc = CHUNK.unpack(head)
         if length == END:
             _check_trailer(head + file.read(TRAILER.size), total_crc, count, size)
             return
         if length > CHUNK_BYTES_MAX:
-            raise SnapshotFileError("a chunk header is damaged")
+            raise SnapshotFileError("a chunk header is damaged in the snapshot file")
         chunk = file.read(length)
         if len(chunk) < length or crc32(chunk) != crc:
-            raise SnapshotFileError(f"chunk {count} is damaged")
+            raise SnapshotFileError(
+                f"chunk {count} is damaged in the snapshot file (cut off, or wrong checksum)"
+            )
         total_crc = crc32(head, total_crc)
         count += 1
         size += length
@@ -177,21 +181,29 @@ def validate(storage: Storage, path: Path, cluster: bytes, index: int, term: int
 
 def _check_header(data: bytes, cluster: bytes, index: int, term: int) -> None:
     if len(data) < HEADER.size:
-        raise SnapshotFileError("the header is cut off")
+        raise SnapshotFileError("the header is cut off in the snapshot file")
     magic, version, found, at_index, at_term, crc = HEADER.unpack(data)
     if magic != MAGIC or crc != crc32(data[:-4]):
-        raise SnapshotFileError("the header is damaged")
+        raise SnapshotFileError(
+            "the header is damaged in the snapshot file (wrong signature or checksum)"
+        )
     if version != FORMAT:
-        raise SnapshotFileError(f"format {version} is unknown to this release")
+        raise SnapshotFileError(f"the snapshot's format {version} is unknown to this release")
     if found != cluster:
-        raise SnapshotFileError("it belongs to another cluster")
+        raise SnapshotFileError(
+            "the snapshot cannot be used, because it belongs to another cluster"
+        )
     if (at_index, at_term) != (index, term):
-        raise SnapshotFileError(f"it holds index {at_index}, not {index}")
+        raise SnapshotFileError(
+            f"the snapshot is not the expected one: it holds index {at_index}, not {index}"
+        )
 
 
 def _check_trailer(data: bytes, total_crc: int, count: int, size: int) -> None:
     if len(data) != TRAILER.size:
-        raise SnapshotFileError("the trailer has a wrong size")
+        raise SnapshotFileError("the trailer has a wrong size in the snapshot file")
     _, crc, chunks, content, own = TRAILER.unpack(data)
     if own != crc32(data[:-4]) or (crc, chunks, content) != (total_crc, count, size):
-        raise SnapshotFileError("the trailer does not fit the content")
+        raise SnapshotFileError(
+            "the trailer does not fit the content of the snapshot file (wrong checksum or size)"
+        )

@@ -77,7 +77,7 @@ class Installer:
         except DiskFullError as error:
             self._no_room_until = now() + NO_ROOM_S
             acceptor.counters.errors["no_room_for_snapshot"] += 1
-            logger.error("no room for snapshot %d: %s", chunk.index, error)
+            logger.error("this node's disk has no room for snapshot %d: %s", chunk.index, error)
             self._receiver.abandon()
             acceptor.space.tell(peer)
             return
@@ -91,7 +91,9 @@ class Installer:
         snapshot = arrived.snapshot
         if snapshot is None:
             acceptor.counters.errors["bad_snapshot"] += 1
-            logger.error("%s; asking for it again", arrived.why)
+            logger.error(
+                "a snapshot from the leader cannot be used: %s; asking for it again", arrived.why
+            )
             return
         if self._is_too_old(snapshot.index):
             return
@@ -173,7 +175,7 @@ def choose_snapshot(
         if complaints and found.base_index > snapshot.index:
             break
         for complaint in complaints:
-            logger.error("%s; starting from %s", complaint, snapshot.path)
+            logger.error("%s; starting from %s, an older snapshot", complaint, snapshot.path)
         _check_reach(store, found, snapshot.index)
         return snapshot
     if not guards.on("b5_refuse_damage"):

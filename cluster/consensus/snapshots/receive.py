@@ -84,7 +84,9 @@ class SnapshotReceiver:
         self._close()
         free = self._store.free_bytes(key[2] + RESERVE_BYTES)
         if free < key[2] + RESERVE_BYTES:
-            raise DiskFullError(f"it has {key[2]} bytes, {free} are free")
+            raise DiskFullError(
+                f"the snapshot does not fit on the disk: it has {key[2]} bytes, {free} are free"
+            )
         self._descriptor = self._storage.open(self._path, Open.REPLACE)
         self._key = key
 

@@ -133,7 +133,7 @@ class Snapshotter:
         self._not_before = now() + RETRY_AFTER_S
         if not self._closing:
             self._core.counters.snapshots_failed += 1
-            logger.error("no snapshot: %s", error)
+            logger.error("this node could take no snapshot: %s", error)
 
     async def _work(self) -> int:
         core = self._core
@@ -144,7 +144,9 @@ class Snapshotter:
         if self.newest is not None and self.newest.index >= index:
             return self.newest.index
         if term is None:
-            raise SnapshotError(f"entry {index} is not in the log")
+            raise SnapshotError(
+                f"entry {index} is not in the log, so no snapshot can be taken at it"
+            )
         self._check_space()
         grown, core.journal.grown_bytes = core.journal.grown_bytes, 0
         temporary = self._store.folder / f"taking-{os.getpid()}{TEMPORARY}"
@@ -178,7 +180,10 @@ class Snapshotter:
             await self._aside.run(work)
         except SnapshotError as error:
             if watch.done():
-                raise SnapshotError(f"the writer did nothing for {HUNG_AFTER_S:g} s") from error
+                raise SnapshotError(
+                    "the snapshot was abandoned, because the writer did nothing for "
+                    f"{HUNG_AFTER_S:g} s"
+                ) from error
             raise
         finally:
             watch.cancel()
@@ -224,7 +229,10 @@ class Snapshotter:
     def _examined(self, task: asyncio.Task[None]) -> None:
         self._examination = None
         if not task.cancelled() and task.exception() is not None:
-            logger.error("no snapshot to send: %s", task.exception())
+            logger.error(
+                "a follower needs a snapshot, but this leader has no snapshot to send: %s",
+                task.exception(),
+            )
 
     async def _examine(self, index: int) -> None:
         replicator, store = self._core.replicator, self._store
@@ -233,7 +241,7 @@ class Snapshotter:
             replicator.trust(index)
             return
         self._core.counters.errors["rotten_snapshot"] += 1
-        logger.error("%s; taking a new one", damage)
+        logger.error("this node's snapshot is damaged: %s; taking a new one", damage)
         store.rotten.add(index)
         replicator.drop_senders()
         if self.newest is not None and self.newest.index == index:
@@ -250,8 +258,8 @@ class Snapshotter:
         free = self._store.free_bytes(self._newest_bytes)
         if free < self._newest_bytes:
             raise SnapshotError(
-                f"{folder} has {free} bytes left, the last one took {self._newest_bytes}; "
-                "free space on this disk"
+                f"there is no room for a new snapshot: {folder} has {free} bytes left, the last "
+                f"one took {self._newest_bytes}; free space on this disk"
             )
 
     def _write(

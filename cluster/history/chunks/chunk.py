@@ -118,14 +118,14 @@ class Chunk:
         """Decodes a stored blob. Raises zlib.error, MsgspecError or ValueError if it is damaged.
         Damage inside a column may show only in `check`."""
         if form not in (COLUMNS, COLUMNS_COMPRESSED):
-            raise ValueError(f"unknown chunk format {form}")
+            raise ValueError(f"a chunk of the job history has the unknown chunk format {form}")
         data = decompress(blob) if form == COLUMNS_COMPRESSED else blob
         packed = _decode(data)
         # A later release may have more fields, an earlier one fewer.
         given = [*packed.columns, *[None] * len(FIELDS)][: len(FIELDS)]
         for name in REQUIRED:
             if given[_PLACES[name]] is None:
-                raise ValueError(f"the column {name} is missing")
+                raise ValueError(f"the column {name} is missing from a chunk of the job history")
         chunk = cls(packed.count, given, len(data))
         chunk.is_whole = len(packed.columns) <= len(FIELDS)
         chunk.column("job_id"), chunk.column("index")  # every reader needs these two

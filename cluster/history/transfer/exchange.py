@@ -290,8 +290,8 @@ def _close(db: sqlite3.Connection, start: LogPlace, end: LogPlace) -> None:
             gaps.replace(db, gap, gaps.subtract(gap, start, end))
             return
     raise HistoryError(
-        f"nothing is lacking at log entry {start.entry}, or the gap is not yet recorded in "
-        "the history file"
+        "the received piece of history fills no gap: nothing is lacking at log entry "
+        f"{start.entry}, or the gap is not yet recorded in the history file"
     )
 
 

@@ -39,6 +39,6 @@ def require_known(
         if not is_known and not any(leaves_out({(kind, name)}, lane) for lane in lanes):
             shown = told(name).removeprefix(viewer.prefix)
             raise UnknownNameError(
-                f"no {kind} {shown} has had jobs lately, so there is nothing to leave "
-                f"out: check the name with `quorate {LISTS[kind]}`"
+                f"the forecast cannot be made: no {kind} {shown} has had jobs lately, so there is "
+                f"nothing to leave out: check the name with `quorate {LISTS[kind]}`"
             )

@@ -129,9 +129,12 @@ class Workforce:
                 known = ", ".join(sorted({self.crews[place].name for place in named})[:NAMED_MAX])
                 if not known:
                     raise UnknownPoolError(
-                        "no worker is there to model additional workers on: start one first"
+                        "the forecast cannot be made, because no worker is there to model "
+                        "additional workers on: start one first"
                     )
-                raise UnknownPoolError(f"no worker belongs to pool {pool}; there are: {known}")
+                raise UnknownPoolError(
+                    f"Cannot forecast pool {pool}, because it has no workers. Known pools: {known}"
+                )
             factors.update(dict.fromkeys(places, workers / there))
         return factors
 

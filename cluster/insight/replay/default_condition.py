@@ -70,7 +70,9 @@ def guess(record: RecordedLog, wanted: Range) -> str:
         if worst is not None:
             worst.observe(state)
     if worst is None:
-        raise BackupError(f"the log in {record.where} has nothing of that time")
+        raise BackupError(
+            f"the log in {record.where} has nothing of that time: choose another time range"
+        )
     return worst.trouble()
 
 

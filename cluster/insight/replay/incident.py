@@ -204,7 +204,9 @@ def _write(
         if copy.begun:
             copy.take(step.index)
     if not copy.entries:
-        raise BackupError(f"the log in {record.where} has nothing of that time")
+        raise BackupError(
+            f"the log in {record.where} has nothing of that time: choose another time range"
+        )
     copy.close()
     return Incident(
         until=until if masks is None else masked_condition(until, masks), since=utc(since_ms),

@@ -121,7 +121,10 @@ class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):
             if named and not 0 <= min(named) <= max(named) < place:
                 raise ValueError("a step depends on a step that does not come before it")
             if len(step.texts) != len(step.inputs) + 1:
-                raise ValueError("a payload needs exactly one more text than it has inputs")
+                raise ValueError(
+                    "a workflow step's payload template is malformed: a payload needs exactly "
+                    "one more text than it has inputs"
+                )
 
 
 class SubmitDatedWorkflow(SubmitWorkflow, array_like=True, frozen=True, gc=False, tag=265):

@@ -158,7 +158,10 @@ class ThreadWait:
                 return self._orders.get(timeout=LOOK_SECONDS)
             except Empty:
                 if self._loop.is_closed():
-                    raise RuntimeError("the event loop has ended") from None
+                    raise RuntimeError(
+                        "the event loop has ended, so this blocking call of a durable function "
+                        "cannot finish"
+                    ) from None
 
     def _run_step(self, call: ThreadCall, ended: asyncio.Future[Any]) -> None:
         value: Any = None

@@ -344,7 +344,9 @@ class Function:
     async def _refuse(self) -> NoReturn:
         if not self._is_finishing:
             await asyncio.sleep(REFUSED_SECONDS)
-        raise asyncio.CancelledError("another attempt continues this job")
+        raise asyncio.CancelledError(
+            "another attempt continues this job, so this attempt is cancelled"
+        )
 
     def _take(self, call: _Call) -> StepView | None:
         """Takes the saved record of this call, if there is one, and checks its kind."""

@@ -75,7 +75,10 @@ def _schema_of(returns: Any) -> Raw:
     """Returns the JSON Schema of a type. Raises TypeError if nodes could not validate it."""
     schema = _pydantic_schema(returns) if has_pydantic_model(returns) else _plain_schema(returns)
     if unknown := unknown_part(schema):
-        raise TypeError(f"nodes cannot check {unknown!r} of {returns!r}: ask for a simpler type")
+        raise TypeError(
+            f"the answer type is too complex, because nodes cannot check {unknown!r} of "
+            f"{returns!r}: ask for a simpler type"
+        )
     return Raw(msgspec.json.encode(schema))
 
 

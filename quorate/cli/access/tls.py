@@ -78,7 +78,9 @@ def _out(parser: argparse.ArgumentParser) -> None:
 def _days(text: str) -> int:
     days = int(text)
     if not 1 <= days <= 36_500:
-        raise argparse.ArgumentTypeError(f"{days} is not from 1 to 36500 days")
+        raise argparse.ArgumentTypeError(
+            f"the certificate's validity is out of range: {days} is not from 1 to 36500 days"
+        )
     return days
 
 
@@ -124,7 +126,9 @@ def run_cert(args: argparse.Namespace) -> int:
 
 def _check_copy(path: Path, authority_pem: bytes) -> None:
     if path.exists() and path.read_bytes() != authority_pem:
-        raise UsageError(f"{path} belongs to another authority: choose another --out")
+        raise UsageError(
+            f"the certificate {path} belongs to another authority: choose another --out"
+        )
 
 
 def _copy_authority(path: Path, authority_pem: bytes) -> Path:

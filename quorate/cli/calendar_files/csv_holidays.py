@@ -164,9 +164,13 @@ def _event(
     first = _date(start, order)
     last = first if end is None else _date(end, order)
     if last < first:
-        raise CalendarRefused(f"it ends on {last}, before it begins on {first}")
+        raise CalendarRefused(
+            f"the holiday's dates are reversed: it ends on {last}, before it begins on {first}"
+        )
     if (last - first).days > EVENT_DAYS_MAX:
-        raise CalendarRefused(f"it lasts from {first} to {last}: correct one of them")
+        raise CalendarRefused(
+            f"the holiday is too long: it lasts from {first} to {last}: correct one of them"
+        )
     begins = _time(start, _cell(cells, columns, "start_time"))
     ends = _time(end, _cell(cells, columns, "end_time")) if end is not None else None
     if ends == MIDNIGHT and last > first:  # The end is exclusive.

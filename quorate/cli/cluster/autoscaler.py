@@ -132,7 +132,7 @@ class Command:
         except ValueError as error:
             raise UsageError(f"--command {text!r}: {error}") from None
         if not self._words:
-            raise UsageError("--command is empty")
+            raise UsageError("--command is empty: give the program that resizes a pool")
         for name in _PLACE.findall(text):
             if name not in PLACES:
                 known = ", ".join(f"{{{each}}}" for each in PLACES)
@@ -147,13 +147,16 @@ class Command:
         try:
             process = await asyncio.create_subprocess_exec(*words, stdin=asyncio.subprocess.DEVNULL)
         except (OSError, ValueError) as error:
-            complain(f"{words[0]} cannot be run: {error}")
+            complain(f"the scaling command {words[0]} cannot be run: {error}")
             return False
         try:
             async with asyncio.timeout(COMMAND_SECONDS):
                 code = await process.wait()
         except TimeoutError:
-            complain(f"{words[0]} did not finish within {COMMAND_SECONDS:.0f} s, and was killed")
+            complain(
+                f"the scaling command {words[0]} did not finish within {COMMAND_SECONDS:.0f} s, "
+                "and was killed"
+            )
             return False
         finally:
             if process.returncode is None:
@@ -161,7 +164,7 @@ class Command:
                 await process.wait()
         if code:
             end = f"failed with exit code {code}" if code > 0 else f"was ended by signal {-code}"
-            complain(f"{words[0]} {end}; it will be retried")
+            complain(f"the scaling command {words[0]} {end}; it will be retried")
         return code == 0
 
 
@@ -272,7 +275,7 @@ class Actuator:
                 if name not in self._sizes:
                     complain(str(error))
                 return PoolView(name)
-            complain(f"{name} was not resized: {error}")
+            complain(f"the pool {name} was not resized: {error}")
             return None
         self._seen.add(name)
         return found
@@ -291,7 +294,7 @@ class Actuator:
         try:
             await self._change(view, workers)
         except QuorateError as error:
-            complain(f"{view.pool} was not resized: {error}")
+            complain(f"the pool {view.pool} was not resized: {error}")
 
     async def _change(self, view: PoolView, workers: int) -> None:
         size = self._sizes[view.pool]

@@ -214,7 +214,7 @@ async def _or_by_force(
     except HistoryAtRisk as risk:
         if not args.force:
             raise
-        complain(f"removed by force: {risk}")
+        complain(f"the node was removed by force: {risk}")
         await client.members.remove(member_id, force=True)
 
 

@@ -51,7 +51,7 @@ def explain_refusals(items: Iterable[Mapping[str, Any]]) -> None:
             by_reason.setdefault(each.get("detail") or each["code"], []).append(each["id"])
     for reason, ids in by_reason.items():
         shown = ", ".join(ids[:NAMES_SHOWN_MAX]) + (", ..." if len(ids) > NAMES_SHOWN_MAX else "")
-        complain(f"{len(ids)} not retried ({shown}): {reason}")
+        complain(f"the retry was refused for some jobs: {len(ids)} not retried ({shown}): {reason}")
 
 
 async def run_steps(client: Client, args: Namespace) -> Shown:

@@ -102,7 +102,7 @@ def run_apply(args: argparse.Namespace) -> int:
 
         ids = list(definitions)
         if len(ids) > 1 and await do_each("schedule", ids, check):
-            complain("nothing was applied")
+            complain("nothing was applied, because some schedules in the file were refused")
             return 1
         return await do_each("schedule", ids, apply)
 

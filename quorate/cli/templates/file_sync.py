@@ -205,5 +205,5 @@ async def _export(
         print(f"{folder}: " + ", ".join(f"{count} {does}" for does, count in done.items()))
     left = [] if args.names else sorted({each.name for each in there if not each.why} - {*names})
     if left:
-        complain(f"in {folder}, and not in the cluster: {', '.join(left)}")
+        complain(f"these templates are in {folder}, and not in the cluster: {', '.join(left)}")
     return code

@@ -121,7 +121,10 @@ def write(folder: Path, name: str, content: bytes, there: Sequence[TemplateFile]
     if before is None:
         file = folder / file_of(name)
         if file.exists():
-            raise ValueError(f"{file} holds something else: nothing was written")
+            raise ValueError(
+                f"the template cannot be exported, because {file} holds something else: nothing "
+                "was written"
+            )
     elif before.digest == digest_of(content):
         return "same"
     else:

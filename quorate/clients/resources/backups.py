@@ -108,7 +108,10 @@ class Backups:
             async with self._transport.session().get(node + LOG, params=params) as answer:
                 return answer.content_length or 0
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise Unavailable(f"{node}: {str(error) or type(error).__name__}") from error
+            raise Unavailable(
+                f"cannot ask for the size of the log at {node}: "
+                f"{str(error) or type(error).__name__}"
+            ) from error
 
     async def _by_reach(self, params: dict[str, str], since: datetime) -> list[str]:
         """Returns nodes ordered by how far back their logs reach. Stops at one that covers
@@ -193,7 +196,7 @@ def check(path: Path) -> dict[str, Any]:
                 while piece := part.read(PIECE_BYTES):
                     found.update(piece)
                 if found.hexdigest() != expected["sha256"]:
-                    raise QuorateError(f"{name} arrived damaged: try again")
+                    raise QuorateError(f"the backup's part {name} arrived damaged: try again")
     except (tarfile.TarError, msgspec.DecodeError, KeyError, OSError) as error:
         raise QuorateError(f"the downloaded backup is incomplete ({error}): try again") from error
     return manifest
@@ -202,5 +205,5 @@ def check(path: Path) -> dict[str, Any]:
 def _part(tar: tarfile.TarFile, name: str) -> Any:
     part = tar.extractfile(name)
     if part is None:
-        raise OSError(f"{name} is missing")
+        raise OSError(f"{name} is missing from the backup archive")
     return part

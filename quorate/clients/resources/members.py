@@ -85,7 +85,7 @@ class Members(Resource[MemberView]):
         while True:
             found = next((m for m in await self.list() if m.id == member_id), None)
             if found is None:
-                raise NotFound(f"{member_id} is not a member")
+                raise NotFound(f"{member_id} is not a member of the cluster")
             if found.standing == "voter":
                 return found
             if found.disk_full:

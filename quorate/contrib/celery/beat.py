@@ -82,7 +82,9 @@ def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
         )
         check_schedule(spec.id, spec)
     except KeyError as error:
-        raise ImproperlyConfigured(f"beat_schedule {name!r} has no {error}") from error
+        raise ImproperlyConfigured(
+            f"beat_schedule {name!r} has no {error}, which is a required field"
+        ) from error
     except Exception as error:
         raise ImproperlyConfigured(f"beat_schedule {name!r}: {error}") from error
     return spec

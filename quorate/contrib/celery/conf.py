@@ -272,7 +272,7 @@ def _check(name: str, value: Any) -> None:
                 "instead of objects"
             )
         if value in ("msgpack", "yaml"):
-            logger.info("%s=%r: tasks are sent as JSON", name, value)
+            logger.info("%s=%r: tasks are sent as JSON, so this setting is ignored", name, value)
     if name in ACKS and value is False:
         raise ImproperlyConfigured(f"{name}=False: {ACKED}")
     if name == "beat_scheduler" and value not in BEATS:

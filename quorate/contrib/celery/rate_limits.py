@@ -42,4 +42,6 @@ async def store(app: Celery) -> None:
             logger.error(text, name, error, name, rate)
     if stored:
         text = ", ".join(stored)
-        logger.warning("rate_limit counts for all workers together, not for each: %s", text)
+        logger.warning(
+            "unlike in Celery, rate_limit counts for all workers together, not for each: %s", text
+        )

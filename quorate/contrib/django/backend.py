@@ -161,7 +161,11 @@ class TaskBackend(BaseTaskBackend):
         if alias not in settings.DATABASES:
             known = ", ".join(settings.DATABASES)
             return [
-                checks.Error(f"{where}: no database {alias!r}", f"Use {known}.", id="quorate.E001")
+                checks.Error(
+                    f"{where}: no database {alias!r} is defined in DATABASES",
+                    f"Use {known}.",
+                    id="quorate.E001",
+                )
             ]
         if not apps.is_installed("quorate.django"):
             hint = "Add 'quorate.django' to INSTALLED_APPS; its migration creates the table."

@@ -29,7 +29,9 @@ def database_of(alias: str) -> Database:
         raise ValueError(f"no database {alias!r}: DATABASES has {', '.join(connections)}")
     vendor = connections[alias].vendor
     if vendor not in KINDS:
-        raise ValueError(f"{alias}: {vendor} has no outbox; {', '.join(KINDS)} have one")
+        raise ValueError(
+            f"the database {alias}: {vendor} has no outbox; {', '.join(KINDS)} have one"
+        )
     dialect, prepared = KINDS[vendor]
 
     def connect() -> Any:

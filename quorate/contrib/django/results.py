@@ -53,9 +53,13 @@ async def result_of(client: Client, view: JobView, task: Any, backend: str) -> A
         # A schedule may have submitted it without arguments.
         call = msgspec.convert({} if view.payload is None else view.payload, Call, strict=False)
     except msgspec.ValidationError:
-        raise TaskResultDoesNotExist(f"{view.id} was not submitted by Django") from None
+        raise TaskResultDoesNotExist(
+            f"job {view.id} was not submitted by Django, so it has no Django task result"
+        ) from None
     if call.backend != backend:
-        raise TaskResultDoesNotExist(f"{view.id} is a result of the backend {call.backend!r}")
+        raise TaskResultDoesNotExist(
+            f"job {view.id} is a result of the backend {call.backend!r}, not of this backend"
+        )
     events: Sequence[TimelineEvent] = ()
     if view.attempt > 1 or view.status not in STATUSES:
         events = await client.jobs.timeline(view.id)

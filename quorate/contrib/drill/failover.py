@@ -92,7 +92,10 @@ class Failover(Script):
         give_up_at = self.fault_at + self.rto_goal
         while (now := await self._leader_now()) in ("", self.leader[0]):
             if time.monotonic() > give_up_at:
-                raise DrillError(f"no other leader within {self.rto_goal:g} s")
+                raise DrillError(
+                    "the failover drill failed: there was no other leader within "
+                    f"{self.rto_goal:g} s, the recovery time objective"
+                )
             await asyncio.sleep(POLL_SECONDS)
         found_at = time.monotonic()
         async with asyncio.timeout(self.rto_goal):

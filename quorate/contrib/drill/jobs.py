@@ -179,4 +179,6 @@ class TestJobs:
         for kind, status in wanted.items():
             found = await until_status(self._client, self.ids[kind], (status,), 60.0)
             if set(found) - {status}:
-                raise DrillError(f"the drill's jobs that should be {status} are {found}")
+                raise DrillError(
+                    f"the drill failed: the drill's jobs that should be {status} are {found}"
+                )

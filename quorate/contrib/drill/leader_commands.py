@@ -26,9 +26,9 @@ def parse(line: str) -> tuple[str, ...]:
     try:
         words = tuple(shlex.split(line))
     except ValueError as error:
-        raise DrillError(f"{line!r} cannot be read: {error}") from None
+        raise DrillError(f"the drill's command {line!r} cannot be read: {error}") from None
     if not words or shutil.which(words[0]) is None:
-        raise DrillError(f"{line!r} names no program that can be run")
+        raise DrillError(f"the drill's command {line!r} names no program that can be run")
     return words
 
 
@@ -52,7 +52,9 @@ class Command:
         out."""
         while (code := self._process.poll()) is None:
             if time.monotonic() > self._give_up_at:
-                raise DrillError(f"{self._text!r} did not end within {self._seconds:g} s")
+                raise DrillError(
+                    f"the drill's command {self._text!r} did not end within {self._seconds:g} s"
+                )
             await asyncio.sleep(POLL_SECONDS)
         if code:
             last_line = self._log.read_text(errors="replace").strip().splitlines()[-1:]

@@ -45,7 +45,10 @@ class WorkerLoss(Script):
         self.victim = max(crew.workers, key=lambda worker: len(crew.running_on(worker)))
         self.held = frozenset(crew.running_on(self.victim))
         if not self.held:
-            raise DrillError("no worker of the drill runs a job")
+            raise DrillError(
+                "the drill cannot test the loss of a worker, because no worker of the drill runs "
+                "a job"
+            )
         self.killed_at = time.monotonic()
         await self.victim.kill()
         return f"pid {self.victim.pid} with {len(self.held)} jobs"

@@ -86,7 +86,11 @@ class OrphanCleaner:
             self._before = over - self._before
 
     async def _remove(self, text: str) -> None:
-        logger.info("removing %s: its job does not wait for it any more", text)
+        logger.info(
+            "removing %s: its job does not wait for it any more (orphaned work on an external "
+            "engine)",
+            text,
+        )
         await self._executor.discard(text)
 
     async def _ended(self, names: list[Name]) -> set[int]:

@@ -254,7 +254,10 @@ def _relative(span: timedelta, timezone: str) -> dict[str, Any]:
     if span == units[1]:
         return {"schedule": "0 * * * *", "timezone": timezone}
     if unit >= units[1] and timezone != "UTC":
-        raise CannotCarry("a `relative` interval of several hours or days is local: use a crontab")
+        raise CannotCarry(
+            "the entry cannot be imported, because a `relative` interval of several hours or "
+            "days is local: use a crontab"
+        )
     return interval((span // unit * unit).total_seconds(), datetime(2000, 1, 1, tzinfo=UTC))
 
 
@@ -268,7 +271,10 @@ def _timing_of_model(
         return interval(row["every"] * SECONDS[row["period"]], fired_at)
     if row["kind"] == "clocked":
         return {"at": [to_rfc3339(_instant(row["clocked_time"]))]}
-    raise CannotCarry("it follows the sun or has no schedule: give it a crontab or an interval")
+    raise CannotCarry(
+        "the entry cannot be imported, because it follows the sun or has no schedule: give it a "
+        "crontab or an interval"
+    )
 
 
 def _instant(value: Any) -> datetime:

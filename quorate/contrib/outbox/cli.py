@@ -137,7 +137,9 @@ def run_list(args: argparse.Namespace) -> None:
         count, oldest_seconds = claims.backlog() if len(found) == args.limit else ("", 0.0)
     print_rows(args, found, COLUMNS)
     if count:
-        complain(f"cut at --limit; {count} jobs wait, the oldest for {oldest_seconds:.0f} s")
+        complain(
+            f"the list was cut at --limit; {count} jobs wait, the oldest for {oldest_seconds:.0f} s"
+        )
 
 
 def _fields_of(job: str) -> dict[str, Any]:

@@ -244,7 +244,9 @@ class Relay:
 
     def _log_drained(self) -> None:
         for lane in [each for each in self._full if not self._claims.is_waiting(each)]:
-            logger.warning("%r: jobs for queue %r no longer wait", self, self._full.pop(lane))
+            logger.warning(
+                "%r: jobs for queue %r no longer wait in the outbox", self, self._full.pop(lane)
+            )
 
     async def _log_backlog(self, call: Callable[..., Any]) -> None:
         now = asyncio.get_running_loop().time()
@@ -291,7 +293,7 @@ class OutageLog:
 
     def is_over(self) -> None:
         if self._pause_seconds:
-            logger.warning("%r has recovered", self._relay)
+            logger.warning("%r has recovered from its errors, and relays jobs again", self._relay)
         self._pause_seconds = 0.0
 
 

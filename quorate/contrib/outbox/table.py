@@ -113,7 +113,7 @@ def table_sql(dialect: str) -> str:
         ValueError: The dialect is unknown.
     """
     if dialect not in _SQL:
-        raise ValueError(f"{dialect!r} is not one of {', '.join(DIALECTS)}")
+        raise ValueError(f"the SQL dialect {dialect!r} is not one of {', '.join(DIALECTS)}")
     return _SQL[dialect]
 
 

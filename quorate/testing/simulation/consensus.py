@@ -284,10 +284,10 @@ class SimConsensus:
     async def transfer_leadership(self, target: str | None, timeout_ms: int) -> str:
         others = [m.node_id for m in self._ledger.connected() if m is not self]
         if not self._ledger.is_effective(self) or not others:
-            raise TransferError("nobody can take over")
+            raise TransferError("leadership cannot be transferred, because nobody can take over")
         chosen = target or self._ledger.rng.choice(others)
         if not self._ledger.elect(chosen):
-            raise TransferError(f"{chosen} did not take over")
+            raise TransferError(f"{chosen} did not take over as the leader")
         return chosen
 
     def status(self) -> dict[str, object]:

@@ -90,7 +90,10 @@ class World:
         until, pause_s = self._loop.time() + to_seconds(timeout), 0.1
         while left := self._left():
             if self._loop.time() > until:
-                raise TimeoutError(f"{left} jobs have not ended by {self.now:%Y-%m-%d %H:%M}")
+                raise TimeoutError(
+                    f"the simulation timed out: {left} jobs have not ended by "
+                    f"{self.now:%Y-%m-%d %H:%M}"
+                )
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 1.5, PAUSE_S_MAX)
 

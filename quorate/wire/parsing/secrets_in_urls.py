@@ -79,7 +79,10 @@ class MailAddress(NamedTuple):
         except ValueError:
             host = port = None
         if scheme.lower() not in ("smtp", "smtps") or not host:
-            raise ValueError("its address has to look like smtp://user:password@host:587")
+            raise ValueError(
+                "the mail server is not valid: its address has to look like "
+                "smtp://user:password@host:587"
+            )
         return cls(
             host, port or 0, _read(name, value), _read(password, value), scheme.lower() == "smtps"
         )

@@ -17,7 +17,7 @@ def parse_size(text: str) -> float:
     number, prefix, binary, byte = match.groups()
     if prefix and not (binary or byte):
         letter = prefix.upper()
-        raise ValueError(f"{text!r} may be {letter}B or {letter}iB: write one of them")
+        raise ValueError(f"the size {text!r} may be {letter}B or {letter}iB: write one of them")
     factor = 1024.0 if binary else 1000.0
     size: float = float(number) * factor ** (_POWERS.index(prefix.lower()) + 1 if prefix else 0)
     if size == float("inf"):

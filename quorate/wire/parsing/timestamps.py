@@ -20,7 +20,7 @@ def parse_moment(text: str) -> datetime:
         if zone is not None:
             moment = _in_zone(moment, zone, text)
         if moment.tzinfo is None:
-            raise ValueError(f"{text!r} needs a zone: {EXAMPLE}")
+            raise ValueError(f"the timestamp {text!r} needs a zone: {EXAMPLE}")
         moment.astimezone(UTC)  # This can overflow in the years 1 and 9999.
     except OverflowError:
         raise ValueError(f"{text!r} is outside the years 1 to 9999 in UTC") from None
@@ -49,14 +49,15 @@ def _in_zone(moment: datetime, name: str, text: str) -> datetime:
         first, second = (moment.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
         if first.utcoffset() != second.utcoffset():
             raise ValueError(
-                f"{text!r} is skipped or comes twice in {name}, because the clocks change: "
-                "add its offset"
+                f"the local time {text!r} is skipped or comes twice in {name}, because the clocks "
+                "change: add its offset"
             )
         return first
     is_utc = not moment.utcoffset()
     if not is_utc and moment.astimezone(zone).utcoffset() != moment.utcoffset():
         there = moment.astimezone(zone).isoformat()
         raise ValueError(
-            f"{text!r}: this moment is {there} in {name}; correct the offset or the zone"
+            f"the UTC offset does not match the time zone in {text!r}: this moment is {there} in "
+            f"{name}; correct the offset or the zone"
         )
     return moment

@@ -93,7 +93,9 @@ class Embedded:
             try:
                 await client.transport.request("GET", "/readyz")
             except QuorateError as error:
-                raise TimeoutError(f"not ready after {seconds:g} s: {error}") from error
+                raise TimeoutError(
+                    f"the embedded node is not ready after {seconds:g} s: {error}"
+                ) from error
 
     # -- for hosts without one -------------------------------------------------------------------
 
@@ -180,7 +182,9 @@ class Embedded:
                 self._use(url)
                 await self._stop_worker()
                 self._start_worker()
-        log.info("this process hosts the node from now on")
+        log.info(
+            "this process hosts the node from now on (the embedded node that the processes share)"
+        )
         try:
             await self._host_node(home)
         except Exception as error:

@@ -145,7 +145,10 @@ async def test_refused_spans_are_told_once(caplog: pytest.LogCaptureFixture) -> 
         await rig.proposer.propose(CancelJobs([number + 1]))
         await asyncio.sleep(2)
     told = [record.getMessage() for record in caplog.records if record.name == "quorate.traces"]
-    assert told == ["the collector refuses some traces (3 of this request): too old"]
+    assert told == [
+        "the export of traces partly failed: "
+        "the collector refuses some traces (3 of this request): too old"
+    ]
     assert sender.sent_total == len(answers)
     await rig.resign()
 

@@ -143,8 +143,11 @@ async def test_a_called_job_belongs_to_the_tenant_of_its_caller(api: Api) -> Non
     [
         (7, "Expected `object`"),
         ({"job": {}}, "name: this field is required"),
-        ({"job": {"name": "a", "priority": 99}}, "priority: Expected `int` <= 10"),
-        ({"job": {"name": "a"}, "undo": {"name": "b", "payload": 1}}, "undo/payload: this must be"),
+        ({"job": {"name": "a", "priority": 99}}, "priority: this number is too large"),
+        (
+            {"job": {"name": "a"}, "undo": {"name": "b", "payload": 1}},
+            "undo/payload: the payload is not a JSON object",
+        ),
     ],
 )
 async def test_a_call_that_is_refused_names_the_field(api: Api, value: Any, detail: str) -> None:

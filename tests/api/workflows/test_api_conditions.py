@@ -72,3 +72,13 @@ async def test_a_workflow_shows_when_its_time_is_up(api: Api) -> None:
         timeout_seconds=1,
     )  # fmt: skip
     assert (await api.get(f"/v1/workflows/{flow}"))["deadline"] is not None
+
+
+async def test_a_terse_stored_failure_is_shown_with_an_explanation(api: Api) -> None:
+    await anybody(api)
+    flow = await begin(api, {"id": "find"}, {"id": "shrink", "each": "find"})
+    await end(api, "find", output=7)
+    shown = await api.get(f"/v1/workflows/{flow}?wait=5")
+    for reason in (shown["steps"][1]["reason"], shown["reason"]):
+        assert "the output of step find is no list to go through (" in reason
+        assert reason.endswith("so that step must return a list)")

@@ -58,7 +58,7 @@ class MixedGroup(JobGroup, array_like=True, frozen=True, gc=False):
         if self.priorities:
             same_length(self.payloads, self.priorities)
             if not PRIORITY_MIN <= min(self.priorities) <= max(self.priorities) <= PRIORITY_MAX:
-                raise ValueError("a priority is out of range")
+                raise ValueError("a submission command is not valid: a priority is out of range")
 
     def by_priority(self) -> Iterator[JobGroup]:
         """Split the group into consecutive groups with one priority each."""

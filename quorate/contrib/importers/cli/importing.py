@@ -101,7 +101,9 @@ async def import_all(
 
 
 def _no_thread() -> NoReturn:
-    raise AssertionError("this lock is taken in an event loop")
+    raise AssertionError(
+        "internal error: this lock is taken in an event loop, so it must not be used from a thread"
+    )
 
 
 async def _import_all(

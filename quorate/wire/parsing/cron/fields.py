@@ -59,7 +59,10 @@ def split(expression: str) -> tuple[str, ...]:
         )
     text = expression.strip().lower()
     if text.startswith("@every"):
-        raise TimingError(f"{text!r} is an interval: say it with every_seconds or --every instead")
+        raise TimingError(
+            f"the cron expression {text!r} is an interval: say it with every_seconds or --every "
+            "instead"
+        )
     if text.startswith(("tz=", "cron_tz=")):
         raise TimingError(f"cron {text!r} begins with a time zone: say it with timezone instead")
     if text.startswith("@"):
