@@ -137,8 +137,11 @@ def backup_and_log(folder: Path) -> list[str]:
 @pytest.mark.parametrize(
     ("target", "why"),
     [
-        (["--to-index", "20"], "is of log index 30, after log index 20"),
-        (["--to-time", "1970-01-01T00:00:02Z"], "is of 1970-01-01T00:00:03.000Z, after 1970"),
+        (["--to-index", "20"], "at log index 30, which is after the target log index 20"),
+        (
+            ["--to-time", "1970-01-01T00:00:02Z"],
+            "at 1970-01-01T00:00:03.000Z, which is after the target 1970",
+        ),
     ],
 )
 def test_no_log_leads_back_to_a_moment_before_the_backup(
