@@ -295,25 +295,20 @@ class _RunSensor(Sensor[list["RunDate"]]):
         return thread.call(self._runs(client))
 
     async def _runs(self, client: Client) -> list[RunDate]:
-        from .wire.logical_time import local_time
-
-        when, runs, cursor = self._when, list["RunDate"](), None
+        when = self._when
         end = when + timedelta(milliseconds=1) if isinstance(when, datetime) else when
-        # The schedule is read first, so that an occurrence is either still to come or listed.
-        schedule = await client.schedules.get(self._id)
-        while True:
+        page = await client.schedules.dates(self._id, when, end, limit=1_000)
+        runs, not_started = [*page.items], page.not_started
+        while cursor := page.next_cursor:
             page = await client.schedules.dates(self._id, when, end, limit=1_000, cursor=cursor)
             runs += page.items
-            if (cursor := page.next_cursor) is None:
-                break
+        runs = [run for run in runs if run.kind != "triggered"] or runs
         if self._fail_fast and (bad := [run for run in runs if run.status in BAD]):
             raise NonRetryable(f"Gave up on {self.what}: its status is {bad[0].status}.")
         if not runs:
             raise NotReady("it has not started")
         if unfinished := [run for run in runs if run.status != "completed"]:
             raise NotReady(f"its status is {unfinished[0].status}")
-        if schedule.next_nominal is not None and not isinstance(when, datetime):
-            next_ms = round(schedule.next_nominal.timestamp() * 1000)
-            if local_time(next_ms, page.timezone).date() == when:
-                raise NotReady("another run is due on that date")
+        if not_started:
+            raise NotReady(f"its run of {not_started[0].isoformat()} has not started")
         return runs[::-1]

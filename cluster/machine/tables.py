@@ -107,6 +107,9 @@ class ManualRun(Struct, array_like=True, frozen=True, gc=False):
     changes: JobChanges
 
 
+SKIPS_MAX = 1_000
+
+
 class BackfillRuns(Struct, array_like=True, gc=False):
     """The options of a backfill from level ISOLATION on, and the outcomes of its runs. `starts`
     maps the nominal times that have not started to the starts of their data intervals."""
@@ -122,6 +125,8 @@ class BackfillRuns(Struct, array_like=True, gc=False):
     failed: int = 0
     cancelled: int = 0
     is_stopped: bool = False
+    timezone: str = ""  # the schedule's zone when the backfill began, which all its runs get
+    skips: dict[int, str] = {}  # the reasons for the first SKIPS_MAX skipped nominal times
 
     def count_end(self, run_id: int, outcome: int) -> None:
         """Count the end of a run, if it is an active run of this backfill."""
@@ -159,6 +164,11 @@ class Backfill(Struct, gc=False):
     @property
     def max_parallel(self) -> int:
         return 0 if self.runs is None else self.runs.max_parallel
+
+    def count_skip(self, nominal_ms: int, reason: str) -> None:
+        self.skipped += 1
+        if self.runs is not None and len(self.runs.skips) < SKIPS_MAX:
+            self.runs.skips[nominal_ms] = reason
 
 
 class Waiting(Struct, gc=False):
@@ -224,6 +234,8 @@ class ScheduleRow(Struct, gc=False):
     ran_ahead: array[int] | None = None
     # The starts of the data intervals of late, buffered and manual runs, by nominal time.
     starts: dict[int, int] | None = None
+    # The time zones of those of these runs that were planned before the schedule's zone changed.
+    zones: dict[int, str] | None = None
 
 
 class Totals(Struct, gc=False):

@@ -399,6 +399,15 @@ class Backfill(Answer, kw_only=True):
     order: str = "oldest_first"
 
 
+class SkippedRun(Answer, kw_only=True):
+    """An occurrence that a backfill has skipped. `reason` is a code, and `text` explains it."""
+
+    date: str
+    nominal_at: Time | None = None
+    reason: str = ""
+    text: str = ""
+
+
 class BackfillProgress(Answer, kw_only=True):
     """A backfill's progress. `waiting` runs have not started, and `skipped` ones never will. Each
     of the `launched` runs is `running`, `succeeded`, `failed` or `cancelled`."""
@@ -422,11 +431,16 @@ class BackfillProgress(Answer, kw_only=True):
     order: str = "oldest_first"
     first: Time | None = None
     last: Time | None = None
+    timezone: Annotated[str | None, Meta(description="The time zone of its runs' dates.")] = None
+    skipped_runs: Annotated[
+        list[SkippedRun], Meta(description="The first 1,000 occurrences that it has skipped.")
+    ] = []
 
 
 class RunDate(Answer, kw_only=True):
     """An occurrence that has run, with its latest run. `date` is the date of `nominal_at` in the
-    schedule's time zone, and `runs` counts the runs that the occurrence has had."""
+    time zone that the run was planned in, and `runs` counts the runs that the occurrence has
+    had."""
 
     date: str
     nominal_at: Time | None = None
@@ -454,6 +468,13 @@ class RunDates(Answer, kw_only=True):
     timezone: str = "UTC"
     items: list[RunDate] = []
     next_cursor: str | None = None
+    not_started: Annotated[
+        list[Time],
+        Meta(
+            description="If one date was asked for: its first 1,000 occurrences that have not run, "
+            "or that wait in a backfill."
+        ),
+    ] = []
 
 
 class Backfills(Answer):

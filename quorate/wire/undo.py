@@ -15,7 +15,8 @@ UndoId = Annotated[str, Meta(pattern="^[0-9]{1,16}$")]
 class UndoableView(Answer):
     """A bulk operation that can be reverted. It affected `jobs` jobs, of which `undone` are
     restored. There was no room to save `lost` jobs. `left` jobs will not be restored, and running
-    the undo again gives the reasons."""
+    the undo again gives the reasons. `schedule_id` names a deleted schedule until it is
+    restored."""
 
     id: str
     at: Time | None = None
@@ -25,6 +26,7 @@ class UndoableView(Answer):
     undone: int = 0
     lost: int = 0
     left: int = 0
+    schedule_id: str | None = None
 
 
 class TakeBackRequest(Request):

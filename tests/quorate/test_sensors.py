@@ -181,3 +181,25 @@ def test_a_failed_run_of_the_other_schedule_can_end_the_wait(app: Scheduler) -> 
                 awaits.submit_sync(day).result()
         with pytest.raises(JobFailed, match="status is failed"):
             awaits.submit_sync(None, run.nominal_at).result()
+
+
+def test_a_run_waits_until_a_backfill_has_run_the_whole_date(app: Scheduler) -> None:
+    @app.task()
+    async def upstream() -> None:
+        pass
+
+    @app.task()
+    async def awaits(day: date) -> int:
+        return len(await sensors.schedule_run(app, "up", day).wait(timeout="1h", every=10))
+
+    async def live() -> None:
+        async with simulated(app, seed=1) as world:
+            schedules = app.client.schedules
+            await schedules.put("up", "upstream", schedule="0 */6 * * *", paused=True)
+            day = date(2020, 3, 1)
+            await schedules.backfill("up", day, day, per_minute=1)
+            handle = await awaits.submit(day)
+            await world.run("10m")
+            assert await handle.result() == 4
+
+    asyncio.run(live())

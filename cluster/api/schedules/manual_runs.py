@@ -21,7 +21,14 @@ from cluster.api.jobs.submission import propose
 from cluster.api.render import time_field, time_text
 from cluster.api.routing import Also, Call, Query, ReadQuery, Routes, respond
 from cluster.api.schedules.render import moment, waiting
-from cluster.api.schedules.run_dates import bound_ms, date_of, is_date, runs_between, time_range
+from cluster.api.schedules.run_dates import (
+    bound_ms,
+    date_of,
+    is_date,
+    runs_by_occurrence,
+    time_range,
+)
+from cluster.api.schedules.run_history import REASONS
 from cluster.api.schedules.storing import IF_MATCH, find, unknown_schedule, version_asked
 from cluster.machine import views
 from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, TriggerSchedule
@@ -205,9 +212,15 @@ async def _nominals(
 
 
 async def _not_succeeded(services: Services, view: ScheduleView, planned: list[int]) -> list[int]:
-    runs = await runs_between(services, view.id, planned[0], planned[-1] + 1) if planned else []
-    succeeded = {run.nominal_ms for run in runs if run.state == lifecycle.COMPLETED}
-    return [each for each in planned if each not in succeeded]
+    if not planned:
+        return []
+    first, last = (date_of(planned[at], view.plan.timezone) for at in (0, -1))
+    runs = await runs_by_occurrence(services, view, first, last)
+    return [
+        each
+        for each in planned
+        if each not in runs or any(run.state != lifecycle.COMPLETED for run in runs[each])
+    ]
 
 
 @routes.add(
@@ -263,6 +276,16 @@ def _progress(view: BackfillView) -> wire.BackfillProgress:
         order="newest_first" if runs.newest_first else "oldest_first",
         first=time_field(runs.first_ms),
         last=time_field(runs.last_ms),
+        timezone=runs.timezone or None,
+        skipped_runs=[
+            wire.SkippedRun(
+                date=date_of(at_ms, runs.timezone or "UTC"),
+                nominal_at=time_field(at_ms),
+                reason=reason,
+                text=REASONS.get(reason, reason),
+            )
+            for at_ms, reason in runs.skips.items()
+        ],
     )
 
 

@@ -11,6 +11,7 @@ from cluster.actors.proposals.audit_context import one_entry
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
+from cluster.api.access.tenants import shown
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import room_for_jobs
@@ -32,6 +33,7 @@ from cluster.machine.results import Rejected
 from cluster.machine.undo.before_image import Former, ids_in
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
 from cluster.machine.undo.refusals import can_foresee, foreseen
+from cluster.machine.undo.schedules import schedule_of
 from quorate.wire.base import Items
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView, UndoId
@@ -73,10 +75,12 @@ def _log(services: Services) -> UndoLog:
     return services.raft.state.tables.undo_log
 
 
-def _view(entry: UndoEntry) -> UndoableView:
+def _view(log: UndoLog, entry: UndoEntry) -> UndoableView:
+    pages = log.pages.get(entry.id, {}).values() if entry.action == "delete schedule" else ()
+    names = (shown(schedule_of(page.data).id) for page in pages if page.kind == "schedule")
     return UndoableView(
         str(entry.id), time_field(entry.at_ms), entry.action, entry.by, entry.jobs, entry.undone,
-        entry.lost, entry.left,
+        entry.lost, entry.left, next(names, None),
     )  # fmt: skip
 
 
@@ -98,7 +102,8 @@ def _find(call: Call[Any, Any]) -> UndoEntry:
 )
 async def list_undo(call: Call[None, ReadQuery]) -> Items[UndoableView]:
     own = [entry for entry in _log(call.services).entries.values() if entry.jobs and is_own(entry)]
-    return Items([_view(entry) for entry in own[: -LISTED_MAX - 1 : -1]])
+    log = _log(call.services)
+    return Items([_view(log, entry) for entry in own[: -LISTED_MAX - 1 : -1]])
 
 
 @routes.add(

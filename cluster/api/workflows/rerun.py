@@ -18,7 +18,15 @@ from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.render import time_field
 from cluster.api.routing import Call, Query, Routes
-from cluster.api.schedules.run_dates import bound_ms, date_of, time_range
+from cluster.api.schedules.run_dates import (
+    Period,
+    bound_ms,
+    date_of,
+    date_of_run,
+    latest_runs,
+    period_of,
+    runs_by_occurrence,
+)
 from cluster.api.schedules.storing import find as find_schedule
 from cluster.api.workflows.resource import find_workflow, workflow_answer
 from cluster.machine.jobs import lifecycle
@@ -79,8 +87,8 @@ async def rerun_dates(call: Call[RerunDatesRequest, Query]) -> wire.RerunAnswer:
     timezone = schedule.plan.timezone
     bound_ms(timezone, request.from_, "/from")  # Both bounds are required, so "" is refused.
     bound_ms(timezone, request.to, "/to")
-    from_ms, until_ms = time_range(timezone, request.from_, request.to)
-    flows, warnings = await _runs_in(services, schedule, from_ms, until_ms, request)
+    period = period_of(timezone, request.from_, request.to)
+    flows, warnings = await _runs_in(services, schedule, period, request)
     if request.steps:
         warnings += await _check_steps(services, flows, request)
     return await _rerun(services, flows, request, warnings)
@@ -158,19 +166,19 @@ async def _propose(services: Services, command: RerunSteps | MarkStep) -> None:
 
 
 async def _runs_in(
-    services: Services,
-    schedule: ScheduleView,
-    from_ms: int,
-    until_ms: int,
-    request: RerunDatesRequest,
+    services: Services, schedule: ScheduleView, period: Period, request: RerunDatesRequest
 ) -> tuple[list[Workflow], list[str]]:
     """Returns the workflows of a schedule in a range, and warnings about dates that have none."""
     timezone, now_ms = schedule.plan.timezone, services.clock.now_ms()
-    planned, _ = await services.planner.nominals(
-        schedule.plan, schedule.id, min(from_ms, now_ms), min(until_ms, now_ms), RUNS_MAX
-    )
+    past = min(period.from_ms, now_ms), min(period.until_ms, now_ms)
+    planned, _ = await services.planner.nominals(schedule.plan, schedule.id, *past, RUNS_MAX)
+    records, has_run = [], {}
+    if schedule.keep_runs:
+        records = [run for run in await latest_runs(services, schedule, period) if run.is_workflow]
+    if records and planned:
+        first, last = (date_of(planned[at], timezone) for at in (0, -1))
+        has_run = await runs_by_occurrence(services, schedule, first, last)
     tables, who = services.raft.state.tables, WHO.get()
-    records = [r for r in tables.run_index.between(schedule.id, from_ms, until_ms) if r.is_workflow]
     if not records and schedule.workflow is None:
         detail = "This schedule starts jobs, which have no steps. Backfill the dates instead."
         raise ProblemError("conflict", detail)
@@ -186,17 +194,15 @@ async def _runs_in(
     if who.queues and not all(who.sees(plan.spec.queue) for flow in flows for plan in flow.plans):
         raise ProblemError("forbidden", "A run has a step in a queue that this key is not for.")
 
-    def dates(times: Iterable[int]) -> str:
-        return _listed([*dict.fromkeys(date_of(each, timezone) for each in times)])
+    def dates(days: Iterable[str]) -> str:
+        return _listed([*dict.fromkeys(days)])
 
     warnings = []
-    is_wanted = {record.nominal_ms: not request.only_failed or record.state != lifecycle.COMPLETED
-                 for record in records}  # fmt: skip
-    lost = (r.nominal_ms for r in records if r.run_id not in tables.workflows.by_id)
-    if evicted := dates(filter(is_wanted.get, lost)):
+    wanted = (r for r in records if not request.only_failed or r.state != lifecycle.COMPLETED)
+    if evicted := dates(date_of_run(r) for r in wanted if r.run_id not in tables.workflows.by_id):
         problem = f"The cluster no longer keeps the runs of {evicted}."
         warnings.append(_unless_ignored(request, problem, "Backfill these dates instead"))
-    if unknown := dates(each for each in planned if each not in is_wanted):
+    if unknown := dates(date_of(each, timezone) for each in planned if each not in has_run):
         warnings.append(f"No run is on record for {unknown}. Backfill these dates to run them.")
     return flows, warnings
 

@@ -39,6 +39,7 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
             command.nominals[0], command.nominals[-1],
             dict(zip(command.nominals, command.starts, strict=True)),
             command.max_parallel, command.newest_first, command.skip_succeeded,
+            timezone=row.plan.timezone,
         )  # fmt: skip
     row.next_backfill_id += 1
     waiting.backfills[backfill.id] = backfill

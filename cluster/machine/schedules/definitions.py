@@ -49,7 +49,7 @@ MANUAL_MAX = 100  # waiting manual runs per schedule
 KEPT = (
     "created_ms", "run_count", "skipped_count", "executions", "last_fire_ms", "last_job_id",
     "last_nominal_ms", "paused", "note", "next_backfill_id", "waiting", "recent", "events",
-    "ran_ahead", "starts",
+    "ran_ahead", "starts", "zones",
 )  # fmt: skip
 
 
@@ -187,6 +187,8 @@ def _inherit(state: State, row: ScheduleRow, old: ScheduleRow) -> None:
     for name in KEPT:
         setattr(row, name, getattr(old, name))
     row.version = old.version + 1
+    if old.starts and old.plan.timezone != row.plan.timezone:  # Waiting runs keep their dates.
+        row.zones = dict.fromkeys(old.starts, old.plan.timezone) | (old.zones or {})
 
 
 def _start(state: State, row: ScheduleRow, fire_ms: int, nominal_ms: int, effects: Effects) -> None:

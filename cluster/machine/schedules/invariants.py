@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from cluster.machine.base.columns import is_increasing
 from cluster.machine.levels import SHARING
 from cluster.machine.schedules.backfills import KEPT_MAX, OPEN_MAX
 from cluster.machine.schedules.definitions import MANUAL_MAX
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, is_used_up
-from cluster.machine.schedules.overlap import BUFFERED_MAX, LATE_MAX, backfill_has_room, has_room
+from cluster.machine.schedules.overlap import BUFFERED_MAX, LATE_MAX, has_room, next_in_line
 from cluster.machine.schedules.recent_history import EVENTS_MAX, OUTCOMES_MAX, outcomes
+from cluster.machine.schedules.run_tracking import nominal_of
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ScheduleRow, Waiting
 
@@ -131,8 +130,8 @@ def _check_backfill(state: State, row: ScheduleRow, backfill: Backfill) -> None:
             assert len(runs.active) <= runs.max_parallel, f"{name}: too many runs"
             is_done = is_done and (runs.is_stopped or not runs.active)
     assert is_done == (backfill.finished_ms > 0), f"{name}: wrong finished_ms"
-    offered: Sequence[int] = backfill.buffer if backfill.per_minute else backfill.waiting
-    assert not offered or not backfill_has_room(state, row, backfill), (
+    active = {nominal_of(state, each) for each in state.tables.runs.get(row.id, ())}
+    assert next_in_line(state, row, backfill, active) is None, (
         f"{name}: an occurrence waits although it could start"
     )
     ticks = bool(backfill.per_minute and backfill.waiting)

@@ -43,16 +43,18 @@ def launch(
     runs = backfill.runs if backfill is not None else None
     if backfill is None:
         start_ms = row.starts.get(nominal_ms, 0) if row.starts else 0
+        timezone = row.zones.get(nominal_ms) if row.zones else None
     else:
         start_ms = runs.starts.pop(nominal_ms, 0) if runs is not None else 0
-    logical, flow = LogicalTime(nominal_ms, start_ms, row.plan.timezone, row.id), None
+        timezone = runs.timezone if runs is not None else None
+    logical, flow = LogicalTime(nominal_ms, start_ms, timezone or row.plan.timezone, row.id), None
     if row.id not in tables.schedule_workflows.by_id:
         run_id = _create_job(state, row, logical, changes, effects)
     elif (flow := _create_workflow(state, row, logical)) is not None:
         run_id = flow.id
     else:
         if backfill is not None:
-            backfill.skipped += 1
+            backfill.count_skip(nominal_ms, NO_WORKFLOW_ROOM)
         record(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=NO_WORKFLOW_ROOM)
         return 0
     row.last_fire_ms, row.last_job_id = nominal_ms, run_id
@@ -67,6 +69,7 @@ def launch(
     if row.id in tables.run_index.by_id:
         run = RunRecord(nominal_ms, start_ms, run_id, lifecycle.RUNNING, kind, state.now_ms)
         run.backfill_id, run.is_workflow = backfill.id if backfill else 0, flow is not None
+        run.timezone = logical.timezone
         tables.run_index.add(row.id, run)
     if flow is not None:
         at_once(advance(state, flow, effects))  # last, because the workflow may end at once
@@ -106,12 +109,14 @@ def _create_job(
 
 
 def forget_used_starts(row: ScheduleRow) -> None:
-    """Keep only the interval starts of the runs that still wait."""
+    """Keep only the interval starts and time zones of the runs that still wait."""
     waiting, starts = row.waiting, row.starts
     row.starts = None
     if waiting is not None and starts:
         times = (*waiting.late, *waiting.buffer, *(each.nominal_ms for each in waiting.manual))
         row.starts = {each: starts[each] for each in times if each in starts} or None
+    if row.zones:
+        row.zones = {at: zone for at, zone in row.zones.items() if at in (row.starts or ())} or None
 
 
 def _count_execution(state: State, row: ScheduleRow, nominal_ms: int, effects: Effects) -> None:

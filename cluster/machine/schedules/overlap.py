@@ -29,7 +29,12 @@ from cluster.machine.jobs.job_transitions import cancel_one, extra_of
 from cluster.machine.results import DONE
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, UNCHANGED, drop_planned, launch
 from cluster.machine.schedules.recent_history import record
-from cluster.machine.schedules.run_tracking import nominal_of, overlapping_runs, run_ended
+from cluster.machine.schedules.run_tracking import (
+    created_ms_of,
+    nominal_of,
+    overlapping_runs,
+    run_ended,
+)
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ManualRun, ScheduleRow, Waiting, new_waiting
 from cluster.machine.time.wheel import BACKFILL, STOP
@@ -68,9 +73,9 @@ class Offer(Struct):
         return 0
 
     def skip(self, state: State, effects: Effects, reason: str, nominal_ms: int = 0) -> int:
-        if self.backfill is not None:
-            self.backfill.skipped += 1
         nominal_ms = nominal_ms or self.nominal_ms
+        if self.backfill is not None:
+            self.backfill.count_skip(nominal_ms, reason)
         record(state, self.row, effects, "skipped", nominal_ms=nominal_ms, reason=reason)
         return 0
 
@@ -331,22 +336,33 @@ def _release_backfill(state: State, row: ScheduleRow, backfill: Backfill, effect
     if backfill.finished_ms:
         return
     line = backfill.buffer if backfill.per_minute else backfill.waiting
-    active: set[int] | None = None
-    while line and backfill_has_room(state, row, backfill):
-        if active is None:
-            active = _active_nominals(state, row, backfill)
-        offer = Offer(row, "backfilled", line.pop(0), line, backfill=backfill)
-        if reason := _why_needless(state, offer, active):
-            offer.skip(state, effects, reason)
-        else:
-            offer.launch(state, effects)
+    if line and backfill_has_room(state, row, backfill):
+        runs = state.tables.runs.get(row.id, ()) if backfill.max_parallel else ()
+        active = {nominal_of(state, each) for each in runs}
+        # A deleted schedule with this id may have left runs. They do not run the current
+        # definition, so the backfill waits for them and then runs their dates too.
+        held = {nominal_of(state, r) for r in runs if created_ms_of(state, r) < row.created_ms}
+        while (at := next_in_line(state, row, backfill, held)) is not None:
+            offer = Offer(row, "backfilled", line.pop(at), line, backfill=backfill)
+            if reason := _why_needless(state, offer, active):
+                offer.skip(state, effects, reason)
+            else:
+                offer.launch(state, effects)
     finish_if_done(state, row, backfill, effects)
 
 
-def _active_nominals(state: State, row: ScheduleRow, backfill: Backfill) -> set[int]:
-    """Return the occurrences that a parallel backfill must not start, because they are running."""
-    runs = state.tables.runs.get(row.id, ()) if backfill.max_parallel else ()
-    return {nominal_of(state, run_id) for run_id in runs}
+def next_in_line(
+    state: State, row: ScheduleRow, backfill: Backfill, held: Container[int]
+) -> int | None:
+    """Return the position of the occurrence that a backfill may start now, or None. Each of the
+    `held` occurrences occupies one of the backfill's places while it waits."""
+    line, runs = backfill.buffer if backfill.per_minute else backfill.waiting, backfill.runs
+    if not line or not backfill_has_room(state, row, backfill):
+        return None
+    if runs is None or not runs.max_parallel:
+        return 0
+    places = min(runs.max_parallel - len(runs.active), len(line))
+    return next((at for at in range(places) if line[at] not in held), None)
 
 
 def _why_needless(state: State, offer: Offer, active: Container[int]) -> str:
@@ -357,7 +373,8 @@ def _why_needless(state: State, offer: Offer, active: Container[int]) -> str:
         return "already_running"
     if runs is not None and runs.skip_succeeded:
         latest = state.tables.run_index.find(offer.row.id, offer.nominal_ms)
-        if latest is not None and latest.state == lifecycle.COMPLETED:
+        start_ms = runs.starts.get(offer.nominal_ms)  # An earlier plan may have had another.
+        if latest and latest.state == lifecycle.COMPLETED and latest.start_ms == start_ms:
             return "already_succeeded"
     return ""
 

@@ -26,7 +26,8 @@ _nominal_ms = attrgetter("nominal_ms")
 
 class RunRecord(Struct, array_like=True, gc=False):
     """The latest run of an occurrence. `state` is a job state, and `kind` the kind of its launch.
-    `count` is the number of runs that the occurrence has had."""
+    `count` is the number of runs that the occurrence has had. `timezone` is the zone in which the
+    run got its date."""
 
     nominal_ms: int
     start_ms: int
@@ -38,6 +39,7 @@ class RunRecord(Struct, array_like=True, gc=False):
     backfill_id: int = 0
     count: int = 1
     is_workflow: bool = False
+    timezone: str = ""
 
 
 class ScheduleRuns(Struct, array_like=True, gc=False):

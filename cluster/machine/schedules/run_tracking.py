@@ -26,7 +26,7 @@ def overlapping_runs(state: State, row: ScheduleRow) -> Collection[int]:
     backfills with their own limit, and finished workflows that were rerun."""
     runs: Collection[int] = state.tables.runs.get(row.id, ())
     if runs and (flows := state.tables.workflows.by_id):
-        runs = [each for each in runs if each not in flows or not flows[each].rerun_limit]
+        runs = [each for each in runs if each not in flows or not flows[each].was_reopened]
     if not runs or row.waiting is None:
         return runs
     apart = [each.active for each in _backfill_runs(row) if each.max_parallel and each.active]
@@ -49,6 +49,16 @@ def nominal_of(state: State, run_id: int) -> int:
     extra = (stopping.letter.job if stopping is not None else tables.jobs[run_id]).extra
     assert extra is not None
     return extra.nominal_ms
+
+
+def created_ms_of(state: State, run_id: int) -> int:
+    """Return the time at which an active run was created."""
+    tables = state.tables
+    flow = tables.workflows.by_id.get(run_id)
+    if flow is not None:
+        return flow.created_ms
+    stopping = tables.stopping.by_job.get(run_id)
+    return (stopping.letter.job if stopping is not None else tables.jobs[run_id]).created_ms
 
 
 def run_ended(state: State, schedule_id: str, run_id: int, outcome: int, nominal_ms: int) -> None:
@@ -74,7 +84,10 @@ def _index(state: State, schedule_id: str, run_id: int, outcome: int, nominal_ms
     active = state.tables.runs.get(schedule_id, ())
     if record is not None and (record.run_id == run_id or record.run_id not in active):
         record.run_id, record.state = run_id, outcome
-        record.is_workflow = run_id in state.tables.workflows.by_id
+        flow = state.tables.workflows.by_id.get(run_id)
+        record.is_workflow = flow is not None
+        if flow is not None and flow.logical is not None:
+            record.start_ms, record.timezone = flow.logical.start_ms, flow.logical.timezone
         record.ended_ms = 0 if outcome == lifecycle.RUNNING else state.now_ms
 
 

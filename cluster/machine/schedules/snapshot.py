@@ -36,6 +36,7 @@ def schedule_entry(row: ScheduleRow, is_astray: bool = False) -> ScheduleEntry:
         [_backfill_entry(each) for each in waiting.backfills.values()],
         _list(row.ran_ahead), is_astray, row.starts,
         {each.id: each.runs for each in waiting.backfills.values() if each.runs is not None},
+        row.zones,
     )  # fmt: skip
 
 
@@ -61,7 +62,7 @@ def schedule_row(s: ScheduleEntry) -> ScheduleRow:
         s.executions, s.version, s.changed_ms, s.ended, s.next_nominal_ms, s.last_nominal_ms,
         s.accounted_ms, s.next_backfill_id, _waiting(s),
         nominals(s.recent) if s.recent else None, s.events or None,
-        nominals(s.ran_ahead) if s.ran_ahead else None, s.starts,
+        nominals(s.ran_ahead) if s.ran_ahead else None, s.starts, s.zones,
     )  # fmt: skip
 
 

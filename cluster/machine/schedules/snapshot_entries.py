@@ -62,3 +62,4 @@ class ScheduleEntry(Struct, array_like=True, gc=False):
     astray: bool = False
     starts: dict[int, int] | None = None
     backfill_runs: dict[int, BackfillRuns] = {}  # by backfill id
+    zones: dict[int, str] | None = None

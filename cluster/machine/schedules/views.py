@@ -18,6 +18,7 @@ from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, BackfillRuns, ScheduleRow
 from cluster.plan import Plan
+from quorate.wire.logical_time import LogicalTime
 
 
 class OccurrenceOutcome(Struct, gc=False):
@@ -164,6 +165,20 @@ def backfills(state: State, schedule_id: str) -> list[BackfillView] | None:
         return None
     found = list(row.waiting.backfills.values()) if row.waiting is not None else []
     return [_backfill(each) for each in reversed(found)]
+
+
+def unstarted_runs(state: State, schedule_id: str) -> list[LogicalTime]:
+    """Return the occurrences that are due or belong to a backfill, and wait for their start."""
+    row = state.tables.schedules.get(schedule_id)
+    if row is None or row.waiting is None:
+        return []
+    zones, timezone = row.zones or {}, row.plan.timezone
+    planned = (*row.waiting.late, *row.waiting.buffer)
+    found = [LogicalTime(at, 0, zones.get(at, timezone)) for at in planned]
+    for each in row.waiting.backfills.values():
+        zone = (each.runs.timezone if each.runs is not None else "") or timezone
+        found += (LogicalTime(at, 0, zone) for at in (*each.waiting, *each.buffer))
+    return found
 
 
 def _backfill(row: Backfill) -> BackfillView:

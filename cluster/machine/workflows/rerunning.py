@@ -191,14 +191,18 @@ def mark_step(state: State, command: MarkStep, effects: Effects) -> Steps[Result
 
 
 def _reopen(state: State, flow: Workflow, max_parallel: int) -> None:
-    """Let a workflow run again. With `max_parallel`, a finished run of a schedule is queued."""
+    """Let a workflow run again. With `max_parallel`, a run of a schedule is queued, unless a user
+    has paused it."""
     was_over, flow.cancelled = flow.state != RUNNING, None
     reopen(state, flow)
-    if was_over and flow.schedule_id:
-        flow.rerun_limit = max_parallel or WORKFLOWS_MAX
-        if max_parallel:
-            flow.is_queued = flow.unjudged = True
-            flow.paused_ms, flow.deadline_ms = max(state.now_ms, 1), 0
+    if not flow.schedule_id:
+        return
+    if was_over:
+        flow.rerun_limit, flow.was_reopened = WORKFLOWS_MAX, True
+    if max_parallel and (flow.is_queued or not flow.paused_ms):
+        flow.rerun_limit = max_parallel
+        flow.is_queued = flow.unjudged = True
+        flow.paused_ms, flow.deadline_ms = max(state.now_ms, 1), 0
 
 
 def _clear(state: State, flow: Workflow, places: list[int], effects: Effects) -> Steps[None]:

@@ -469,7 +469,7 @@ def reopen(state: State, flow: Workflow) -> None:
     if flow.state != RUNNING or flow.is_late(state.now_ms):
         start_clock(state, flow)
     if flow.state != RUNNING:
-        flow.rerun_limit = 0
+        flow.rerun_limit, flow.was_reopened = 0, False
     state.tables.workflows.reopen(flow)
     flow.state, flow.ended_ms = RUNNING, 0
     if flow.schedule_id:

@@ -108,10 +108,13 @@ class Workflow(Struct, array_like=True, gc=False):
     reruns: dict[int, int] = {}
     logical: LogicalTime | None = None  # All of its jobs get this logical time.
     schedule_id: str = ""  # set if the workflow is a run of that schedule
-    # Set for a finished run of a schedule that a rerun or a mark has reopened. It is then outside
-    # the overlap policy, and may start when fewer than this many such runs are active.
+    # Set for a run of a schedule that is rerun. It may start when fewer than this many such runs
+    # are active.
     rerun_limit: int = 0
     is_queued: bool = False  # Its pause ends when `rerun_limit` allows it.
+    # Set for a finished run of a schedule that a rerun or a mark has reopened. It is then outside
+    # the overlap policy.
+    was_reopened: bool = False
 
     @property
     def owner(self) -> str:

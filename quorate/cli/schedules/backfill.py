@@ -125,6 +125,8 @@ async def _follow(client: Client, args: Namespace, name: str, number: int) -> in
         counts = ", ".join(f"{progress[each]} {each}" for each in COUNTS if progress[each])
         line = f"{name}: {progress['total']} runs, {counts}"
         if progress["status"] != "running" and not progress["running"]:
+            for run in progress.get("skipped_runs", ()):
+                line += f"\nskipped {run['date']} ({run['nominal_at']}): {run['text']}"
             print_done(args, line, progress)
             is_bad = progress["failed"] or progress["cancelled"] or progress["status"] != "finished"
             return 1 if is_bad else 0

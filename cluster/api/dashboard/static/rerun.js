@@ -67,10 +67,12 @@ export function Backfills({ schedule }) {
     const { succeeded, running, failed, cancelled, skipped, waiting } = each;
     const others = Object.entries({ running, failed, cancelled, skipped, waiting }).filter(([, number]) => number);
     return html`<li key=${each.backfill_id}><b>Backfill ${each.backfill_id}</b>
-      ${each.first && html`<span>${span(...[each.first, each.last].map((time) => dateIn(time, schedule.timezone)).sort())}</span>`}
+      ${each.first && html`<span>${span(...[each.first, each.last].map((time) => dateIn(time, each.timezone || schedule.timezone)).sort())}</span>`}
       <${Progress} counts=${{ completed: succeeded, running, failed, cancelled, skipped, waiting }} />
       <span>${count(succeeded)} of ${count(each.total)} succeeded${others.map(([name, number]) => `, ${count(number)} ${name}`)}</span>
       ${each.status !== "running" && html`<span class="soft">${each.status} ${each.finished_at && html`<${Time} at=${each.finished_at} />`}</span>`}
+      ${[...new Set(each.skipped_runs.map((run) => run.text))].map((text) => html`<span class="soft" key=${text}>
+        Skipped ${listed([...new Set(each.skipped_runs.filter((run) => run.text === text).map((run) => run.date))])}: ${text}</span>`)}
       ${each.note && html`<span class="soft">${each.note}</span>`}
       ${isActive(each) && html`<${Action} onClick=${() => cancel(each)}>Cancel…<//>`}</li>`;
   })}</ul>

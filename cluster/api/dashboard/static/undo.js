@@ -7,7 +7,8 @@ import { usePoll } from "./live.js";
 import { Dialog, Time } from "./parts.js";
 
 const SHOWN = 3;
-const things = (entry, number) => (entry.action === "delete schedule" ? "the schedule" : jobs(number));
+const isSchedule = (entry) => entry.action === "delete schedule";
+const things = (entry, number) => (isSchedule(entry) ? `schedule “${entry.schedule_id}”` : jobs(number));
 const left = (entry) => entry.jobs - entry.undone - entry.lost - entry.left;
 
 /** The undo dialog. If some jobs cannot be restored, it stays open and lists them. */
@@ -34,7 +35,7 @@ export function Undo() {
   const [entry, open] = useState(null);
   const items = usePoll("/v1/undo", 30_000).data?.items || [];
   return html`${items.filter((each) => left(each) > 0).slice(0, SHOWN).map((each) => html`<p class="soft" key=${each.id}>
-      ${each.by && `${each.by}: `}${each.action}, ${things(each, left(each))}, <${Time} at=${each.at} />${" "}
+      ${each.by && `${each.by}: `}${isSchedule(each) ? "deleted" : `${each.action},`} ${things(each, left(each))}, <${Time} at=${each.at} />${" "}
       <button onClick=${() => open(each)}>Undo…</button></p>`)}
     ${entry && html`<${Question} entry=${entry} close=${() => open(null)} />`}`;
 }
