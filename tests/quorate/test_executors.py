@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 from collections.abc import AsyncIterator, Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote
@@ -239,6 +240,9 @@ async def site() -> AsyncIterator[str]:
             }
         )
 
+    async def headers(request: web.Request) -> web.Response:
+        return web.json_response(dict(request.headers))
+
     async def status(request: web.Request) -> web.Response:
         return web.Response(status=int(request.match_info["code"]), text="said so")
 
@@ -262,6 +266,7 @@ async def site() -> AsyncIterator[str]:
     app.add_routes(
         [
             web.get("/said", said),
+            web.get("/headers", headers),
             web.get("/long", long),
             web.get("/busy", busy),
             web.get("/circle", circle),
@@ -287,6 +292,22 @@ async def test_http_sends_the_request_with_its_fence(tools: Tools, site: str) ->
     assert again["body"]["key"] == key  # else a receiver that knows the first one acts twice
     other = await started(tools, "http", {**payload, "json": [2]})
     assert other["body"]["key"] != key
+
+
+async def test_http_sends_the_time_of_a_scheduled_run(tools: Tools, site: str) -> None:
+    asked, context = (
+        {"url": f"{site}/headers"},
+        ContextStub(nominal_at=datetime(2026, 3, 2, tzinfo=UTC)),
+    )
+    expected = {
+        "X-Quorate-Run-Date": "2026-03-02",
+        "X-Quorate-Nominal-At": "2026-03-02T00:00:00+00:00",
+        "X-Quorate-Interval-Start": "2026-03-01T00:00:00+00:00",
+        "X-Quorate-Interval-End": "2026-03-02T00:00:00+00:00",
+        "X-Quorate-Interval-Start-Date": "2026-03-01",
+    }
+    assert expected.items() <= (await started(tools, "http", asked, context))["body"].items()
+    assert not expected.keys() & (await started(tools, "http", asked))["body"]
 
 
 @pytest.mark.parametrize("character", ["x", '"', "\x00", "\u20ac"])

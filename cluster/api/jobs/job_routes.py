@@ -69,7 +69,7 @@ from cluster.machine.commands import CancelJobs, JobChanges, JobGroup, RetryJobs
 from cluster.machine.durable.retrying_steps import KEEP, REPEAT
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
-from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.jobs.links.requests import DatedGroup, LinkedGroup
 from cluster.machine.levels import RELAYS
 from cluster.machine.model import changed_spec
 from cluster.machine.results import PerJob, Rejected, Submitted
@@ -78,6 +78,7 @@ from quorate.wire import jobs as wire
 from quorate.wire.base import Page
 from quorate.wire.durable import ONLY_DEAD_FROM_STEP
 from quorate.wire.jobs import JobChangesRequest, JobRequest, JobRetryRequest, RepeatRequest
+from quorate.wire.logical_time import LogicalTime
 from quorate.wire.parsing.secret_references import has_text_reference, respelled
 from quorate.wire.schedules import ScheduleView
 
@@ -358,7 +359,7 @@ async def clone_job(call: Call[RepeatRequest, Query]) -> web.Response:
     services = call.services
     key: RequestKey = request_key(call.request, call.raw, services)
     view = await find_job(services, parse_job_id(call.path("job_id")))
-    group = clone_group(services, view, call.body)
+    group = await clone_group(services, view, call.body)
     steps = None
     if call.body.from_step is not None:
         row = await function_of(services, view)
@@ -369,7 +370,7 @@ async def clone_job(call: Call[RepeatRequest, Query]) -> web.Response:
     )
 
 
-def clone_group(services: Services, view: JobView, changes: JobChangesRequest) -> JobGroup:
+async def clone_group(services: Services, view: JobView, changes: JobChangesRequest) -> JobGroup:
     """Builds the group for a clone of `view`. The unique key, dependencies and follow-up jobs are
     not copied."""
     command = retry_command(services, [], changes, view)
@@ -388,7 +389,28 @@ def clone_group(services: Services, view: JobView, changes: JobChangesRequest) -
     group = JobGroup(
         with_current_creator(changed_spec(view.spec, new)), [payload], command.run_at_ms
     )
-    if not view.locks:
+    logical = await _logical_time_of(services, view)
+    if not view.locks and logical is None:
         return group
     fields = {name: getattr(group, name) for name in JobGroup.__struct_fields__}
+    if logical is not None:
+        return DatedGroup(**fields, locks=view.locks, logical=logical)
     return LinkedGroup(**fields, locks=view.locks)
+
+
+async def _logical_time_of(services: Services, view: JobView) -> LogicalTime | None:
+    """Returns a job's logical time. The history does not store it, so the time of a finished run
+    comes from its schedule."""
+    tables = services.raft.state.tables
+    job, dead = tables.jobs.get(view.id), tables.dead.get(view.id)
+    job = dead.job if job is None and dead is not None else job
+    if job is not None:
+        return None if job.extra is None else job.extra.logical
+    row = tables.schedules.get(view.schedule_id) if view.schedule_id else None
+    if row is None or services.raft.feature_level < ISOLATION:
+        return None
+    run = tables.run_index.find(row.id, view.nominal_ms)
+    if run is not None:
+        return LogicalTime(run.nominal_ms, run.start_ms, run.timezone or row.plan.timezone, row.id)
+    start_ms = await services.planner.interval_start(row.plan, row.id, view.nominal_ms)
+    return LogicalTime(view.nominal_ms, start_ms, row.plan.timezone, row.id)

@@ -210,3 +210,17 @@ async def test_a_month_is_backfilled_and_a_week_rerun_while_leaders_die(tmp_path
             needed = {before for before in AFTER[step] if (day, before) in expected}
             assert needed <= done[day], f"{step} ran too early on {day}"
             done[day].add(step)
+
+
+async def test_a_deleted_schedule_and_skipped_dates_are_named(tmp_path: Path) -> None:
+    async with local_node() as url, Client([url]) as client, browsing(url) as at:
+        await ask(client, "PUT", "/v1/schedules/sales", schedule(tmp_path))
+        for _ in range(2):
+            await client.schedules.backfill("sales", "2025-03-01", "2025-03-01")
+        await client.schedules.delete("sales")
+        await at.open("#schedules")
+        await at.sees("deleted schedule “sales”")
+        await at.click("Undo…")
+        await at.click("Restore schedule “sales”")
+        await at.click("sales", "row")
+        await at.sees("Skipped 2025-03-01: a run of this occurrence was still active")

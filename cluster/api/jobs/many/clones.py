@@ -52,7 +52,9 @@ async def clone_jobs(call: Call[ClonesRequest, Query]) -> ClonesAnswer:
         return ClonesAnswer([ClonedJob(str(view.id), None) for view in chosen], cursor)
     changes = JobChangesRequest()
     now_ms = services.clock.now_ms()
-    groups = [_as_planned(clone_group(services, view, changes), view, now_ms) for view in chosen]
+    groups = [
+        _as_planned(await clone_group(services, view, changes), view, now_ms) for view in chosen
+    ]
     again = [extras_of_clone(view, changes) for view in chosen]
     result = await submit(services, groups, key, again)
     items = [
