@@ -375,6 +375,11 @@ ROWS: Rows = {
     **dict.fromkeys(("GET /v1/cells", "GET /v1/cells/{name}", "DELETE /v1/cells/{name}",
                     "GET /v1/placements", "POST /v1/cells/join", "POST /v1/cells/sync"), PLAIN),
     "PUT /v1/cells/{name}": _bodies(Body("no URLs", {"nodes": ["x" * 300] * 8})),
+    **dict.fromkeys(("GET /v1/cells/{name}/split", "DELETE /v1/cells/{name}/split",
+                    "GET /v1/cells/{name}/member"), PLAIN),
+    "PUT /v1/cells/{name}/split": _bodies(Body("of unknown tenants", {
+        "into": "c2", "tenants": [f"t{n}" for n in range(10_000)], "members": ["n:1"]})),
+    "PUT /v1/cells/{name}/reservation": _bodies(Body("of nobody", {"parent": "c2", "urls": []})),
     "POST /v1/cells/confirm": _bodies(Body("a field that is none", {"now": True})),
     "PUT /v1/placements/{name}": _bodies(Body("in no cell", {"cell": "x" * 40})),
     "GET /v1/sign-on": PLAIN,

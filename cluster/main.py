@@ -95,6 +95,7 @@ async def _serve(settings: Settings) -> int:
 
 
 def _settle_memory() -> None:
+    gc.unfreeze()  # A node that has founded a new cell starts a second time.
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

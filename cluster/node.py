@@ -61,6 +61,7 @@ from cluster.backup.source import Source
 from cluster.clock import Clock, GuardedClock, SystemClock, elapsed_ms, host_id
 from cluster.consensus import ConsensusConfig, ConsensusStartError, TransferError
 from cluster.consensus.observe import observe_timer
+from cluster.consensus.snapshots.succession import adopt_successor
 from cluster.consensus_settings import consensus_config, release
 from cluster.history import History
 from cluster.level_file import LevelError, LevelFile
@@ -128,6 +129,7 @@ class Node:
         self._stopping: set[asyncio.Task[None]] = set()
         self._started = self._is_up = False
         self._closing: asyncio.Task[None] | None = None
+        self._founding: asyncio.Task[None] | None = None
         self._ended = asyncio.Event()
         self._level_file = LevelFile(settings.data, self.highest_level)
 
@@ -396,7 +398,9 @@ class Node:
         self._ended.clear()
         try:
             self._level_file.read(joins=self.settings.join)
+            adopt_successor(self.settings.data)
             self._build()
+            self.raft.on_split(self._found_if_split_off)
             self.vitals.start()
             await self.raft.consensus.start()
         except (ConsensusStartError, LevelError, OSError) as error:
@@ -426,6 +430,7 @@ class Node:
         self._is_up = True
         self._once_serving()
         self.vitals.watch()  # Start last, so that slow start-up work is not reported as a stall.
+        self._found_if_split_off()
 
     async def _abandon(self) -> None:
         if hasattr(self, "history"):
@@ -502,6 +507,8 @@ class Node:
 
     async def stop(self) -> None:
         """Drain and stop the node. Repeated and concurrent calls all return once it has stopped."""
+        if self._founding not in (None, asyncio.current_task()):
+            await asyncio.wait([self._founding])
         if self._started:
             self._close_once()
         if self._closing is not None:
@@ -516,27 +523,56 @@ class Node:
         try:
             if self.failure is None:
                 await self.drain()
-            self.services.draining = True
-            self.leader_watch.stop()
-            # Stop these first, or the detector would treat disconnected workers as dead.
-            await self.leader_duties.stopped()
-            await self.serving.stop()
-            await self.leader_duties.stopped()  # The node may have been elected meanwhile.
-            if self.services.cells is not None:
-                await self.services.cells.close()
-            await self.watches.stopped()
-            await self.peer_clocks.close()
-            await asyncio.gather(*self._stopping, return_exceptions=True)
-            self.vitals.stop()
-            await self.raft.consensus.stop()
-            self.raft.step_store.close()
-            await self.history.close()
+            await self._stop_tasks()
+            await self._close_files()
         except Exception:
             if self.failure is None:
                 raise
             log.exception("the failed node did not shut down cleanly")  # Likely on a broken disk.
         finally:
             self._ended.set()
+
+    async def _stop_tasks(self, *, at_once: bool = False) -> None:
+        self.services.draining = True
+        self.leader_watch.stop()
+        # Stop these first, or the detector would treat disconnected workers as dead.
+        await self.leader_duties.stopped()
+        await self.serving.stop(at_once=at_once)
+        await self.leader_duties.stopped()  # The node may have been elected meanwhile.
+        if self.services.cells is not None:
+            await self.services.cells.close()
+        await self.watches.stopped()
+        await self.peer_clocks.close()
+        await asyncio.gather(*self._stopping, return_exceptions=True)
+        self.vitals.stop()
+        await self.raft.consensus.stop()
+
+    async def _close_files(self) -> None:
+        self.raft.step_store.close()
+        await self.history.close()
+
+    def _found_if_split_off(self) -> None:
+        if self.raft.split_off_at and self._is_up:
+            self._started = self._is_up = False
+            self._founding = asyncio.create_task(self._found())
+
+    async def _found(self) -> None:
+        """Leave the cluster that was split, and start again as a member of the new cell."""
+        from cluster.cells.splitting import write_new_cell
+
+        try:
+            try:
+                await self._stop_tasks(at_once=True)
+                await write_new_cell(self.raft, self.history, self.settings)
+            finally:
+                await self._close_files()
+            await self.start()
+        except Exception as error:
+            self.failure = f"the new cell could not be founded: {error}; correct that and restart"
+            log.critical("this node stops: %s", self.failure, exc_info=True)
+            self._ended.set()
+            if self._on_fatal is not None:
+                self._on_fatal(self.failure)
 
     async def __aenter__(self) -> Self:
         await self.start()

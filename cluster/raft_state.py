@@ -17,11 +17,13 @@ import msgspec
 
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
+from cluster.consensus.interface import ReadError, ReadFailure
 from cluster.consensus.members.generations import generation_of
 from cluster.consensus.members.members import Standing
 from cluster.consensus.observe import Health, applied_members, health_of, regions_of
 from cluster.consensus_settings import api_url, members_of
 from cluster.machine import snapshot as machine_snapshot
+from cluster.machine import splits
 from cluster.machine.apply import Strictness, apply_in_steps
 from cluster.machine.base.large_entries import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.steps import Steps, at_once
@@ -37,6 +39,7 @@ log = logging.getLogger("quorate.raft")
 
 JOIN_POLL_S = 0.01
 EPOCH_RETRY_S = 0.02
+FOUNDING_POLL_S = 0.1
 # With more step results than this, old log entries also spill to disk.
 LARGE_STATE_BYTES = 16 << 20
 
@@ -81,6 +84,7 @@ class RaftState:
         on_role)` and start at another feature `level`."""
         Strictness.report = _report_bug
         self.state = State()
+        self.state.own_folder = self._own_folder
         self.support = support
         self.feature_level = self.state.level = level
         self._fast_paths = config.fast_paths
@@ -105,8 +109,11 @@ class RaftState:
         self._restored: list[Callable[[State], None]] = []
         self._preparing: list[Callable[[State], Callable[[], None]]] = []
         self._level_listeners: list[Callable[[int], None]] = []
-        # How many rewinds of cluster time the projections and leader actors have been told about.
+        # How many rewinds of time and splits the projections and leader actors were told about.
         self._setbacks = 0
+        self._split_setbacks = 0  # That count after the last split.
+        self._split_listeners: list[Callable[[], None]] = []
+        self.split_off_at = 0  # The log index at which this node left to found a new cell.
         self._leadership: list[Callable[[bool], None]] = []
         self._leader_listeners: list[Callable[[str | None], None]] = []
         self._epoch_gates: list[Callable[[], bool]] = []
@@ -154,6 +161,14 @@ class RaftState:
         leader's API, or None if there is no leader or its URL is unknown."""
         self._leader_listeners.append(listener)
 
+    def on_split(self, listener: Callable[[], None]) -> None:
+        """Call `listener()` when tenants have left this cluster. If `split_off_at` is set, this
+        node has left with them, and applies no more entries."""
+        self._split_listeners.append(listener)
+
+    def _own_folder(self) -> str:
+        return self.consensus.folder_id
+
     def hold_epoch(self, gate: Callable[[], bool]) -> None:
         """Keep this node, once elected, from acting as leader while `gate()` is false. It then
         writes no timestamp to the log."""
@@ -180,9 +195,15 @@ class RaftState:
             return done.value
         self._whole.clear()
         try:
-            yield
-            return (yield from steps)
+            while True:
+                if self.state.is_splitting and not self.state.is_split_off:
+                    self._announce_split()
+                yield
+                next(steps)
+        except StopIteration as done:
+            return done.value
         finally:
+            steps.close()
             self._whole.set()
 
     @property
@@ -234,7 +255,7 @@ class RaftState:
             else:
                 self._notify(*turn, index)
         if self.state.setbacks != self._setbacks:
-            self._handle_time_rewind()
+            self._begin_anew()
         for listener in self._entry_listeners:
             listener(index, self.state.digest, entry)
         return results
@@ -250,14 +271,29 @@ class RaftState:
                 self.listener_errors_total += 1
                 log.exception("listener %r failed at log index %d", listener, index)
 
-    def _handle_time_rewind(self) -> None:
-        """Handle a rewind of cluster time, after which ready jobs may be waiting again. Projections
-        are rebuilt and leader actors restart, to drop cached timestamps and orderings."""
+    def _begin_anew(self) -> None:
+        """Handle a rewind of cluster time or a split, after which ready jobs may be waiting again
+        or be gone. Projections are rebuilt and leader actors restart, to drop what they cached."""
+        if self.state.is_splitting:
+            self._announce_split()
+        if self.state.setbacks != self._split_setbacks:
+            moment = datetime.fromtimestamp(self.state.now_ms / 1000, UTC)
+            log.warning("the cluster's time was set back to %s", moment.isoformat(" ", "seconds"))
         self._setbacks = self.state.setbacks
-        moment = datetime.fromtimestamp(self.state.now_ms / 1000, UTC)
-        log.warning("the cluster's time was set back to %s", moment.isoformat(" ", "seconds"))
-        for prepare in self._preparing:
+        for prepare in self._preparing if not self.split_off_at else ():
             prepare(self.state)()
+        self._lead_anew()
+
+    def _announce_split(self) -> None:
+        """React to a split before any other task sees the state without the moved tenants."""
+        self.state.is_splitting, self._split_setbacks = False, self.state.setbacks
+        if self.state.is_split_off:
+            self._is_refused, self.split_off_at = True, self._applied_index
+        for listener in self._split_listeners:
+            listener()
+        self._lead_anew()
+
+    def _lead_anew(self) -> None:
         if self.is_leader:
             self._resign()
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, self.epoch)
@@ -299,6 +335,7 @@ class RaftState:
         """Load a snapshot into a new state, in any thread. The returned function installs that
         state on the event loop, and in turn returns a function that frees the old state."""
         state = machine_snapshot.load(chunks, self.support.highest, self.step_store.spill_now)
+        state.own_folder = self._own_folder
         if not self._fast_paths:
             state.switch_off_fast_paths()
         prepared = [prepare(state) for prepare in self._preparing]
@@ -317,6 +354,10 @@ class RaftState:
         return adopt
 
     async def before_truncate(self, index: int) -> None:
+        # A snapshot from after a split lacks the moved tenants, so a member of the new cell that
+        # received it could not found that cell. It must be able to replay the log instead.
+        while splits.is_founding(self.state):  # noqa: ASYNC110  (for a few seconds after a split)
+            await asyncio.sleep(FOUNDING_POLL_S)
         for gate in self._truncate_gates:
             await gate(index)
 
@@ -403,7 +444,8 @@ class RaftState:
         """Put encoded commands into the log as one batch, stamped with epoch and time.
 
         `callback(outcome, results)` is called exactly once, with one result per command."""
-        entry = encode_entry(self.epoch, self.now_ms, commands, self.state.setbacks)
+        # While a split is being applied, the state already counts it, but the commands predate it.
+        entry = encode_entry(self.epoch, self.now_ms, commands, self._setbacks)
         self.consensus.propose(entry, callback)
 
     @property
@@ -471,7 +513,10 @@ class RaftState:
     async def read_index(self, timeout_ms: int) -> int:
         """Wait until `state` includes every write acknowledged before this call (a linearizable
         read). This works on any member. Raises ReadError within `timeout_ms`."""
-        return await self.consensus.read_index(timeout_ms)
+        index = await self.consensus.read_index(timeout_ms)
+        if self.split_off_at:
+            raise ReadError(ReadFailure.STOPPED)
+        return index
 
     def voters(self) -> tuple[str, ...]:
         """Return the ids of the voting members, as far as this node knows."""

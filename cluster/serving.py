@@ -16,6 +16,7 @@ from cluster.api.access.first_key import NAME, RECOVERY, ask_for_keys, read_firs
 from cluster.api.access.usage import SUBMISSIONS
 from cluster.api.app import build_app
 from cluster.api.http.acceptor import Acceptor
+from cluster.api.http.interruption import INTERRUPTION
 from cluster.api.http.tls import LOOK_S, ServerCertificate
 from cluster.api.workers.stream import CONNECTIONS
 from cluster.machine.access.keys import Key
@@ -67,10 +68,10 @@ class Serving:
             await recover(self._services, recovery_key)
         await log_notice(self._services)
 
-    async def stop(self) -> None:
+    async def stop(self, *, at_once: bool = False) -> None:
         """Finish requests in flight and close the port. The aiohttp server stops last, because the
         fast path passes it the requests that it can no longer answer, such as submissions after a
-        leadership transfer."""
+        leadership transfer. With `at_once`, the requests are interrupted instead."""
         if self._refresh_timer is not None:
             self._refresh_timer.cancel()
         if self._notice is not None:
@@ -78,7 +79,9 @@ class Serving:
         if self._runner is None:
             return
         if self._acceptor is not None:
-            await self._acceptor.close(self._settings.drain_seconds)
+            await self._acceptor.close(0 if at_once else self._settings.drain_seconds)
+        if at_once:
+            self._runner.app[INTERRUPTION].interrupt_all()
         await self._runner.cleanup()
 
     def check_workers(self) -> None:

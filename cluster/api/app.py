@@ -24,6 +24,7 @@ from cluster.api.errors import ProblemError, method_not_allowed, problem_of
 from cluster.api.http.codec import explain_read_only_fields
 from cluster.api.http.connection import HANDLER_ARGS
 from cluster.api.http.forwarding import Forwarding, session_context
+from cluster.api.http.interruption import INTERRUPTION, Interruption
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from cluster.api.http.origins import Origins
 from cluster.api.http.response_cache import SharedAnswers
@@ -39,9 +40,11 @@ log = logging.getLogger("quorate.api")
 def build_app(services: Services) -> web.Application:
     """Builds the node's HTTP application. The caller runs it with an aiohttp runner."""
     edge, keyring, submissions = _Edge(services), Keyring.of(services), Submissions()
+    interruption = Interruption(services.raft, keyring)
     app = web.Application(
         client_max_size=services.settings.request_max_bytes,
         middlewares=(
+            interruption.middleware,
             edge.problems,
             edge.same_origin,
             Decryption(services.data_keys).middleware,
@@ -52,6 +55,7 @@ def build_app(services: Services) -> web.Application:
         handler_args=HANDLER_ARGS,
     )
     app[SERVICES] = services
+    app[INTERRUPTION] = interruption
     app[stream.CONNECTIONS] = set()
     app[stream.KEYRING] = keyring
     app[SUBMISSIONS] = submissions

@@ -102,4 +102,6 @@ async def used(call: Call[StoredFilesRequest, Query]) -> StoredFilesAnswer:
                 found = await used_files(services.raft, keys.opened if keys.is_on else None, own)
     except (StateScanError, OSError) as error:
         raise ProblemError("overloaded", str(error)) from None
+    if marks_of(services).cleans != cleans:  # A split has removed references during the scan.
+        own = set()
     return StoredFilesAnswer([each for each in files if each in found or each not in own])

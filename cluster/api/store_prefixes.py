@@ -13,6 +13,7 @@ from typing import NamedTuple
 from cluster.actors.services import Services
 from cluster.api.access.principals import WHO
 from cluster.consensus.members.incarnation import is_named
+from cluster.machine.splits import splits
 
 LIFE_DIGITS, TENANT_DIGITS = 10, 6
 
@@ -30,6 +31,9 @@ def marks_of(services: Services) -> Marks:
     life, tenant = services.raft.consensus.members().life, WHO.get().tenant
     if not is_named(life):
         return Marks("", "")
+    # After a split, this cluster no longer sees every reference to the files that it has written.
+    if cuts := splits(services.raft.state).cut():
+        life = f"{life} split {cuts[-1].number}"
     of_life = _digits(f"life {life}", LIFE_DIGITS)
     own = of_life + _digits(f"tenant {tenant} of {life}", TENANT_DIGITS)
     return Marks(own, own if tenant else of_life)

@@ -10,6 +10,7 @@ cells, the placement of tenants, the API keys and the sign-ons (`cluster.machine
 * `targets` decides which cell a request concerns, and `router` forwards the request there.
 * `peers` chooses a node of another cell, and sends requests to it.
 * `runtime` connects these parts, and keeps a restored cell idle until its directory is current.
+* `splitting` moves tenants into a new cell, and `split_routes` has its HTTP API.
 * `routes` has the HTTP API that adds cells and places tenants.
 
 A node imports this package only when its state says that it is part of a group of cells, or when

@@ -12,6 +12,7 @@ import msgspec
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import LEADER_HEADER
 from cluster.api.http.tls import peer_context
+from cluster.machine.splits import splits
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
@@ -51,7 +52,8 @@ def unreachable(cell: str, reason: object) -> ProblemError:
 def own_urls(raft: RaftState, recorded: Iterable[str] = ()) -> tuple[str, ...]:
     """Return the API URLs of this cluster's members. While the URL of a member is unknown, the
     `recorded` URLs are kept as well."""
-    urls = [url for _, url in raft.addresses()]
+    split = splits(raft.state).current  # Its members are about to become another cell.
+    urls = [url for node, url in raft.addresses() if split is None or node not in split.members]
     known = {url for url in urls if url is not None}
     return tuple(sorted(known.union(recorded) if None in urls else known))[:64]
 

@@ -26,6 +26,7 @@ from cluster.api.http.forwarding import (
     end_to_end,
     send_on,
 )
+from cluster.api.http.minimal_http import INDEX_HEADER
 from cluster.api.http.relay import ASKED, relay
 from cluster.api.jobs.peer_lookup import SAFE_METHODS
 from cluster.api.routing import Endpoint, Served
@@ -146,9 +147,10 @@ class Router:
         """Handle a worker that has connected to the wrong cell. `/v1/cluster` shows most workers
         their own cell's leader, so they only have to ask again."""
         if ASKED not in request.headers and (who.tenant or who.is_pinned or who.role == "worker"):
-            raise ProblemError(
-                "not_leader", f"This worker must connect to the cell {cell}.", leader=None
-            )
+            # A signed response would name this cell's leader, and the worker would return to it.
+            signed = {INDEX_HEADER: str(self._services.raft.applied_index)}
+            text = f"This worker must connect to the cell {cell}."
+            raise ProblemError("not_leader", text, leader=None, headers=signed)
         headers = _headers(request, cell)
         headers[ASKED] = "1"
         for url in self._urls(cell):

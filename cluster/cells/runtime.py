@@ -26,12 +26,15 @@ from cluster.api.routing import Endpoint, Served
 from cluster.cells.directory import SyncAnswer, SyncRequest
 from cluster.cells.peers import Peers, own_urls
 from cluster.cells.router import ROUTED_TO, Router
+from cluster.cells.splitting import Splitter
 from cluster.cells.sync import ABSENT_SECONDS, Publisher, Subscriber
 from cluster.cells.targets import TENANT, changes_directory, is_about_cluster
 from cluster.machine import cells as tables
+from cluster.machine.base.named import NamedRows
 from cluster.machine.base.steps import Steps
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
+from cluster.machine.splits import DropMoved, splits
 from cluster.machine.state import State
 
 log = logging.getLogger("quorate.cells")
@@ -46,10 +49,14 @@ SCANNED_AT_ONCE = 500
 
 
 def departed_tenants(state: State) -> Steps[list[str]]:
-    """Find the tenants that have jobs or schedules in this cell, but live in another."""
-    queues = [queue.name for queue in state.tables.queues.values() if queue.specs]
+    """Find the tenants that have work or definitions in this cell, but live in another."""
+    own = state.tables
+    names = [*own.queues, *own.dead.by_queue, *own.schedules, *own.locks.by_name]
+    names += [f"{row.owner}." for row in own.workflows.by_id.values()]
+    for table in own.standalone.values():
+        names += table.by_name if isinstance(table, NamedRows) else ()
     here, found = (None, tables.own_cell(state)), set()
-    for count, name in enumerate([*queues, *state.tables.schedules], 1):
+    for count, name in enumerate(names, 1):
         if tables.owner_of(state, name) not in here:
             found.add(name.partition(".")[0])
         if count % SCANNED_AT_ONCE == 0:
@@ -70,6 +77,7 @@ class CellRuntime:
         self._keyring = Keyring.of(services)
         self.peers = Peers(services.settings)
         self._router = Router(services, self.peers)
+        self.splitter = Splitter(services, self.peers)
         self.publisher: Publisher | None = None  # Set on the leader of `home`.
         self._subscriber: Subscriber | None = None  # Set on the leader of any other cell.
         self._task: asyncio.Task[None] | None = None
@@ -188,6 +196,7 @@ class CellRuntime:
     def update(self) -> None:
         """Start or stop the leader's work. Call this when leadership or the directory changes."""
         leads, is_home = self._raft.is_leader and not self._is_closed, self.name == HOME
+        self.splitter.update(may_lead=leads and self.is_ready)
         if self.publisher is not None:
             self.publisher.wake()
         if self._task is not None and (not leads or is_home != (self.publisher is not None)):
@@ -232,11 +241,17 @@ class CellRuntime:
         assert self.publisher is not None
         if tables.identity(self._raft.state) is None:
             return CHECK_SECONDS
-        if not self.is_ready and not self.publisher.unheard():
+        if not self.is_ready and not self.publisher.unheard() and not self._may_lack_cells():
             await self.confirm()
         if self.is_ready and self.publisher.others() and urls != self.urls_of(HOME):
             await self._propose(PutCell(HOME, urls))
         return CHECK_SECONDS if self.is_ready else RETRY_SECONDS
+
+    def _may_lack_cells(self) -> bool:
+        """Whether a restored `home` that knows no other cell may have been split since."""
+        state = self._raft.state
+        is_expected = self._services.settings.restore_awaits_cells or splits(state).current
+        return bool(is_expected) and len(tables.cells(state).active()) < 2
 
     async def _ask_home(self, request: SyncRequest) -> SyncAnswer:
         reply = await self.peers.call(
@@ -262,16 +277,9 @@ class CellRuntime:
         """Let this cell begin to work with the directory that it has. Raises ProblemError."""
         departed = await Slices(self._services.clock).run(departed_tenants(self._raft.state))
         if departed:
-            await self._remove_departed(departed)
+            log.warning("Removing tenants that live in other cells: %s", ", ".join(departed[:20]))
+            await propose(self._services, DropMoved(tuple(departed)))
         await propose(self._services, ConfirmDirectory())
-
-    async def _remove_departed(self, tenants: list[str]) -> None:
-        """Keep the jobs of tenants that live in another cell from running a second time here."""
-        raise ProblemError(
-            "conflict",
-            f"This cell has jobs or schedules of tenants that now live in other cells: "
-            f"{', '.join(tenants[:20])}. It starts no jobs. Restore a newer backup of this cell.",
-        )
 
     # -- monitoring ------------------------------------------------------------------------------
 

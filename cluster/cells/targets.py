@@ -32,6 +32,7 @@ from cluster.machine.state import State
 # These routes read or change the directory.
 OF_HOME = ("/v1/keys", "/v1/sign-on", "/v1/access/", "/v1/placements")
 CELL = "/v1/cells/{name}"
+SPLIT = "/v1/cells/{name}/split"
 TENANT = "/v1/tenants/{name}"
 # These routes are about the cluster that receives the request.
 OF_CLUSTER = ("/v1/cluster", "/v1/debug", "/metrics", "/v1/cells")
@@ -208,6 +209,9 @@ async def targets_of(
                 "and any `@` at the end of the key.",
             )
         return [default]
+    if path == SPLIT:
+        source = tables.cells(state).find(request.match_info["name"])
+        return [source.name if source is not None and source.urls else own]
     if path.startswith(OF_CLUSTER):
         is_program = path in DISCOVERY and who.role in ("worker", "submitter")
         return [default if (who.is_pinned or is_program) and path != CELL else own]

@@ -181,7 +181,7 @@ class Consensus:
         self._machine = machine
         self._on_role = on_role
         self._counters = Counters()
-        self.cluster_id = ""  # Hexadecimal; set by `start()`.
+        self.cluster_id = self.folder_id = ""  # Hexadecimal; set by `start()`.
         self._core: Core | None = None
         self._journal: Journal | None = None
         self._disk: HostDisk | None = None
@@ -222,7 +222,7 @@ class Consensus:
                 identity = new_identity(await self._mesh.introduce(), config.node_id, ())
             elif identity is None:
                 identity = new_identity(cluster_id_of(key, members), config.node_id, members)
-            self.cluster_id = identity.cluster_id
+            self.cluster_id, self.folder_id = identity.cluster_id, identity.folder_id
             self._mesh.identify(identity.cluster, identity.folder_id)
             await self._recover(identity)
         except BaseException:

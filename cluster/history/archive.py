@@ -18,7 +18,7 @@ import functools
 import itertools
 import logging
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
@@ -341,6 +341,11 @@ class History:
         `index`. Deletion takes a few minutes. Raises HistoryError like `flushed`."""
         await self.flushed(index)
         self._upkeep.eraser.ask(tenant, until_ms)
+
+    def keep_only(self, tenants: Iterable[str], until_ms: int) -> None:
+        """Schedules deletion of what is on disk and finished by `until_ms`, except the data of
+        these tenants. A new cell uses this for the history that it has copied."""
+        self._upkeep.eraser.keep_only(tenants, until_ms)
 
     async def close(self) -> None:
         """Makes one attempt to write and sync the buffer, then closes the file."""

@@ -372,7 +372,7 @@ NOUN = Noun(
         Rejected.NOT_READY: (
             "conflict",
             "This tenant already has API keys, so it may have data in its present cell. Place a "
-            "tenant before you create its first key.",
+            "tenant before you create its first key, or move it with `quorate cells split`.",
         ),
         Rejected.FULL: (
             "conflict",

@@ -33,6 +33,7 @@ MODULES = (
     "rules",
     "schedules.noun",
     "limits.rate_limiters",
+    "splits",
     "templates",
     "undo.noun",
     "workers.table",

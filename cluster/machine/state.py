@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
@@ -22,6 +22,10 @@ FIRST_ID = 1
 NO_JOBS = range(0)
 
 
+def _no_folder() -> None:
+    """A replay outside a node has no data folder."""
+
+
 class State:
     """The replicated state: tables, timers, replicated time and id counters.
 
@@ -38,6 +42,9 @@ class State:
         self.epoch = 0
         self.digest = 0
         self._wants_fast_paths = True  # a setting of this node, so it is not replicated
+        self.own_folder: Callable[[], str | None] = _no_folder  # this node's: see `SplitOff`
+        self.is_splitting = False  # tenants are leaving, and the node has not reacted yet
+        self.is_split_off = False  # this replica is to found a new cell, and applies nothing more
         self.level = BASE_LEVEL
         self.next_job_id = FIRST_ID
         self.next_worker_id = FIRST_ID
@@ -52,7 +59,7 @@ class State:
         self.version_gone = 0  # the highest version of any deleted resource
         self.releases = ""  # the library releases with which schedules' next runs were computed
         self.missed: dict[str, int] = {}  # occurrences that did not run, by reason
-        self.setbacks = 0  # how often time was set back; older batches are refused
+        self.setbacks = 0  # corrections of time, and splits; older batches are refused
         self.leaps: tuple[Leap, ...] = ()
         self.astray: dict[str, None] = {}  # schedules whose next occurrence must be recomputed
         self.submitted: Submitted | None = None  # within a batch: its last submission

@@ -59,6 +59,7 @@ from cluster.machine.nouns import NOUNS
 from cluster.machine.queues import Controls
 from cluster.machine.schedules.run_index import RunIndex
 from cluster.machine.schedules.run_links import ScheduleLinkTable, ScheduleWorkflowTable
+from cluster.machine.splits import Splits
 from cluster.machine.undo.log import UndoLog
 from cluster.machine.workers.table import Workers
 from cluster.machine.workflows.table import WorkflowTable
@@ -308,6 +309,8 @@ class Tables:
         # A table enters the digest only from its own level on, so that a release with more tables
         # computes the same digests as older ones until the level is raised.
         self.by_level = [*zip(_SINCE, tables, strict=True)][COUNTED_APART:]
+        # Splits are left out, because the digest has their results and the placements.
+        del self.by_level[KINDS.index(Splits) - COUNTED_APART]
         self._counted: list[Sized] = []
         self._counted_level = 0
 

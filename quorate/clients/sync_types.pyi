@@ -20,7 +20,7 @@ from quorate.wire.alerts import AlertView, IncidentView
 from quorate.wire.base import Page
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.calendars import CalendarSummary, CalendarView
-from quorate.wire.cells import CellView, TenantCellView
+from quorate.wire.cells import CellView, SplitView, TenantCellView
 from quorate.wire.channels import ChannelView, DeliveryView
 from quorate.wire.checkins import CheckinView, Seconds
 from quorate.wire.clock import ClockCorrectionView, ClockView
@@ -347,6 +347,15 @@ class SyncCells:
         ...
     def remove(self, name: str) -> None:
         """Removes a cell in which no tenant lives."""
+        ...
+    def split(self, name: str, *, into: str, tenants: Sequence[str], members: Sequence[str]) -> SplitView:
+        """Starts moving tenants into a new cell. The cluster carries the split out by itself."""
+        ...
+    def split_status(self, name: str) -> SplitView:
+        """Returns the split of a cell that is in progress, or else its last split."""
+        ...
+    def cancel_split(self, name: str) -> None:
+        """Cancels the split of a cell. Raises Conflict if its tenants have already moved."""
         ...
     def confirm(self) -> CellView:
         """Lets the restored cell that this client talks to work without the other cells."""

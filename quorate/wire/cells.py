@@ -52,3 +52,26 @@ class TenantCellRequest(Request):
     """The cell for a new tenant."""
 
     cell: TenantName
+
+
+class SplitRequest(Request):
+    """The tenants that move, and the new cell that takes them."""
+
+    into: Annotated[TenantName, Meta(description="The name of the new cell.")]
+    tenants: Annotated[list[TenantName], Meta(min_length=1, max_length=10_000)]
+    members: Annotated[
+        list[Annotated[str, Meta(max_length=300, pattern=r"^[A-Za-z0-9._:\[\]-]+:[0-9]{1,5}$")]],
+        Meta(min_length=1, max_length=9, description="Raft addresses of the new cell's nodes."),
+    ]
+
+
+class SplitView(Answer):
+    """A split of `cell`. The tenants belong to `into` in the stages `founding` and `done`.
+    `waits_for` says why the split has not taken its next step."""
+
+    cell: str
+    into: str
+    stage: Annotated[str, choice("copying", "cancelling", "founding", "done")] = "copying"
+    tenants: tuple[str, ...] = ()
+    members: tuple[str, ...] = ()
+    waits_for: str | None = None

@@ -117,6 +117,9 @@ class FakeRaft:
     def on_effects(self, listener: Any, *kinds: str) -> None:
         self._listeners.append(listener)
 
+    def on_split(self, listener: Callable[[], None]) -> None:
+        """This replica is never split."""
+
     def on_restored(self, listener: Any) -> None: ...
 
     is_whole = True

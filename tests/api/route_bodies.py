@@ -93,6 +93,8 @@ BODIES: dict[str, Any] = {
     "PUT /v1/jobs/{job_id}/used": {"attempt": 1, "used": {"api": 1}},
     "PUT /v1/jobs/{job_id}/waits": {"attempt": 1, "lock": "l"},
     "POST /v1/cluster/members": {"id": MEMBER},
+    "PUT /v1/cells/{name}/split": {"into": "c2", "tenants": ["nobody"], "members": ["n:1"]},
+    "PUT /v1/cells/{name}/reservation": {"parent": "home", "urls": []},
     "PUT /v1/cells/{name}": {"nodes": ["https://127.0.0.1:7009"]},  # refused for its scheme
     "PUT /v1/placements/{name}": {"cell": "home"},
     "POST /v1/keys": {"name": "k", "role": "viewer"},

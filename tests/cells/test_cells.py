@@ -311,9 +311,8 @@ async def test_a_restored_home_learns_the_cells_and_starts_no_job_of_a_moved_ten
         assert not home.leader_duties.is_running
         await c2.start()
         await until(lambda: tables.cell_of(home.raft.state, "red") == "c2")
-        runtime: Any = home.services.cells
-        await until(lambda: runtime.is_ready or any("red" in each for each in runtime.warnings()))
-        assert not (home.leader_duties.is_running and jobs_in(cells, "home"))
+        await until(lambda: home.leader_duties.is_running)
+        assert not jobs_in(cells, "home")
 
 
 async def test_a_cell_of_three_nodes_is_followed_through_a_change_of_leader(

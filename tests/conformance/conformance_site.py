@@ -119,10 +119,27 @@ class Site:
             await self.admin.must("PUT", f"/v1/tenants/{name}/encryption", {})
         return caller
 
-    def sections(self) -> dict[str, bytes]:
+    async def split(self, tenant: str) -> Node:
+        """Moves a tenant into a new cell, and returns that cell's node."""
+        old = self.node
+        settings = self.settings("cell", join=True, peers=(old.settings.advertise,))
+        body = {"into": "c2", "tenants": [tenant], "members": [settings.advertise]}
+        starting = asyncio.ensure_future(self.start(settings))
+        try:
+            async with asyncio.timeout(60):  # Notifications that are on their way delay a split.
+                while True:
+                    answer = await self.admin.request("PUT", "/v1/cells/home/split", body)
+                    if answer.status == 202 and answer.json["stage"] == "done":
+                        return await starting
+                    assert answer.status == 202 or b"undelivered" in answer.raw, answer.raw
+                    await asyncio.sleep(0.05)
+        finally:
+            starting.cancel()
+
+    def sections(self, node: Node | None = None) -> dict[str, bytes]:
         """All replicated state, by the section of the snapshot that holds it."""
         found: dict[str, bytes] = {}
-        for record in snapshot.dump(self.node.raft.state):
+        for record in snapshot.dump((node or self.node).raft.state):
             section, rows = msgspec.msgpack.decode(record[4:], type=tuple[str, msgspec.Raw])
             found[section] = found.get(section, b"") + bytes(rows)
         return found

@@ -1,5 +1,5 @@
-"""Work in progress continues to its end after a restart, a snapshot install, a new member and a
-restore.
+"""Work in progress continues to its end after a restart, a snapshot install, a new member, a
+restore and a split.
 
 Each kind of work begins, stands still while the cluster is disturbed, and then has to finish on the
 node that leads afterwards. Together the kinds must have rows in every replicated table.
@@ -275,6 +275,7 @@ NO_WORK = "No work waits on it; test_snapshot shows that it is stored and loaded
 UNUSED: dict[str, str] = {
     **dict.fromkeys(("audit_shares", "audit_definitions", "sign_ons", "spending"), NO_WORK),
     **dict.fromkeys(("cell_identity", "cells", "placements"), "It needs cells; see tests/cells."),
+    "splits": "Only a split writes it, which is one of the disturbances.",
     "calendars": "Only keys of no tenant write it; test_api_calendars plans schedules by it.",
     "incidents": "Only the leader opens incidents; see test_restored and test_alerts_failover.",
     "incident_responses": "A row belongs to an incident; see test_escalation.",
@@ -322,6 +323,15 @@ async def restore_backup(site: Site) -> None:
     site.node = await site.start(settings)
 
 
+async def split_off(site: Site) -> None:
+    site.node = await site.split(ENCRYPTED)
+
+
+async def split_off_another(site: Site) -> None:
+    await site.tenant("other")
+    await site.split("other")
+
+
 async def continuity_faults(
     site: Site, disturb: Callable[[Site], Awaitable[None]], kinds: list[Work], seconds: float = 30
 ) -> list[str]:
@@ -355,7 +365,9 @@ async def continuity_faults(
         return faults
 
 
-@pytest.mark.parametrize("disturb", [restart, new_member, snapshot_install, restore_backup])
+@pytest.mark.parametrize(
+    "disturb", [restart, new_member, snapshot_install, restore_backup, split_off, split_off_another]
+)
 async def test_work_in_progress_continues_to_its_end(
     site: Site, disturb: Callable[[Site], Awaitable[None]]
 ) -> None:

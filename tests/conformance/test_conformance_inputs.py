@@ -52,6 +52,8 @@ EXEMPT = {
     "POST /v1/cluster/backup": "It reads the journal, which this node lacks. It takes one switch.",
     "GET /v1/cluster/log/entries": "It streams the journal, which this node lacks.",
     "GET /v1/workers/stream": "It is a WebSocket, and the document does not describe its frames.",
+    "GET /v1/cells/{name}/member": "Only nodes call it; see tests/cells.",
+    "PUT /v1/cells/{name}/reservation": "Only nodes call it; see tests/cells.",
     "POST /v1/cells/join": "Only cells call it, with MessagePack; see tests/cells.",
     "POST /v1/cells/sync": "Only cells call it, with MessagePack; see tests/cells.",
 }
@@ -64,6 +66,10 @@ NEVER_ACCEPTED = {
     },
     **{
         f"{method} /v1/cells/{{name}}": "It needs a second cluster." for method in ("PUT", "DELETE")
+    },
+    **{
+        f"{method} /v1/cells/{{name}}/split": "It needs further nodes; see tests/cells."
+        for method in ("GET", "PUT", "DELETE")
     },
     "POST /v1/access/login": "It needs a token that an issuer has signed.",
     "GET /v1/access/return": "It needs a code that an issuer redeems.",

@@ -105,7 +105,7 @@ NOT_FILLED: dict[str, str] = {
     ),
     "callers": OF_JOBS,
     **dict.fromkeys(("access", "calendars", "payload_keys", "sign_ons", "tenants"), OF_ADMINS),
-    **dict.fromkeys(("cell_identity", "cells", "placements"), OF_ADMINS),
+    **dict.fromkeys(("cell_identity", "cells", "placements", "splits"), OF_ADMINS),
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_workflows": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_runs": "A row belongs to a schedule, and a full index shortens the longest rows.",

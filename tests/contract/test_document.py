@@ -31,6 +31,7 @@ LEFT_OUT = {
     "/v1/tenants/{name}/encryption",  # nodes have to know a key of the tenant's own
     "/v1/access/return",  # only an issuer knows what to ask it
     *("/v1/cells/join", "/v1/cells/sync"),  # only another cell knows what to send
+    *("/v1/cells/{name}/member", "/v1/cells/{name}/reservation"),
     "/v1/channels/{name}/test",  # would send requests to wherever another one has said
 }
 # What no schema says: a language of its own, the clock, what is stored, the order of two values.

@@ -66,3 +66,20 @@ async def test_only_jobs_of_the_tenant_from_its_time_go(tmp_path: Path, is_count
         jobs = sum(total.jobs for key, total in sums.items() if key.queue == queue)
         assert jobs == [*left.values()].count(queue), queue
     await history.close()
+
+
+async def test_a_new_cell_keeps_only_its_tenants_and_what_came_later(tmp_path: Path) -> None:
+    history = History.open(tmp_path / "history.sqlite", 0, ManualClock(NOW_MS + 3 * DAY_MS))
+    old, new = some_jobs(1, 600, NOW_MS), some_jobs(601, 100, NOW_MS + 2 * DAY_MS)
+    for rows in (old, new):
+        history.add(rows[0].index, lot(rows))
+    names = ("nightly", "red-x.nightly", "red.nightly", "red0.nightly", "blue.nightly")
+    events = [PastEvent(n, each, NOW_MS, "paused") for n, each in enumerate(names, 1)]
+    history.add_schedule_events(9_000, events)
+    await history.flushed(9_000)
+    history.keep_only(("redder", "red"), NOW_MS + DAY_MS)
+    tidy(history)
+    kept = [row for row in old if row.queue.startswith(("red.", "redder."))]
+    assert await held(history) == {row.job_id: row.queue for row in (*kept, *new)}
+    assert [name for name in names if await history.schedule_events(name, None, 9)] == [names[2]]
+    await history.close()

@@ -27,7 +27,7 @@ from machine_values import (
 )
 from machine_workflow_moves import send_event, workflow
 
-from cluster.machine import cells, levels
+from cluster.machine import cells, levels, splits
 from cluster.machine import commands as c
 from cluster.machine.access import keys as access
 from cluster.machine.access.keys import Key, Role
@@ -353,7 +353,18 @@ def _cells(state: State, m: Move) -> c.Command:
             keys = (Key("k0", bytes(32), ("admin", "viewer")[m.d % 2]),) * (m.c % 2)
             return cells.CopyDirectory((cell,), (cells.Placement("red", name, m.d),), keys)
         case _:
-            return cells.ConfirmDirectory()
+            return _split(state, m) if m.c % 2 else cells.ConfirmDirectory()
+
+
+def _split(state: State, m: Move) -> c.Command:
+    tenants = (("red", "blue")[m.d % 2],)
+    return (
+        splits.BeginSplit(("c2", "c3")[m.a % 2], tenants, ("n:1",)),
+        splits.SplitOff(1 + m.a % 2, ("folder",)),
+        splits.CancelSplit(("c2", "c3")[m.a % 2]),
+        splits.EndSplit(1 + m.a % 2),
+        splits.DropMoved(tenants),
+    )[m.c // 2 % 5]
 
 
 def _limit(state: State, m: Move) -> c.Command:

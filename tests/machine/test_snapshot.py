@@ -24,6 +24,7 @@ from cluster.machine.base.snapshot_records import RECORD_BYTES_TARGET
 from cluster.machine.commands import encode_batch
 from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.snapshot.format import FORMAT, SECTIONS, JobColumns
+from cluster.machine.splits import Split, Splits
 from cluster.machine.state import State
 
 LENGTH = struct.Struct("<I")
@@ -65,6 +66,7 @@ def busy() -> bytes:
         book(state, encode_batch(batch_of(state, step, chosen)))
     state.tables[AuditShares].keep(Entry(0, 0, "ann (red.k)", "act", ""))  # behind 10,000 others
     state.tables[AuditDefinitions].keep(Definition(1, b"{}"))
+    state.tables[Splits].put(Split(1, "c2", ("red",), ("n:1",), stage="done", cut_ms=1))
     data = dump(state)
     filled = {name for name, _ in records(data)}
     for _ in range(TRIES):

@@ -5,25 +5,30 @@ that the history has flushed, so a finished job is always in one of the two. If 
 entries that this node never applied, the history records a gap.
 
 The archivist also erases the history of deleted tenants. It finds them in the audit trail, so this
-works even if the node was down during the deletion.
+works even if the node was down during the deletion. After a split, each side erases the other's.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 
 from cluster.history import History, HistoryError, PastEvent
 from cluster.history.entry_rows import rows_of_entry
 from cluster.history.schedule_runs import SEQ_BITS
 from cluster.machine import views
+from cluster.machine.cells import own_cell
 from cluster.machine.effects import Effects
 from cluster.machine.model import ScheduleEvent
 from cluster.machine.schedules.recent_history import LAUNCHES
+from cluster.machine.splits import splits
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 
 CREWS_S = 60.0  # Worker changes within this time are recorded as one sample.
+# For this long, a new cell repeats the erasure at each start. It reads the whole history.
+COPY_ERASED_MS = 86_400_000
 
 
 class Archivist:
@@ -35,6 +40,7 @@ class Archivist:
         # The time of a restored snapshot, until the history knows of it.
         self._restored_ms: int | None = None
         self._audited = 0  # The last audit entry that was checked for a tenant deletion.
+        self._splits: set[int] = set()  # The splits whose other side is being erased.
         self._counts_workers = False  # Whether a count is scheduled.
         self._erasing: set[asyncio.Task[None]] = set()
         raft.on_effects(self._on_effects)
@@ -57,21 +63,39 @@ class Archivist:
         self._history.skip_to(index, self._restored_ms)
         self._restored_ms = None
         self._erase_tenants(index)
+        self._erase_split(index)
 
     def _erase_tenants(self, index: int) -> None:
         """Erase the history of tenants that were deleted since the last check."""
         audit = views.audit(self._raft.state)
         for entry in audit.after(self._audited):
             if tenant := entry.deleted_tenant:
-                self._history.hide(index, tenant, entry.at_ms)
-                task = asyncio.create_task(self._erase(index, tenant, entry.at_ms))
-                self._erasing.add(task)
-                task.add_done_callback(self._erasing.discard)
+                self._erase_soon(index, (tenant,), entry.at_ms)
         self._audited = next((entry.number for entry in audit.newest(0, 1)), 0)
 
-    async def _erase(self, index: int, tenant: str, until_ms: int) -> None:
+    def _erase_split(self, index: int) -> None:
+        """Erase the other side of each split that has ended. Until then, this node's history may be
+        the only copy."""
+        state = self._raft.state
+        for row in splits(state).cut():
+            if row.number not in self._splits and row.stage == "done":
+                self._splits.add(row.number)
+                if row.cell != own_cell(state):
+                    self._erase_soon(index, row.tenants, row.cut_ms)
+                elif state.now_ms < row.cut_ms + COPY_ERASED_MS:
+                    self._history.keep_only(row.tenants, row.cut_ms)
+
+    def _erase_soon(self, index: int, tenants: Sequence[str], until_ms: int) -> None:
+        for tenant in tenants:
+            self._history.hide(index, tenant, until_ms)
+        task = asyncio.create_task(self._erase(index, tenants, until_ms))
+        self._erasing.add(task)
+        task.add_done_callback(self._erasing.discard)
+
+    async def _erase(self, index: int, tenants: Sequence[str], until_ms: int) -> None:
         with suppress(HistoryError):  # The history is closed or unwritable. The next start retries.
-            await self._history.erase(index, tenant, until_ms)
+            for tenant in tenants:
+                await self._history.erase(index, tenant, until_ms)
 
     async def _before_truncation(self, index: int) -> None:
         self.settle()
@@ -91,6 +115,8 @@ class Archivist:
             self.count_workers_soon()
         if effects.limits_changed:  # Deleting a tenant also changes its limit.
             self._erase_tenants(index)
+        if effects.cells_changed:
+            self._erase_split(index)
 
     def count_workers_soon(self) -> None:
         """Schedule a count of the workers. The delay groups workers that join or leave together."""

@@ -52,13 +52,14 @@ class RegionWatch(Actor):
         """Update this node's obstacle, and the number of entries that may be in flight."""
         if (regions := regions_of(self._raft.consensus)) is None:
             return
-        regions.obstacle = self._missing_keys()
+        regions.obstacle = self.missing_keys()
         is_distant = len(regions.voting_regions()) > 1
         self._proposer.in_flight_max = (
             DISTANT_ENTRIES_IN_FLIGHT_MAX if is_distant else ENTRIES_IN_FLIGHT_MAX
         )
 
-    def _missing_keys(self) -> str:
+    def missing_keys(self) -> str:
+        """Describe the encryption keys that the state needs and this node lacks, or return ""."""
         state = self._raft.state
         own, of_tenants = Encryption.of(self._settings), self._tenant_keys.fingerprints()
         missing = sorted(

@@ -325,15 +325,15 @@ class WorkerRegistry:
             self._watch(session)
 
     def has_shown(self, worker_id: int, key: str) -> None:
-        """Record whether the worker has presented an API key."""
+        """Record the id of the API key that the worker has presented, if any."""
         session = self.sessions.get(worker_id)
         if session is not None:
-            session.has_key = bool(key)
+            session.key_id = key
 
     def lacks_key(self, worker_id: int) -> bool:
         """Return whether the worker has a session but has presented no API key."""
         session = self.sessions.get(worker_id)
-        return session is not None and not session.has_key
+        return session is not None and not session.key_id
 
     def is_connected(self, worker_id: int) -> bool:
         session = self.sessions.get(worker_id)

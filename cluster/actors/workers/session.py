@@ -28,9 +28,9 @@ class Session:
         "gone_since_ms",
         "grace_ms",
         "has_culprit",
-        "has_key",
         "is_kept",
         "is_last",
+        "key_id",
         "look_slot",
         "over",
         "polls",
@@ -56,7 +56,7 @@ class Session:
         self.has_culprit = False  # The watchdog has identified the job that blocks this worker.
         self.polls = False  # Grants credit for one poll at a time.
         self.connected_ms = 0
-        self.has_key = False  # Has presented a known API key.
+        self.key_id: str | None = None  # The API key that it has presented; None: not yet known.
         # Attempts that still run after their timeout.
         self.over: frozenset[tuple[int, int]] = frozenset()
         self.blocked = (-1, 0.0)  # (time of the watchdog's last report, seconds blocked)

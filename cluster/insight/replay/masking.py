@@ -48,6 +48,8 @@ OPEN_IN = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id
     *((kind, "name") for kind in ("Cell", "Identity", "PutCell")),
     *((kind, "parent") for kind in ("Cell", "PutCell")),
     *((kind, "cell") for kind in ("Placement", "PlaceTenant")),
+    *((kind, "cell") for kind in ("Split", "BeginSplit", "CancelSplit")),
+    ("Split", "stage"),
     ("ReplanSchedule", "reason"),
     ("PutOpenSchedule", "reason"),
     ("PutPipelineSchedule", "reason"),

@@ -83,7 +83,7 @@ class Former(Struct, array_like=True, gc=False):
         letters = [letter for letter in self.jobs() if letter.job.id in job_ids]
         return msgspec.structs.replace(self, letters=columns_of(letters))
 
-    def without_queues(self, prefix: str) -> Former:
+    def without_queues(self, prefix: str | tuple[str, ...]) -> Former:
         """A copy that holds nothing of the jobs in queues with this prefix."""
         letters = [e for e in self.jobs() if not e.job.kind.spec.queue.startswith(prefix)]
         kept = {letter.job.id for letter in letters}

@@ -45,11 +45,16 @@ def forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]
         log.drop(entry.id)
         yield
     if state.level >= ISOLATION:
-        for undo_id in sorted(log.pages):
-            yield from _remove_from_entry(log, undo_id, f"{tenant}.")
+        yield from remove_queues(log, (f"{tenant}.",))
 
 
-def _remove_from_entry(log: UndoLog, undo_id: int, prefix: str) -> Iterator[None]:
+def remove_queues(log: UndoLog, prefixes: tuple[str, ...]) -> Iterator[None]:
+    """Remove the jobs and schedules whose names have any of these prefixes from all entries."""
+    for undo_id in sorted(log.pages):
+        yield from _remove_from_entry(log, undo_id, prefixes)
+
+
+def _remove_from_entry(log: UndoLog, undo_id: int, prefix: tuple[str, ...]) -> Iterator[None]:
     is_changed = False
     for number in sorted(log.pages.get(undo_id, ())):
         page = log.pages.get(undo_id, {}).get(number)  # it may have been evicted meanwhile
@@ -69,7 +74,7 @@ def _remove_from_entry(log: UndoLog, undo_id: int, prefix: str) -> Iterator[None
             log.take(undo_id, page.number)
 
 
-def _has_any(page: UndoPage, prefix: str) -> bool:
+def _has_any(page: UndoPage, prefix: tuple[str, ...]) -> bool:
     if page.kind != "schedule":
         return any(queue.startswith(prefix) for queue in queues_in(page.data))
     schedule = _decode_schedule(page.data).entry

@@ -377,7 +377,7 @@ class UndoLog:
         data, tried = former.only(left).encoded(), self.entries[page.undo_id].undone
         self._put(replace(page, jobs=len(left), data=data, ran=ran, first=min(left), tried=tried))
 
-    def remove_queues(self, page: UndoPage, prefix: str, code: int) -> None:
+    def remove_queues(self, page: UndoPage, prefix: tuple[str, ...], code: int) -> None:
         """Remove the jobs in queues with this prefix from a page. An undo reports them with this
         rejection code."""
         former = page.former()

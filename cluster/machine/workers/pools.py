@@ -6,6 +6,7 @@ their tasks. The state therefore keeps the registration of each pool's last work
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -68,6 +69,11 @@ class PastPools(Rows[PoolKey, PastPool]):
             of_tenant.setdefault(owner if owner in tenants else "", []).append(key)
         if len(most := max(of_tenant.values(), key=len)) > PAST_SHARE:
             del self._rows[most[0]]
+
+    def forget_where(self, is_gone: Callable[[str], bool]) -> None:
+        """Forget the pools for whose first queue `is_gone` is true."""
+        for key in [key for key in self._rows if key[1] and is_gone(key[1][0])]:
+            del self._rows[key]
 
     def forget_tenant(self, tenant: str) -> None:
         for key in [key for key in self._rows if key[1] and key[1][0].startswith(f"{tenant}.")]:

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..options import Commands, UsageError, option, with_client
+from ..options import Commands, UsageError, option, seconds, with_client
 from ..output import complain, print_rows, wants_json
-from ..request_commands import Shown, ask, done, plain, rows
+from ..request_commands import Shown, ask, done, item, plain, rows
 
 if TYPE_CHECKING:
     from ...clients.client import Client
+    from ...wire.cells import SplitView
 
+POLL_SECONDS = 0.25
 COLUMNS = ("name", "status", "tenants", "pending", "running", "dead", "workers", "leader")
 
 
@@ -38,6 +41,16 @@ def add(verbs: Commands) -> None:
     placing = ask(verbs, "place", run_place, "choose the cell of a tenant that has no keys yet")
     placing.add_argument("tenant")
     placing.add_argument("name", help="the cell")
+    split = ask(verbs, "split", run_split, "move tenants into a new cell while they work")
+    split.add_argument("name", help="the cell in which the tenants live; alone: show its split")
+    split.add_argument("--into", metavar="NAME", help="the name of the new cell")
+    split.add_argument("--tenants", help="the tenants that move, separated by commas")
+    split.add_argument("--members", help="Raft addresses of the new nodes, separated by commas")
+    split.add_argument(
+        "--cancel", action="store_true", help="give up a split that is still copying"
+    )
+    text = "how long to wait; the cluster continues the split afterwards (3600)"
+    option(split, "--timeout", scope="split", type=seconds, default=3600.0, help=text)
     ask(verbs, "tenants", run_tenants, "list the tenants with their cells")
     ask(
         verbs,
@@ -78,6 +91,61 @@ async def run_place(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cells place`."""
     placed = await client.cells.place(args.tenant, args.name)
     return done(f"The tenant {placed.tenant} lives in the cell {placed.cell}.", placed)
+
+
+async def run_split(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cells split`."""
+    from ...errors import QuorateError
+
+    given = [args.into, args.tenants, args.members]
+    if any(given) and (args.cancel or not all(given)):
+        raise UsageError("Give --into, --tenants and --members together, or give --cancel alone.")
+    if not any(given) and not args.cancel:
+        return item(await client.cells.split_status(args.name))
+    if args.cancel:
+        into = (await client.cells.split_status(args.name)).into
+        await client.cells.cancel_split(args.name)
+        await _await_split(client, args, into)
+        text = "The split was cancelled. Stop the new nodes, and delete their data folders."
+        return done(text, {"cell": args.name, "into": into, "stage": "cancelled"})
+    tenants, members = ([*filter(None, map(str.strip, each.split(",")))] for each in given[1:])
+    await client.cells.split(args.name, into=args.into, tenants=tenants, members=members)
+    if (split := await _await_split(client, args, args.into)) is None:
+        raise QuorateError(f"The split was cancelled. The tenants still live in {args.name}.")
+    text = (
+        f"The cell {split.into} now has the tenants {', '.join(split.tenants)}. Take a full backup "
+        f"of both {split.cell} and {split.into}."
+    )
+    return done(text, split)
+
+
+async def _await_split(client: Client, args: Namespace, into: str) -> SplitView | None:
+    """Waits for the end of a split, and prints what it waits for. Returns None if it was
+    cancelled."""
+    import asyncio
+
+    from ...errors import NotFound, QuorateError, Unavailable
+
+    give_up_at, shown = time.monotonic() + args.timeout, ""
+    while time.monotonic() < give_up_at:
+        try:
+            split = await client.cells.split_status(args.name)
+        except NotFound:
+            return None
+        except Unavailable as error:
+            news = str(error)
+        else:
+            if split.into != into or split.stage == "done":
+                return split if split.into == into else None
+            news = split.waits_for or shown
+        if news != shown and not wants_json(args):
+            print(news, file=sys.stderr, flush=True)
+        shown = news
+        await asyncio.sleep(POLL_SECONDS)
+    raise QuorateError(
+        f"The split has not ended after {args.timeout:g} s, and continues. {shown} "
+        f"`quorate cells split {args.name}` shows its progress."
+    )
 
 
 async def run_tenants(client: Client, args: Namespace) -> Shown:

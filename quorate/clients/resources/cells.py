@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ...wire.base import Items
-from ...wire.cells import CellRequest, CellView, TenantCellRequest, TenantCellView
+from ...wire.cells import (
+    CellRequest,
+    CellView,
+    SplitRequest,
+    SplitView,
+    TenantCellRequest,
+    TenantCellView,
+)
 from ..connection.url_paths import path_of
 from ..transport import node_list
 from .base import Readable
@@ -36,6 +43,28 @@ class Cells(Readable[CellView]):
     async def remove(self, name: str) -> None:
         """Removes a cell in which no tenant lives."""
         await self._transport.request("DELETE", self._at(name))
+
+    async def split(
+        self, name: str, *, into: str, tenants: Sequence[str], members: Sequence[str]
+    ) -> SplitView:
+        """Starts moving tenants into a new cell. The cluster carries the split out by itself.
+
+        Args:
+            name: The cell in which the tenants live.
+            into: The name of the new cell.
+            tenants: The tenants that move.
+            members: The Raft addresses of the new cell's nodes, which you start with `--join`.
+        """
+        body = SplitRequest(into, [*tenants], [*members])
+        return await self._ask(SplitView, "PUT", f"{self._at(name)}/split", body)
+
+    async def split_status(self, name: str) -> SplitView:
+        """Returns the split of a cell that is in progress, or else its last split."""
+        return await self._ask(SplitView, "GET", f"{self._at(name)}/split")
+
+    async def cancel_split(self, name: str) -> None:
+        """Cancels the split of a cell. Raises Conflict if its tenants have already moved."""
+        await self._transport.request("DELETE", f"{self._at(name)}/split")
 
     async def confirm(self) -> CellView:
         """Lets the restored cell that this client talks to work without the other cells."""

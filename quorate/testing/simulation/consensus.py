@@ -36,6 +36,7 @@ class SimConsensus:
     `context`, so that a crash can find its tasks."""
 
     cluster_id = "00000000000000000000000000000000"
+    folder_id = "0000000000000000"
     _core = _receiver = None  # The health checks treat None as healthy.
 
     def __init__(

@@ -466,6 +466,22 @@ def cancel_rows(state: State, jobs: Sequence[Job | None], reason: str, effects: 
     return True
 
 
+def discard(state: State, block: Block) -> list[int]:
+    """Remove all jobs of a block without ending them, and return their ids. The caller removes
+    their side data."""
+    tables, ids = state.tables, [*block.ids()]
+    if (extra := block.extra) is not None:
+        for timer in filter(None, (extra.expire_timer, extra.deadline_timer)):
+            state.timers.drop(timer, len(ids))
+    block.gone, block.live = bytearray(b"\x01") * (block.end - block.id), 0
+    tables.jobs.take_out(block, ids, None, state.timers)
+    tables.count_kind(block.kind, block.state, -len(ids))
+    block.kind.jobs -= len(ids)
+    if not block.kind.jobs:
+        tables.forget_spec(block.kind)
+    return ids
+
+
 # -- undoing a cancellation ------------------------------------------------------------------------
 
 

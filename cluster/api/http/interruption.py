@@ -1,0 +1,74 @@
+"""Interrupts the requests that a split has overtaken.
+
+A request is routed to a cell once, at its start. If its tenant moves while the request runs, the
+handler would wait for a job that is gone, report it as unknown, or write into the wrong cell. The
+node therefore closes the connection, as a crash would. The client retries, and is routed again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from cluster.api.access.principals import Keyring, credential_in
+from cluster.machine.splits import splits
+from cluster.raft_state import RaftState
+
+READS = ("GET", "HEAD")
+UNROUTED = ("/v1/cells", "/v1/cluster")
+
+
+class Interruption:
+    """The outermost middleware. It knows the requests that are running."""
+
+    def __init__(self, raft: RaftState, keyring: Keyring) -> None:
+        self._raft = raft
+        self._keyring = keyring
+        self._running: dict[asyncio.Task[Any] | None, web.Request] = {}
+        self._is_stopping = False
+        raft.on_split(self._on_split)
+
+    @web.middleware
+    async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        task = asyncio.current_task()
+        if self._is_stopping:
+            _close(request, None)
+            raise asyncio.CancelledError
+        self._running[task] = request
+        try:
+            return await handler(request)
+        finally:
+            del self._running[task]
+
+    def _on_split(self) -> None:
+        """A write without a tenant's key, such as a webhook, may also concern a moved tenant."""
+        moved = frozenset(splits(self._raft.state).cut()[-1].tenants)
+        for task, request in [*self._running.items()]:
+            tenant = self._tenant_of(request)
+            is_write = request.method not in READS and not request.path.startswith(UNROUTED)
+            if tenant in moved or (is_write and not tenant):
+                _close(request, task)
+
+    def interrupt_all(self) -> None:
+        """Interrupt all requests, also later ones, because this node leaves for the new cell."""
+        self._is_stopping = True
+        for task, request in [*self._running.items()]:
+            _close(request, task)
+
+    def _tenant_of(self, request: web.Request) -> str:
+        credential = credential_in(request.headers)
+        who = self._keyring.find(credential, or_ended=True) if credential else None
+        return "" if who is None else who.tenant
+
+
+def _close(request: web.Request, task: asyncio.Task[Any] | None) -> None:
+    if request.transport is not None:
+        request.transport.abort()
+    if task is not None:
+        task.cancel()
+
+
+INTERRUPTION = web.AppKey("interruption", Interruption)

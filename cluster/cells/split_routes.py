@@ -1,0 +1,160 @@
+"""/v1/cells/{name}/split: starting, watching and cancelling a split. Nodes call the rest."""
+
+from __future__ import annotations
+
+from cluster.actors.services import Services
+from cluster.api.access.keys import require_on
+from cluster.api.access.rights import ADMIN, NODE, READ
+from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.submission import propose
+from cluster.api.routing import Call, Query, Routes
+from cluster.cells.peers import own_urls
+from cluster.cells.runtime import CellRuntime
+from cluster.cells.splitting import MemberReport, Reservation, crossings, own_report, reserve
+from cluster.consensus import ConsensusStartError
+from cluster.consensus.network.listener import split_address
+from cluster.machine import cells as tables
+from cluster.machine.cells import CELLS_MAX, HOME, CellName, PutCell
+from cluster.machine.levels import ISOLATION
+from cluster.machine.results import Rejected
+from cluster.machine.splits import BeginSplit, CancelSplit, Split, splits
+from cluster.machine.splitting.reducers import strangers
+from quorate.wire.cells import SplitRequest, SplitView
+
+routes = Routes("cells", {"name": CellName})
+
+NO_SPLIT = "This cell has not been split, and no split is in progress."
+
+
+def _require_own(services: Services, name: str) -> None:
+    """The router has sent the request to the cell `name`, if there is one."""
+    if name != tables.own_cell(services.raft.state):
+        raise refusal(Rejected.UNKNOWN, about=PutCell(name, ()))
+
+
+def _last_split(services: Services) -> Split | None:
+    state = services.raft.state
+    rows = [row for row in splits(state).rows() if row.cell not in ("", tables.own_cell(state))]
+    return rows[-1] if rows else None
+
+
+def _view(services: Services) -> SplitView:
+    row, runtime = _last_split(services), services.cells
+    if row is None:
+        raise ProblemError("not_found", NO_SPLIT)
+    own = tables.own_cell(services.raft.state)
+    waits_for = runtime.splitter.waits_for if isinstance(runtime, CellRuntime) else ""
+    return SplitView(own, row.cell, row.stage, row.tenants, row.members, waits_for or None)
+
+
+@routes.add(
+    "PUT",
+    "/v1/cells/{name}/split",
+    "Start moving tenants from this cell into a new cell",
+    need=ADMIN,
+    status=202,
+    problems=("unknown_cell", "conflict", "spans_cells", "feature_level"),
+)
+async def put_split(call: Call[SplitRequest, Query]) -> SplitView:
+    """The cell's leader carries the split out, and `GET` shows how far it is. Before or after this
+    request, start the new nodes with `--join`. A repeat of the request changes nothing."""
+    services, request, raft = call.services, call.body, call.services.raft
+    _require_own(services, call.path("name"))
+    require_on(services)
+    require_level(raft.feature_level, ISOLATION, "a split needs")
+    tenants, members = tuple(sorted({*request.tenants})), tuple(sorted({*request.members}))
+    asked = request.into, tenants, members
+    last = _last_split(services)
+    if last is not None and (last.cell, last.tenants, last.members) == asked:
+        is_done = last.stage == "done" and _is_active(services, last.cell)
+        if is_done or last.stage in ("copying", "founding"):
+            return _view(services)
+    command = BeginSplit(*asked)
+    if splits(raft.state).current is not None:
+        raise refusal(Rejected.CONFLICT, about=command)
+    _require_possible(services, command)
+    if found := await crossings(services, tenants):
+        raise ProblemError("spans_cells", f"The cell was not split. {found}")
+    if tables.cells(raft.state).find(HOME) is None:
+        await propose(services, PutCell(HOME, own_urls(raft)))
+    await propose(services, command)
+    return _view(services)
+
+
+def _is_active(services: Services, name: str) -> bool:
+    return any(row.name == name for row in tables.cells(services.raft.state).active())
+
+
+def _require_possible(services: Services, command: BeginSplit) -> None:
+    raft = services.raft
+    if command.cell in (HOME, "all") or _is_active(services, command.cell):
+        raise refuse("/into", f"The name {command.cell} is taken. A split makes a new cell.")
+    if len(tables.cells(raft.state).active()) >= CELLS_MAX:
+        raise refusal(Rejected.FULL, about=PutCell(command.cell, ()))
+    if others := strangers(raft.state, command.tenants):
+        raise refuse(
+            "/tenants",
+            f"These tenants have no API key or live in another cell: {', '.join(others[:20])}.",
+        )
+    for member in command.members:
+        try:
+            split_address(member)
+        except ConsensusStartError as error:
+            raise refuse("/members", str(error)) from None
+        if raft.consensus.members().find(member) is not None:
+            raise refuse(
+                "/members", f"{member} is a member of this cell. A new cell needs new nodes."
+            )
+
+
+@routes.add(
+    "GET",
+    "/v1/cells/{name}/split",
+    "Show the split of this cell that is in progress, or else its last split",
+    need=READ,
+    problems=("unknown_cell", "not_found"),
+)
+async def get_split(call: Call[None, Query]) -> SplitView:
+    _require_own(call.services, call.path("name"))
+    return _view(call.services)
+
+
+@routes.add(
+    "DELETE",
+    "/v1/cells/{name}/split",
+    "Cancel a split whose tenants have not moved yet",
+    need=ADMIN,
+    problems=("unknown_cell", "not_found", "conflict"),
+)
+async def cancel_split(call: Call[None, Query]) -> None:
+    """The new nodes are removed from the cell. Their data folders hold a copy of its data."""
+    services = call.services
+    _require_own(services, call.path("name"))
+    if (row := splits(services.raft.state).current) is None:
+        raise ProblemError("not_found", "No split of this cell is in progress.")
+    await propose(services, CancelSplit(row.cell))
+
+
+@routes.add(
+    "GET",
+    "/v1/cells/{name}/member",
+    "Report how far this node is in becoming a member of a new cell (called by the old cell)",
+    need=NODE,
+    local=True,
+)
+async def get_member(call: Call[None, Query]) -> MemberReport:
+    return own_report(call.services)
+
+
+@routes.add(
+    "PUT",
+    "/v1/cells/{name}/reservation",
+    "Register the cell that a split creates (called by the old cell)",
+    need=NODE,
+    problems=("conflict",),
+)
+async def put_reservation(call: Call[Reservation, Query]) -> None:
+    if tables.own_cell(call.services.raft.state) != HOME:
+        raise ProblemError("not_ready", "Only the cell home registers new cells.")
+    await reserve(call.services, call.path("name"), call.body)

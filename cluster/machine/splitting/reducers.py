@@ -1,0 +1,145 @@
+"""The reducers of the commands that split a cell, and the first state of the new cell.
+
+`crossings` and `removal` are imported on first use, because most clusters are never split.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from cluster.machine import cells
+from cluster.machine.base.registry import reduces
+from cluster.machine.base.steps import Steps, at_once
+from cluster.machine.effects import Effects, new_effects
+from cluster.machine.results import DONE, Rejected, Result
+from cluster.machine.splits import (
+    BeginSplit,
+    CancelSplit,
+    DropMoved,
+    EndSplit,
+    Split,
+    SplitOff,
+    splits,
+)
+from cluster.machine.state import State
+
+
+def strangers(state: State, tenants: Iterable[str]) -> list[str]:
+    """Return the tenants that have no API key or live in another cell."""
+    own, known = cells.own_cell(state), state.tables.keys.tenants
+    return [each for each in tenants if each not in known or cells.cell_of(state, each) != own]
+
+
+@reduces(BeginSplit)
+def begin_split(state: State, command: BeginSplit, effects: Effects) -> Result:
+    table = splits(state)
+    tenants, members = tuple(sorted({*command.tenants})), tuple(sorted({*command.members}))
+    if (row := table.current) is not None:
+        is_repeat = (row.cell, row.tenants, row.members) == (command.cell, tenants, members)
+        return DONE if is_repeat and row.stage != "cancelling" else Rejected.CONFLICT
+    if strangers(state, tenants) or command.cell in (cells.HOME, cells.own_cell(state)):
+        return Rejected.NOT_READY
+    table.put(Split(table.next_number, command.cell, tenants, members, state.first_own_id))
+    effects.cells_changed = True
+    return DONE
+
+
+@reduces(CancelSplit)
+def cancel_split(state: State, command: CancelSplit, effects: Effects) -> Result:
+    row = splits(state).current
+    if row is None or row.cell != command.cell:
+        return Rejected.UNKNOWN
+    if row.cut_ms:
+        return Rejected.FINISHED
+    splits(state).put(replace(row, stage="cancelling"))
+    effects.cells_changed = True
+    return DONE
+
+
+@reduces(EndSplit)
+def end_split(state: State, command: EndSplit, effects: Effects) -> Result:
+    table = splits(state)
+    row = table.current
+    if row is None or row.number != command.number or row.stage == "copying":
+        return Rejected.UNKNOWN
+    if row.cut_ms:
+        table.put(replace(row, stage="done"))
+    else:
+        table.drop(row.number)
+    effects.cells_changed = True
+    return DONE
+
+
+@reduces(SplitOff)
+def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result]:
+    """Hand the tenants over. A member of the new cell keeps all data: it applies no later entry,
+    and `found_cell` removes the other side."""
+    from cluster.machine.splitting.crossings import find_crossings
+    from cluster.machine.splitting.removal import remove_tenants
+
+    row = splits(state).current
+    if row is None or (row.number, row.stage) != (command.number, "copying"):
+        return Rejected.UNKNOWN
+    cell = cells.cells(state).find(row.cell)
+    if cell is None or not cell.urls or cell.parent != cells.own_cell(state):
+        return Rejected.NOT_READY
+    has_room = cells.first_id(cell.number) > max(state.next_job_id, state.next_worker_id)
+    if not has_room or row.life != state.first_own_id or strangers(state, row.tenants):
+        return Rejected.NOT_READY
+    if (yield from find_crossings(state, row.tenants)):
+        return Rejected.IN_USE
+    splits(state).put(replace(row, stage="founding", cut_ms=max(state.now_ms, 1)))
+    for tenant in row.tenants:
+        cells.move_tenant(state, tenant, row.cell, effects)
+    _begin_anew(state, effects)
+    if state.own_folder() in command.folders:
+        state.is_split_off = True
+    else:
+        yield from remove_tenants(state, row.tenants)
+    return DONE
+
+
+@reduces(DropMoved)
+def drop_moved(state: State, command: DropMoved, effects: Effects) -> Steps[Result]:
+    """Remove what a restore has brought back. If a job of another tenant depended on a moved job at
+    the time of the backup, it stays and waits until somebody cancels it."""
+    from cluster.machine.splitting.removal import remove_tenants
+
+    own, table = cells.own_cell(state), splits(state)
+    if any(cells.cell_of(state, tenant) == own for tenant in command.tenants):
+        return Rejected.NOT_READY
+    tenants, now_ms = tuple(sorted({*command.tenants})), max(state.now_ms, 1)
+    table.put(Split(table.next_number, "", tenants, stage="done", cut_ms=now_ms))
+    _begin_anew(state, effects)
+    yield from remove_tenants(state, tenants)
+    return DONE
+
+
+def _begin_anew(state: State, effects: Effects) -> None:
+    """Refuse the batches in flight, as after a correction of time. Every node then rebuilds its
+    projections, and the leader restarts its duties. That replaces the effects of this batch's
+    timers, which may name jobs that are removed."""
+    state.setbacks += 1
+    state.is_splitting = effects.cells_changed = True
+    for hints in (effects.jobs_ready, effects.jobs_overdue, effects.schedules_due):
+        hints.clear()
+
+
+def found_cell(state: State) -> None:
+    """Turn the state at which a member of the new cell has stopped into the new cell's first state.
+    The result is the same on all members."""
+    from cluster.machine.splitting.removal import keep_only_tenants
+
+    table = splits(state)
+    row = table.current
+    assert state.is_split_off and row is not None, "this replica has not been split off"
+    cell = cells.cells(state).find(row.cell)
+    assert cell is not None
+    at_once(keep_only_tenants(state, row.tenants))
+    for each in [*table.rows()]:
+        table.drop(each.number)
+    table.put(replace(row, stage="done"))
+    cells.become(state, cell, new_effects())
+    state.is_splitting = state.is_split_off = False

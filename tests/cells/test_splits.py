@@ -1,0 +1,147 @@
+"""Splits of real nodes: refusals, cancellation, the retained log and an interrupted founding.
+
+`chaos.live.splits` has the scenarios under load, and `tests/conformance` covers every resource.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cell_rig import Cells, running_cells, until
+
+from cluster.consensus.log.storage import FILES
+from cluster.consensus.snapshots.succession import SUCCESSOR_FOLDER, adopt_successor
+from cluster.machine import cells as tables
+from cluster.machine.splits import splits
+from cluster.node import Node
+from cluster.settings import Settings
+
+pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
+
+SPLIT = "/v1/cells/home/split"
+JOB = {"name": "send", "queue": "mail"}
+OF_RED, OF_NOBODY = {"name": "send", "queue": "red.mail"}, {"name": "send", "queue": "plain"}
+
+
+@pytest.fixture
+async def cells(tmp_path: Path) -> AsyncIterator[Cells]:
+    async with running_cells(tmp_path, has_tls=False) as running:
+        yield running
+
+
+def joining(cells: Cells, **more: Any) -> Settings:
+    return cells.settings("c2", join=True, peers=(cells.nodes["home"].raft.node_id,), **more)
+
+
+def request_for(*members: str) -> dict[str, Any]:
+    return {"into": "c2", "tenants": ["red"], "members": [*members]}
+
+
+async def waits_for(cells: Cells, text: str) -> None:
+    async def is_named() -> bool:
+        return text in ((await cells.must("home", "GET", SPLIT))["waits_for"] or "")
+
+    await until(is_named)
+
+
+async def test_a_split_that_cannot_work_is_refused_and_changes_nothing(cells: Cells) -> None:
+    home, good = cells.nodes["home"], request_for("127.0.0.1:1")
+    await cells.key(tenant="red")
+    for change, pointer in (
+        ({"into": "home"}, "/into"),
+        ({"tenants": ["red", "nobody"]}, "/tenants"),
+        ({"members": [home.raft.node_id]}, "/members"),
+    ):
+        answer = await cells.call("home", "PUT", SPLIT, good | change)
+        assert answer.status == 422 and pointer in answer.raw.decode(), answer.raw
+    assert (await cells.call("home", "PUT", "/v1/cells/c9/split", good)).status == 404
+    assert (await cells.call("home", "DELETE", SPLIT)).status == 404
+
+    plain = (await cells.must("home", "POST", "/v1/jobs", OF_NOBODY))["job_id"]
+    steps = [{"id": "a", **OF_RED}, {"id": "b", **OF_NOBODY}]
+    for path, body, named in (
+        ("/v1/jobs", OF_RED | {"depends_on": [plain]}, "a dependency of job"),
+        ("/v1/jobs", OF_RED | {"locks": ["shared"]}, "a lock of job"),
+        ("/v1/jobs", OF_NOBODY | {"on_success": OF_RED}, "a follow-up of job"),
+        ("/v1/workflows", {"name": "w", "steps": steps}, "the workflow"),
+        ("/v1/schedules", OF_RED | {"id": "nightly", "every_seconds": 3600}, "schedule nightly"),
+        ("/v1/workers", {"queues": ["*"], "tasks": ["other"]}, "the worker w1"),
+        ("/v1/workers", {"queues": ["red.mail"], "tasks": ["other"]}, "the key of the worker w2"),
+    ):
+        await cells.must("home", "POST", path, body)
+        answer = await cells.call("home", "PUT", SPLIT, good)
+        assert answer.json["code"] == "spans_cells" and named in answer.json["detail"], answer.raw
+    assert tables.identity(home.raft.state) is None and not home.raft.consensus.peers()
+
+
+async def test_a_node_without_the_key_holds_the_split_up_until_it_is_cancelled(
+    cells: Cells,
+) -> None:
+    home, red = cells.nodes["home"], await cells.key(tenant="red")
+    await cells.must("home", "PUT", "/v1/tenants/red/encryption", {})
+    job_id = (await cells.must("home", "POST", "/v1/jobs", JOB, red))["job_id"]
+    settings = joining(cells, encryption_key_file=None)
+    await cells.must("home", "PUT", SPLIT, request_for(settings.advertise))
+    await cells.start(settings)
+    await waits_for(cells, "lacks the encryption key of tenant red")
+    assert (await cells.call("home", "PUT", SPLIT, request_for("127.0.0.1:1"))).status == 409
+    await cells.must("home", "DELETE", SPLIT)
+    await until(lambda: not splits(home.raft.state))
+    assert not home.raft.consensus.peers() and tables.cell_of(home.raft.state, "red") == "home"
+    assert (await cells.must("home", "GET", f"/v1/jobs/{job_id}", key=red))["status"] == "pending"
+
+
+async def test_the_old_cell_keeps_its_log_until_a_failed_founding_is_repeated(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home, red = cells.nodes["home"], await cells.key(tenant="red")
+    job_id = (await cells.must("home", "POST", "/v1/jobs", JOB, red))["job_id"]
+    waiting = asyncio.create_task(cells.call("home", "GET", f"/v1/jobs/{job_id}?wait=60", key=red))
+
+    def fail(*arguments: object, **more: object) -> None:
+        raise OSError("no space left")
+
+    settings = joining(cells)
+    with monkeypatch.context() as patch:
+        patch.setattr("cluster.cells.splitting.write_successor", fail)
+        await cells.must("home", "PUT", SPLIT, request_for(settings.advertise))
+        assert "no space left" in (await (await cells.start(settings)).ended() or "")
+    await waits_for(cells, "did not start as a node of that cell")
+    assert (await cells.call("home", "DELETE", SPLIT)).status == 409
+    assert (await cells.call("home", "POST", "/v1/jobs", JOB, red)).status == 503
+    (ended,) = await asyncio.gather(waiting, return_exceptions=True)
+    assert isinstance(ended, Exception) or ended.status == 503, "the job must not look unknown"
+    snapshot = asyncio.create_task(home.raft.consensus.snapshot_now())
+    await cells.must("home", "POST", "/v1/jobs", OF_NOBODY)
+    assert not (await asyncio.wait([snapshot], timeout=0.3))[0]
+
+    new: Node = await cells.start(settings)
+    await snapshot
+    assert splits(home.raft.state).current is None
+    await new.ready()
+    assert [*new.raft.state.tables.jobs] == [int(job_id)]
+    assert int(job_id) not in home.raft.state.tables.jobs
+    added = await cells.must("home", "POST", "/v1/jobs", JOB, red)
+    assert int(added["job_id"]) >= tables.first_id(1)
+
+
+@pytest.mark.parametrize("syncs", range(7))
+def test_an_interrupted_exchange_of_the_log_is_completed(
+    tmp_path: Path, syncs: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = ("journal/1", "snapshots/1", "identity.json")
+    for folder, text in ((tmp_path, "old"), (tmp_path / SUCCESSOR_FOLDER, "new")):
+        for name in (*names, f"journal/{text}"):
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_text(text)
+    left = iter(range(syncs))
+    with monkeypatch.context() as patch, pytest.raises(StopIteration):
+        patch.setattr(type(FILES), "sync_folder", lambda self, folder: next(left))
+        adopt_successor(tmp_path)
+    adopt_successor(tmp_path)
+    assert [(tmp_path / name).read_text() for name in names] == ["new"] * 3
+    assert not (tmp_path / "journal/old").exists() and not (tmp_path / SUCCESSOR_FOLDER).exists()

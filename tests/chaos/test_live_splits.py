@@ -1,0 +1,20 @@
+"""The scenarios of splits with real processes. Each takes one to four minutes."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from chaos.live.processes import ROOT
+
+pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("scenario", ["under_load", "crashes", "afterwards", "restore"])
+def test_scenario(scenario: str) -> None:
+    command = [sys.executable, "-m", "chaos.live.splits", scenario, "--any-time"]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
