@@ -139,6 +139,8 @@ class Run:
     def work(self, tenant: str, batches: int) -> None:
         """Run random commands that see only this tenant's part of the state."""
         own = clone(self.state)
+        if any(at_once(find_crossings(own, [each])) for each in (MOVED, STAYING)):
+            return  # A random command has connected two parts, so there is no such view.
         at_once(
             keep_only_tenants(own, [tenant]) if tenant else remove_tenants(own, [MOVED, STAYING])
         )
