@@ -8,6 +8,9 @@ import os
 import sys
 import threading
 from collections.abc import Generator, Iterator
+from functools import cache
+from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from aiohttp import web_app
@@ -73,6 +76,22 @@ def own_ports(worker_id: str) -> None:
         shares = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
         own = int(worker_id.removeprefix("gw")) % shares
         processes.taken.update(port for port in range(16_000) if port % shares != own)
+
+
+@cache
+def _mentions_django(path: Path) -> bool:
+    return "django" in path.read_text(encoding="utf-8").lower()
+
+
+@pytest.fixture(autouse=True)
+def without_django(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Once a test has set up Django, every later worker of the process would check Django's
+    connections after its jobs, in another thread. Only tests about Django get that."""
+    if "django.conf" not in sys.modules or _mentions_django(request.path):
+        yield
+        return
+    with patch("quorate.application.django_connections.are_used", lambda: False):
+        yield
 
 
 @pytest.fixture

@@ -43,7 +43,7 @@ BEYOND = re.compile(
 # A template holds what will be a request, with gaps.
 OF_TEMPLATES = re.compile(r"^/(job|workflow|parameters)(/|$)")
 BEYOND_TEXTS = (
-    "a time zone applies only to minimums",
+    *("a time zone applies only to minimums", "a lease must last"),
     *("is not an address", "is not a host name", "given twice", "both added and removed"),
     *("printable characters", "nested too", "is not a JWT"),
     *("the URL has the id", "the job has no such key", "steps only"),

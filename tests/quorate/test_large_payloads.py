@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +14,6 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from quorate import (
     Client,
-    Conflict,
     Context,
     EndedJob,
     JobRequest,
@@ -60,10 +58,13 @@ async def forget(node: Node) -> None:
 
 
 async def sweep(app: Scheduler) -> SweepResult:
-    """Once it is due."""
-    while True:
-        with suppress(Conflict):
-            return await StoreSweeper(app.client.transport, app.client.large_outputs).sweep()
+    """Sweeps, and releases the lock so that the next sweep is due at once."""
+    sweeper = StoreSweeper(app.client.transport, app.client.large_outputs)
+    try:
+        return await sweeper.sweep()
+    finally:
+        if sweeper._owner:
+            await app.client.locks.release(sweeper._lock, sweeper._owner)
 
 
 async def test_every_way_to_submit_takes_a_large_payload(
@@ -151,8 +152,6 @@ async def test_without_a_store_a_large_payload_is_refused_with_the_cure(
 async def test_files_go_once_nothing_refers_to_them(
     node: Node, app: Scheduler, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store_sweep, "EVERY_SECONDS_MAX", 0.001)
-
     @app.task()
     async def double(text: str) -> str:
         return 2 * text
@@ -236,7 +235,6 @@ class Bucket(MemoryFileSystem):  # type: ignore[misc]
 async def test_what_cannot_be_removed_goes_the_next_time(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store_sweep, "EVERY_SECONDS_MAX", 0.001)
     monkeypatch.setattr(Bucket, "store", {})
     fsspec.register_implementation("paged", Bucket, clobber=True)
     app = Scheduler(f"http://{node.settings.http}", large_outputs="paged://bucket/outputs")

@@ -61,10 +61,10 @@ async def test_what_is_dropped_again_and_again_is_said_once_a_minute(
     await rig.lead([rig.dispatcher, DeadLetterPruner(rig.raft, rig.proposer, 1)])
     for queue in ("ours", "ours", "theirs", "theirs", "theirs"):
         await bury(rig, queue, 1)
-    assert [said.partition("all: ")[2] for said in caplog.messages] == ["'ours' 1"]
+    assert [said.partition("total: ")[2] for said in caplog.messages] == ["'ours' 1"]
     await asyncio.sleep(SAY_SECONDS)
     await asyncio.sleep(SAY_SECONDS)
-    assert [said.partition("all: ")[2] for said in caplog.messages] == ["'ours' 1", "'theirs' 2"]
+    assert [said.partition("total: ")[2] for said in caplog.messages] == ["'ours' 1", "'theirs' 2"]
 
 
 @virtual
