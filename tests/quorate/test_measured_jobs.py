@@ -116,6 +116,7 @@ async def test_jobs_on_the_loop_are_told_their_own_steps_only(
     clock = SimpleNamespace(
         ns=10**9, thread_time_ns=lambda: clock.ns, perf_counter_ns=lambda: 2 * clock.ns
     )
+    clock.monotonic = time.monotonic
     monkeypatch.setattr(measuring, "time", clock)
     met = asyncio.Barrier(2)
     async with local_node(tmp_path) as url:

@@ -85,6 +85,8 @@ def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path)
             "some.pem",
         ),
         "name": "n1",
+        "region": "eu",
+        "preferred_region": "eu",
         "log_level": "debug",
         "fsync": False,
         "fast_paths": False,
@@ -123,6 +125,8 @@ def test_every_setting_has_a_flag_a_variable_and_a_key(key: str, tmp_path: Path)
     others |= {k: "x.pem" for k in HTTP_TLS if k != key and key in HTTP_TLS}
     if key == "join":
         others = {"peers": "127.0.0.1:7002"}
+    if key == "preferred_region":
+        others = {"region": "us"}
     if key == "backup_store":
         others = {"backup_folder": "shelf"}
     with_others = {f"QUORATE_{k.upper()}": value for k, value in others.items()}

@@ -3,7 +3,6 @@ and list the runs of a schedule by date."""
 
 from __future__ import annotations
 
-import asyncio
 from argparse import ArgumentTypeError, Namespace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -119,6 +118,8 @@ def run_backfill(args: Namespace) -> int:
 
 async def _follow(client: Client, args: Namespace, name: str, number: int) -> int:
     """Reports a backfill's progress until its runs have ended, and returns the exit code."""
+    import asyncio  # Importing it at the top would slow down `--help`.
+
     path, shown = path_of("schedules", args.id, "backfills", str(number)), ""
     while True:
         progress = await client.transport.json("GET", path)
