@@ -28,13 +28,13 @@ from bench import machine, past
 from bench.harness import QUIET, batch_body, post_batch
 from bench.usage import usage_of
 from chaos.live.processes import ROOT, LocalCluster, NodeChild, shown_key
-from cluster.history import totals, totals_writer
-from cluster.history.chunks import chunk
+from cluster.history import hourly_and_daily_totals, totals_writer
+from cluster.history.chunks import chunk_codec
+from cluster.history.hourly_and_daily_totals import BOOKED_CHUNKS, DAY_MS
 from cluster.history.schema import transaction
-from cluster.history.store import Store
-from cluster.history.totals import BOOKED_CHUNKS, DAY_MS
-from cluster.machine.model import JobSpec
-from cluster.machine.workers.prices import micros, rate_of
+from cluster.history.sqlite_store import Store
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workers.attempt_cost import micros, rate_of
 
 TENANTS = ("red", "blue", "green")
 FAILED = 0.07
@@ -74,7 +74,7 @@ def write(path: Path, jobs: int) -> int:
         first = number * past.ROWS
         ended_ms = [begin_ms + each * every_ms for each in range(first, first + past.ROWS)]
         ids = range(FIRST_ID + first, FIRST_ID + first + past.ROWS)
-        day.append(chunk.encode(past.values(ids, ended_ms, WEEK, chance), past.ROWS))
+        day.append(chunk_codec.encode(past.values(ids, ended_ms, WEEK, chance), past.ROWS))
     for number in range(DAYS):
         later = (past.later(each, number * chunks * past.ROWS, number * DAY_MS) for each in day)
         past.append(store, later)
@@ -86,7 +86,7 @@ def sum_up(path: Path) -> None:
     """As a node does in its idle time; the sums of the first day are those of all."""
     store = Store(path, 0)
     chunks, first_ms = store.db.execute("SELECT count(*), min(finished_ms) FROM chunk").fetchone()
-    for found in totals.Totals(store.db, store.chunk).steps():
+    for found in hourly_and_daily_totals.Totals(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
                 totals_writer.write_totals(store.db, *found)

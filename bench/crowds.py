@@ -8,12 +8,12 @@ from cluster.machine.access.tenants import SetQuotas, Tenant
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.commands import Command, JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.events import SendEvent
-from cluster.machine.jobs.keys.table import KeyJobs, KeySet
+from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.locks import AcquireLock
-from cluster.machine.model import JobSpec
 from cluster.machine.queues import SetControl
-from cluster.machine.workers.placement import PARTS, Wants
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workers.job_requirements import PARTS, Wants
 from quorate.node import Node
 
 MANY = 100_000  # of each kind that is not so limited; each job has a tag of its own

@@ -19,25 +19,25 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
 
-from cluster.actors.dispatch.assigned_jobs import Assigned
+from cluster.actors.dispatch.assignment_encoding import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.history.archivist import Archivist
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.proposals.waiters import Waiters
+from cluster.actors.proposals.result_waiters import Waiters
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.failure_detector import Detector
-from cluster.actors.workers.live_output import LiveJobOutput
+from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.api.jobs.outputs import Outputs
-from cluster.api.workers import frames
-from cluster.api.workers.reports import ReportIntake
+from cluster.api.jobs.output_limits import Outputs
+from cluster.api.workers import frame_codec
+from cluster.api.workers.result_commits import ReportIntake
 from cluster.consensus import ConsensusConfig, ProposalCallback, ProposalOutcome, Role
-from cluster.consensus.members.members import MemberList, first_members
+from cluster.consensus.members.member_list import MemberList, first_members
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState
 from quorate.testing.simulation.clock import SimClock
@@ -299,7 +299,7 @@ class Fleet:
 
     def beat(self, workers: Sequence[Worker]) -> None:
         """Heartbeats, as they come off the sockets."""
-        seen, decode = self.registry.seen, frames.decode
+        seen, decode = self.registry.seen, frame_codec.decode
         for worker in workers:
             frame = decode(HEARTBEAT)
             seen(worker.id)
@@ -329,7 +329,7 @@ class Fleet:
         self.aside_s += time.thread_time() - began
         registry = self.registry
         for worker, data in told:  # what a connection does with a frame of results
-            frame = frames.decode(data)
+            frame = frame_codec.decode(data)
             assert isinstance(frame, from_worker.Done)
             registry.seen(worker.id)
             registry.grant(worker.id, frame.credit)

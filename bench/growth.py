@@ -20,10 +20,10 @@ from bench.hosts import FAR_MS, Host
 from bench.micro import replay
 from bench.micro.leader import Leader
 from cluster.machine.commands import FireSchedule, JobGroup, PutSchedule, SubmitJobs
-from cluster.machine.jobs.keys.table import KeyJobs, KeySet
+from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.workers.placement import Wants
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.workers.job_requirements import Wants
 
 ROUNDS = 15
 AT_ONCE = 50  # schedules

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-from cluster.actors.dispatch.assigned_jobs import Assigned
-from cluster.machine.model import WorkerSpec
+from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.machine.shared_value_types import WorkerSpec
 from quorate.node import Node
 
 HOSTS = 1_000

@@ -34,9 +34,9 @@ from bench.extreme_frames import FRAMES, frame
 from bench.extremes import Ask, asks, preparation
 from bench.hosts import Hosts
 from bench.paths import odd_queries, path_of
+from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.http.validation_hints import most_items
 from cluster.api.route_table import TABLE
-from cluster.api.routing import BODY_BYTES_MAX
 from cluster.main import GC_THRESHOLDS
 from quorate.node import Node, Settings
 from quorate.testing import free_port

@@ -17,18 +17,18 @@ from typing import NamedTuple
 
 from msgspec import msgpack
 
-from cluster.history import totals, totals_writer
-from cluster.history.chunks import chunk, inverted_index, signatures
-from cluster.history.chunks.chunk import Chunk, Values
+from cluster.history import hourly_and_daily_totals, totals_writer
+from cluster.history.chunks import chunk_codec, inverted_index, search_skip_hashes
+from cluster.history.chunks.chunk_codec import Chunk, Values
 from cluster.history.chunks.inserts import Inserts
-from cluster.history.finished_batch import spec_bytes
+from cluster.history.finished_job_conversion import spec_bytes
 from cluster.history.schema import transaction
-from cluster.history.store import Store
-from cluster.machine.model import JobSpec
-from cluster.machine.workers.prices import Rate, Spent
+from cluster.history.sqlite_store import Store
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workers.attempt_cost import Rate, Spent
 
 ROWS = 1_024  # in a chunk, as upkeep leaves them
-SPAN_MS = 30 * totals.DAY_MS
+SPAN_MS = 30 * hourly_and_daily_totals.DAY_MS
 SPARSE_MS = SPAN_MS // 10_000_000  # between two that ended, at most
 MADE = 512  # chunks whose jobs are made; after them come the same ones again
 TASKS, QUEUES = 200, 20
@@ -66,7 +66,7 @@ def append(store: Store, chunks: Iterator[bytes]) -> None:
         with transaction(store.db):
             inserts = Inserts(store.db)
             for encoded in some:
-                form, blob = chunk.compressed(encoded)
+                form, blob = chunk_codec.compressed(encoded)
                 inserts.chunk(Chunk.decode(form, blob), form, blob)
             inserts.done(1, 1)
 
@@ -83,7 +83,7 @@ def _chunks(jobs: int, now_ms: int, kind: Kind) -> Iterator[bytes]:
             yield later(made[at], jobs_later, jobs_later * every_ms)
             continue
         ended_ms = [now_ms - (jobs - job_id) * every_ms for job_id in ids]
-        encoded = chunk.encode(values(ids, ended_ms, kind, chance), len(ids))
+        encoded = chunk_codec.encode(values(ids, ended_ms, kind, chance), len(ids))
         if 0 < number <= MADE:
             made.append(encoded)
         yield encoded
@@ -93,7 +93,7 @@ def later(encoded: bytes, jobs: int, later_ms: int) -> bytes:
     """The same chunk, so many jobs and so much time later. Numbers are stored as what they are
     above the first or the lowest one, so that one is all that changes."""
     count, columns = msgpack.decode(encoded)
-    for name, column in zip(chunk.FIELDS, columns, strict=False):
+    for name, column in zip(chunk_codec.FIELDS, columns, strict=False):
         if name == "job_id":
             column[1] += jobs
         elif name.endswith("_ms") and column is not None:
@@ -111,7 +111,7 @@ def sum_up(path: Path) -> None:
     """The sums that a node makes in its idle time. Those of one whole day stand for all that come
     after it: they are alike, and what is read for an answer is as much."""
     store = Store(path, 0)
-    for found in totals.Totals(store.db, store.chunk).steps():
+    for found in hourly_and_daily_totals.Totals(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
                 totals_writer.write_totals(store.db, *found)
@@ -119,9 +119,12 @@ def sum_up(path: Path) -> None:
                     break
     db, ids = store.db, store.db.execute("SELECT id FROM chunk ORDER BY id").fetchall()
     with transaction(db):
-        said = [totals.signature_of(store.chunk(chunk_id)) for (chunk_id,) in ids[: MADE + 1]]
+        said = [
+            hourly_and_daily_totals.signature_of(store.chunk(chunk_id))
+            for (chunk_id,) in ids[: MADE + 1]
+        ]
         again = zip(ids, [*said[:1], *islice(cycle(said[1:] or said), len(ids) - 1)], strict=True)
-        signatures.write(db, ((chunk_id, each) for (chunk_id,), each in again if each))
+        search_skip_hashes.write(db, ((chunk_id, each) for (chunk_id,), each in again if each))
     _post(db)
     store.close()
 
@@ -129,7 +132,8 @@ def sum_up(path: Path) -> None:
 def _repeat_day(db: sqlite3.Connection) -> bool:
     """False: the second day is not over yet, so there is no whole one."""
     days = db.execute(
-        "SELECT DISTINCT start_ms FROM total WHERE span_ms = ? ORDER BY start_ms", (totals.DAY_MS,)
+        "SELECT DISTINCT start_ms FROM total WHERE span_ms = ? ORDER BY start_ms",
+        (hourly_and_daily_totals.DAY_MS,),
     ).fetchall()
     if len(days) < 3:
         return False
@@ -140,11 +144,13 @@ def _repeat_day(db: sqlite3.Connection) -> bool:
 def repeat_day(db: sqlite3.Connection, day_ms: int) -> None:
     """Within a transaction."""
     (last_ms,) = db.execute("SELECT max(finished_ms) FROM chunk").fetchone()
-    for later_ms in range(totals.DAY_MS, last_ms - day_ms, totals.DAY_MS):
+    for later_ms in range(
+        hourly_and_daily_totals.DAY_MS, last_ms - day_ms, hourly_and_daily_totals.DAY_MS
+    ):
         db.execute(
             "INSERT OR REPLACE INTO total SELECT span_ms, start_ms + ?, kind, queue, name, status,"
             " numbers FROM total WHERE start_ms >= ? AND start_ms < ?",
-            (later_ms, day_ms, day_ms + totals.DAY_MS),
+            (later_ms, day_ms, day_ms + hourly_and_daily_totals.DAY_MS),
         )
     db.execute("UPDATE progress SET counted_to = (SELECT max(id) FROM chunk)")
 

@@ -7,7 +7,7 @@ from itertools import product
 
 from msgspec.structs import fields
 
-from cluster.api.routing import Query
+from cluster.api.endpoint_framework import Query
 
 JOB = 20_001  # one of ten thousand and more that wait for their time
 PARAMETERS = {

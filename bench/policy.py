@@ -16,13 +16,13 @@ from typing import NamedTuple
 
 from bench.micro import replay
 from bench.micro.leader import CountingSink, Leader
-from cluster.actors.dispatch.assigned_jobs import Assigned
-from cluster.actors.services import AttemptError
+from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.services_for_api import AttemptError
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.table import KeyColumns
-from cluster.machine.limits.breakers import PROBE_MS
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns
+from cluster.machine.limits.circuit_breakers import PROBE_MS
 from cluster.machine.limits.table import SetLimit
 from quorate.testing.simulation.clock import SimClock
 

@@ -26,7 +26,7 @@ COMMANDS = (
 GROUPS = (
     ("decode entries", r"cluster/machine/commands"),
     ("apply: the rest", r"cluster/(machine/|timerwheel|raft_state)"),
-    ("ready queues", r"cluster/actors/dispatch/queues/ready"),
+    ("ready queues", r"cluster/actors/dispatch/queues/ready_queues"),
     ("metrics", r"cluster/projections/metrics"),
     ("history: rows", r"cluster/actors/history/"),
     ("history: file", r"cluster/history/"),
@@ -38,12 +38,12 @@ GROUPS = (
     ("book results", r"cluster/actors/workers/"),
     ("worker socket", r"cluster/api/workers/"),
     ("other duties", r"cluster/actors/|cluster/clock/"),
-    ("HTTP: decode and group", r"cluster/api/(jobs/|http/codec)"),
+    ("HTTP: decode and group", r"cluster/api/(jobs/|http/request_body_decoding)"),
     ("HTTP", r"cluster/api/|aiohttp/web"),
     (
         "run jobs",
         r"quorate/worker/(runner|running)|quorate/(executors|application/context)"
-        r"|quorate/clients/job_threads|bench/tasks",
+        r"|quorate/clients/minimal_thread_pool|bench/tasks",
     ),
     ("say results", r"quorate/worker/report_queue"),
     ("stream", r"quorate/worker/|aiohttp/(client_ws|http_websocket|_websocket)"),

@@ -17,17 +17,17 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import SystemClock
 from cluster.consensus import ConsensusConfig
-from cluster.consensus.log.storage import FILES, BufferedWriter
-from cluster.consensus.members.members import first_members
-from cluster.consensus.snapshots.child import ForkedChild
+from cluster.consensus.log.file_system_interface import FILES, BufferedWriter
+from cluster.consensus.members.member_list import first_members
 from cluster.consensus.snapshots.file import write_content
+from cluster.consensus.snapshots.forked_child import ForkedChild
 from cluster.consensus.snapshots.store import SnapshotStore
 from cluster.machine.commands import Batch, JobGroup, SubmitJobs, encode_batch
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.main import GC_THRESHOLDS
 from cluster.raft_state import RaftState
 

@@ -20,9 +20,9 @@ from collections import Counter
 from pathlib import Path
 
 import cluster.main
-from cluster.api.jobs import submission
+from cluster.api.jobs import proposal_helpers
 from cluster.api.undo import resource
-from cluster.vitals.stacks import stack_line
+from cluster.vitals.stack_dumps import stack_line
 
 TICK_S = 0.005
 TOLD_MS = 15  # what takes less is not written down
@@ -63,7 +63,7 @@ class Pulse:
 def main() -> int:
     settle, data = cluster.main._settle_memory, sys.argv[sys.argv.index("--data") + 1]
 
-    for module in (submission, resource):
+    for module in (proposal_helpers, resource):
         for name in ("ROWS_PER_S", "IN_BULK_PER_S"):
             setattr(module, name, getattr(module, name) * int(os.environ.get("HURRY", "1")))
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
-from cluster.consensus.members.generations import generation_of
-from cluster.consensus.regions.placement import PREFERRED, REGION
+from cluster.consensus.members.regions_and_generations import generation_of
+from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
 from cluster.machine.levels import Support
 from cluster.settings import Settings
 from cluster.vitals import memory

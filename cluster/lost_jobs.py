@@ -22,24 +22,24 @@ from typing import Any, cast
 
 import msgspec
 
-from cluster.actors.payloads.data_keys import DataKeys, KeyMissing
-from cluster.api.jobs.submission import ids_of
-from cluster.api.render import job_answer, time_text
+from cluster.actors.payloads.tenant_key_cache import DataKeys, KeyMissing
+from cluster.api.job_rendering import job_answer, time_text
+from cluster.api.jobs.proposal_helpers import ids_of
 from cluster.backup import BackupError
 from cluster.consensus import ConsensusStartError
-from cluster.consensus.log.folder import FENCED_FILE, FenceMark
+from cluster.consensus.log.data_folder_lock import FENCED_FILE, FenceMark
 from cluster.consensus.log.offline_reader import read_folder
-from cluster.consensus.members.generations import Founding, generation_of
-from cluster.encryption import TenantKeys
+from cluster.consensus.members.regions_and_generations import Founding, generation_of
+from cluster.encryption_at_rest import TenantKeys
 from cluster.insight.replay.recorded_log import open_record
 from cluster.machine import views
 from cluster.machine.apply import apply
 from cluster.machine.audit.trail import Signed
+from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import Batch, decode_batch, decode_command
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.groups import JobGroup
-from cluster.machine.results import Rejected, Result, Submitted
+from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 

@@ -15,13 +15,13 @@ import signal
 import sys
 from collections.abc import Sequence
 
-from cluster.consensus.interface import exit_process
+from cluster.consensus.public_types import exit_process
 from cluster.history import HistoryError
 from cluster.node import Node
 from cluster.preflight import NodeStartError
 from cluster.settings import Settings, SettingsError, without_credentials
-from cluster.vitals.descriptors import raise_limit, shortage
-from cluster.vitals.heap import share_one_heap
+from cluster.vitals.file_descriptors import raise_limit, shortage
+from cluster.vitals.malloc_tuning import share_one_heap
 
 # The garbage collector does not track rows, and the hot path creates no cycles, so collections are
 # rare. Objects from start-up are frozen out of later collections. The first two generations are

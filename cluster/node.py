@@ -15,56 +15,57 @@ from pathlib import Path
 from typing import Self
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.duties import alert_duties
+from cluster.actors.alerts.actor_setup import alert_duties
+from cluster.actors.dispatch.app_release_expiry import ReleaseWatch
 from cluster.actors.dispatch.dispatcher import Dispatcher
-from cluster.actors.dispatch.immediate import ImmediateDispatch
-from cluster.actors.dispatch.queues.ready import ReadyQueues
-from cluster.actors.dispatch.release_expiry import ReleaseWatch
+from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.history.archivist import Archivist
-from cluster.actors.history.fetcher import Fetcher
-from cluster.actors.history.removal_check import RemovalCheck
+from cluster.actors.history.gap_fetcher import Fetcher
+from cluster.actors.history.member_removal_check import RemovalCheck
 from cluster.actors.leader_metrics import Leading
 from cluster.actors.maintenance import backup_scheduler_of
 from cluster.actors.maintenance.backup_destination_check import require_places
 from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
-from cluster.actors.maintenance.dead_step_pruner import DeadStepPruner
-from cluster.actors.maintenance.leader_watch import LeaderWatch
-from cluster.actors.maintenance.region_watch import RegionWatch
-from cluster.actors.maintenance.upgrader import Upgrader
-from cluster.actors.payloads.sealing import Sealer
+from cluster.actors.maintenance.dead_letter_step_pruner import DeadStepPruner
+from cluster.actors.maintenance.feature_level_upgrader import Upgrader
+from cluster.actors.maintenance.missing_leader_logging import LeaderWatch
+from cluster.actors.maintenance.standby_status import RegionWatch
+from cluster.actors.payloads.command_encryption import Sealer
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.proposals.submissions import Submissions
-from cluster.actors.proposals.waiters import Waiters
-from cluster.actors.schedules.planner import Planner
+from cluster.actors.proposals.result_waiters import Waiters
+from cluster.actors.proposals.submission_merging import Submissions
+from cluster.actors.schedules.occurrence_queries import Planner
 from cluster.actors.schedules.prompt_launcher import PromptLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
-from cluster.actors.services import CellHooks, Services
+from cluster.actors.services_for_api import CellHooks, Services
 from cluster.actors.step_backpressure import StepRoom
 from cluster.actors.supervisor import Supervisor
-from cluster.actors.time.clock_watch import ClockWatch
+from cluster.actors.time.clock_skew_monitor import ClockWatch
 from cluster.actors.time.time_corrector import TimeCorrector
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.traces import exporters
 from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.function_wakeups import send_wakeups_to_workers
-from cluster.actors.workers.live_output import LiveJobOutput
+from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api.http.tls import peer_context
-from cluster.api.nodes.peer_clock import PeerClockClient
-from cluster.api.nodes.peer_history import PeerHistoryClient
-from cluster.api.schedules.declaration_follower import DeclarationFollower
+from cluster.api.nodes.peer_clock_client import PeerClockClient
+from cluster.api.nodes.peer_history_client import PeerHistoryClient
+from cluster.api.schedules.task_defaults_sync import DeclarationFollower
+from cluster.api_server import Serving, port_hint
 from cluster.backup import BackupError
-from cluster.backup.destinations import Places, note
-from cluster.backup.source import Source
+from cluster.backup.known_destinations_file import Places, note
+from cluster.backup.node_interface import Source
 from cluster.clock import Clock, GuardedClock, SystemClock, elapsed_ms, host_id
 from cluster.consensus import ConsensusConfig, ConsensusStartError, TransferError
-from cluster.consensus.observe import observe_timer
-from cluster.consensus.snapshots.succession import adopt_successor
+from cluster.consensus.read_only_views import observe_timer
+from cluster.consensus.snapshots.new_cluster_from_member import adopt_successor
 from cluster.consensus_settings import consensus_config, release
+from cluster.feature_level_file import LevelError, LevelFile
 from cluster.history import History
-from cluster.level_file import LevelError, LevelFile
 from cluster.machine.cells import identity
 from cluster.machine.levels import OWN, Support
 from cluster.policy.timing import RELEASES
@@ -73,7 +74,6 @@ from cluster.projections.metrics import Metrics
 from cluster.projections.pause_intervals import PauseIntervals
 from cluster.projections.time_series import TimeSeries
 from cluster.raft_state import RaftState
-from cluster.serving import Serving, port_hint
 from cluster.settings import Settings
 from cluster.vitals import Vitals
 
@@ -558,7 +558,7 @@ class Node:
 
     async def _found(self) -> None:
         """Leave the cluster that was split, and start again as a member of the new cell."""
-        from cluster.cells.splitting import write_new_cell
+        from cluster.cells.split_coordinator import write_new_cell
 
         try:
             try:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from cluster.backup import BackupError
 from cluster.consensus import ConsensusConfig, ConsensusStartError, check_tls
-from cluster.consensus.log.folder import IDENTITY_FILE, DataFolder
-from cluster.consensus.log.storage import FILES
+from cluster.consensus.log.data_folder_lock import IDENTITY_FILE, DataFolder
+from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.members.identity import decode_identity
 from cluster.settings import parse_address
 
@@ -84,7 +84,7 @@ def require_store(address: str) -> None:
     """Raise NodeStartError if no installed package supports the backup store's URL scheme."""
     if not address:
         return
-    from cluster.backup.store import require_known
+    from cluster.backup.object_store import require_known
 
     try:
         require_known(address)

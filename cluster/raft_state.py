@@ -17,23 +17,23 @@ import msgspec
 
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
-from cluster.consensus.interface import ReadError, ReadFailure
-from cluster.consensus.members.generations import generation_of
-from cluster.consensus.members.members import Standing
-from cluster.consensus.observe import Health, applied_members, health_of, regions_of
+from cluster.consensus.members.member_list import Standing
+from cluster.consensus.members.regions_and_generations import generation_of
+from cluster.consensus.public_types import ReadError, ReadFailure
+from cluster.consensus.read_only_views import Health, applied_members, health_of, regions_of
 from cluster.consensus_settings import api_url, members_of
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine import splits
 from cluster.machine.apply import Strictness, apply_in_steps
-from cluster.machine.base.large_entries import LARGE_BYTES, decode_in_steps
-from cluster.machine.base.steps import Steps, at_once
+from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
+from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import decode_batch, encode_entry
 from cluster.machine.effects import Asked, Concern, Effects, EffectsListener, Listeners
-from cluster.machine.incarnation.numbers import after_failover, opening
+from cluster.machine.incarnation.restored_counters import after_failover, opening
 from cluster.machine.levels import BASE_LEVEL, ISOLATION, OWN, MemberLevels, Support, refusal
-from cluster.machine.results import DONE, Rejected
 from cluster.machine.state import State
-from cluster.step_store import StepStore
+from cluster.step_result_spilling import StepStore
 
 log = logging.getLogger("quorate.raft")
 

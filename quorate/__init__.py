@@ -23,7 +23,7 @@ from . import aliases
 
 if TYPE_CHECKING:
     from .application.app import Scheduler
-    from .application.batches import Batch
+    from .application.batch_task_option import Batch
     from .application.context import Context, current
     from .application.durable.mailbox import Message
     from .application.durable.sync_context import SyncContext
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from .clients.client import Client
     from .clients.handle import Handle
     from .clients.requests import JobRequest, Retry
-    from .clients.resources.job_streams import Gap, Restart, Stream
+    from .clients.resources.job_output_stream import Gap, Restart, Stream
     from .clients.resources.messages import ByKey
     from .clients.secret import Secret
     from .clients.sync import SyncClient, SyncHandle
@@ -93,7 +93,7 @@ _HOME = {
     "Scheduler": "quorate.application.app",
     "Attached": "quorate.attached",
     "attach": "quorate.attached",
-    "Batch": "quorate.application.batches",
+    "Batch": "quorate.application.batch_task_option",
     "Client": "quorate.clients.client",
     "Context": "quorate.application.context",
     "current": "quorate.application.context",
@@ -104,9 +104,9 @@ _HOME = {
     "Retry": "quorate.clients.requests",
     "ByKey": "quorate.clients.resources.messages",
     "Message": "quorate.application.durable.mailbox",
-    "Gap": "quorate.clients.resources.job_streams",
-    "Restart": "quorate.clients.resources.job_streams",
-    "Stream": "quorate.clients.resources.job_streams",
+    "Gap": "quorate.clients.resources.job_output_stream",
+    "Restart": "quorate.clients.resources.job_output_stream",
+    "Stream": "quorate.clients.resources.job_output_stream",
     "Secret": "quorate.clients.secret",
     "SyncClient": "quorate.clients.sync",
     "SyncContext": "quorate.application.durable.sync_context",

@@ -11,7 +11,7 @@ from math import isnan
 from typing import Any
 
 from .clients.durations import Duration, pause_seconds
-from .clients.texts.masking import masked
+from .clients.texts.secret_masking import masked
 
 RETRY_LATER_SECONDS_MAX = 86_400
 

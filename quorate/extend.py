@@ -34,17 +34,17 @@ __all__ = [
 HELPERS = {
     "quorate.cli.options": "Commands UsageError command leaf option seconds with_client",
     "quorate.cli.output": "complain print_done print_json print_rows wants_json",
-    "quorate.application.observers": "Outcome Watcher outcome_of watch",
-    "quorate.clients.texts.masking": "masked",
+    "quorate.application.telemetry_observers": "Outcome Watcher outcome_of watch",
+    "quorate.clients.texts.secret_masking": "masked",
     "quorate.clients.texts.log_masking": "hide_in hide_in_text",
 }
 
 if TYPE_CHECKING:
-    from .application.observers import Outcome, Watcher, outcome_of, watch
+    from .application.telemetry_observers import Outcome, Watcher, outcome_of, watch
     from .cli.options import Commands, UsageError, command, leaf, option, seconds, with_client
     from .cli.output import complain, print_done, print_json, print_rows, wants_json
     from .clients.texts.log_masking import hide_in, hide_in_text
-    from .clients.texts.masking import masked
+    from .clients.texts.secret_masking import masked
 else:
 
     def __getattr__(name: str) -> Any:
@@ -90,22 +90,22 @@ HOOKS = {
     "outbox.submit": "quorate.contrib.outbox:submit",
     "outbox.submit_sync": "quorate.contrib.outbox:submit_sync",
     "outbox.relay": "quorate.contrib.outbox:Relay",
-    "schedules.import": "quorate.contrib.importers.cli.import_command:add",
+    "schedules.import": "quorate.contrib.importers.cli.import_flags:add",
     "metrics.serve": "quorate.contrib.integrations.prometheus:serve",
     "logging.job_fields": "quorate.contrib.integrations.logging:JobFields",
-    "engines.require": "quorate.contrib.engines.engine_checks:require_engines",
+    "engines.require": "quorate.contrib.engines.engine_config_checks:require_engines",
     "engines.function": "quorate.contrib.engines.executors.delegated_function:DelegatedFunction",
     "engines.end_leftovers": "quorate.contrib.engines.orphan_cleanup:end_leftovers",
     "engines.wait_removed": "quorate.contrib.engines.base:wait_removed",
-    "container.api": "quorate.contrib.engines.containers.api:EngineApi",
+    "container.api": "quorate.contrib.engines.containers.docker_api_client:EngineApi",
     "container.executor": "quorate.contrib.engines.executors.container:ContainerJob",
-    "container.payload": "quorate.contrib.engines.containers.spec:ContainerPayload",
+    "container.payload": "quorate.contrib.engines.containers.task_payload:ContainerPayload",
     "kubernetes.executor": "quorate.contrib.engines.executors.kubernetes:KubernetesJob",
-    "kubernetes.payload": "quorate.contrib.engines.kubernetes.spec:KubernetesPayload",
+    "kubernetes.payload": "quorate.contrib.engines.kubernetes.task_payload:KubernetesPayload",
     "ray.executor": "quorate.contrib.engines.executors.ray:RayJob",
-    "ray.payload": "quorate.contrib.engines.ray.spec:RayPayload",
+    "ray.payload": "quorate.contrib.engines.ray.task_payload:RayPayload",
     "dask.executor": "quorate.contrib.engines.executors.dask:DaskJob",
-    "dask.payload": "quorate.contrib.engines.dask.spec:DaskPayload",
+    "dask.payload": "quorate.contrib.engines.dask.task_payload:DaskPayload",
 }
 
 _commands: dict[str, CommandEntry] = {}

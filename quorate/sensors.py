@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from .application.context import current
 from .application.tasks import must_be_awaited
 from .clients.durations import Duration, to_seconds
-from .clients.job_threads import run_apart
+from .clients.minimal_thread_pool import run_apart
 from .clients.uploads import without_credentials
 from .errors import NonRetryable, QuorateError, RetryLater
 
@@ -182,10 +182,10 @@ def sql(database: str, query: str, parameters: Sequence[Any] = ()) -> Sensor[tup
 def _connect(database: str) -> Any:
     try:
         if database.startswith("duckdb://"):
-            from .contrib.tables.table_addresses import open_store
+            from .contrib.tables.table_urls import open_store
 
             return open_store(database).connection
-        from .contrib.outbox.databases import database_at
+        from .contrib.outbox.database_drivers import database_at
 
         return database_at(database).connect()
     except ValueError as error:

@@ -7,47 +7,58 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.api.http import relay
-from cluster.api.jobs import outputs
+from cluster.api.http import worker_websocket_relay
+from cluster.api.jobs import output_limits
 from cluster.api.jobs.lookup import PAGE_BYTES_MAX
-from cluster.api.workers import frames
-from cluster.consensus.network import wire
+from cluster.api.workers import frame_codec
+from cluster.consensus.network import message_format
 from cluster.consensus.replication import replicator
 from cluster.settings import Settings
 from quorate.application import context
-from quorate.application.attempts import failures
+from quorate.application.attempts import exception_reports
 from quorate.clients import transport
 from quorate.executors import command, http
 from quorate.wire.frames import from_worker
-from quorate.worker import output_store, report_queue
+from quorate.worker import large_output_store, report_queue
 from quorate.worker import websocket_link as stream
 
 SETTINGS = Settings()
 TEXT = 4
 ATTEMPT, NAME = 15, from_worker.LABEL_CHARACTERS_MAX + 2  # packed, at most
-RESULT = output_store.OUTPUT_BYTES_MAX + TEXT * (context.LOG_BYTES_MAX + failures.MESSAGE_CHARS_MAX)
+RESULT = large_output_store.OUTPUT_BYTES_MAX + TEXT * (
+    context.LOG_BYTES_MAX + exception_reports.MESSAGE_CHARS_MAX
+)
 
 PAIRS = {
     "jobs for a worker": (
-        frames.JOBS_BYTES_MAX + SETTINGS.payload_max_bytes,
+        frame_codec.JOBS_BYTES_MAX + SETTINGS.payload_max_bytes,
         stream.FRAME_BYTES_MAX,
     ),
-    "results of a worker": (TEXT * report_queue.FRAME_BYTES_MAX + RESULT, frames.READ_BYTES_MAX),
-    "what nodes pass on to the leader": (frames.READ_BYTES_MAX, relay.FRAME_BYTES_MAX),
-    "what nodes pass on to a worker": (stream.FRAME_BYTES_MAX, relay.FRAME_BYTES_MAX),
+    "results of a worker": (
+        TEXT * report_queue.FRAME_BYTES_MAX + RESULT,
+        frame_codec.READ_BYTES_MAX,
+    ),
+    "what nodes pass on to the leader": (
+        frame_codec.READ_BYTES_MAX,
+        worker_websocket_relay.FRAME_BYTES_MAX,
+    ),
+    "what nodes pass on to a worker": (
+        stream.FRAME_BYTES_MAX,
+        worker_websocket_relay.FRAME_BYTES_MAX,
+    ),
     "live log of a worker": (
         TEXT * (report_queue.FRAME_BYTES_MAX + context.LOG_BYTES_MAX),
-        frames.READ_BYTES_MAX,
+        frame_codec.READ_BYTES_MAX,
     ),
     "a registration": (
-        frames.HELD_MAX * ATTEMPT + 11_000 * NAME,
-        frames.REGISTER_BYTES_MAX,
+        frame_codec.HELD_MAX * ATTEMPT + 11_000 * NAME,
+        frame_codec.REGISTER_BYTES_MAX,
     ),
     "an output that the cluster looks into": (
-        outputs.PASSED_ON_BYTES_MAX,
-        output_store.OUTPUT_BYTES_MAX,
+        output_limits.PASSED_ON_BYTES_MAX,
+        large_output_store.OUTPUT_BYTES_MAX,
     ),
-    "one log": (context.LOG_BYTES_MAX, frames.LOG_CHARACTERS_MAX),
+    "one log": (context.LOG_BYTES_MAX, frame_codec.LOG_CHARACTERS_MAX),
     "items in a frame of results": (
         report_queue.FRAME_BYTES_MAX // report_queue.ITEM_OVERHEAD_BYTES,
         from_worker.ITEMS.max_length,
@@ -60,7 +71,7 @@ PAIRS = {
     "what `command` keeps of two streams": (2 * command.TAIL_BYTES_MAX, SETTINGS.output_max_bytes),
     "log entries for a follower": (
         replicator.BATCH_BYTES + SETTINGS.request_max_bytes,
-        wire.FRAME_BYTES_MAX,
+        message_format.FRAME_BYTES_MAX,
     ),
     "a page of jobs": (PAGE_BYTES_MAX + SETTINGS.payload_max_bytes, 64 << 20),
 }

@@ -11,11 +11,11 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from cluster.backup.folder import BackupFolder
+from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import KeptLog, read_entries
-from cluster.backup.store import Store
+from cluster.backup.object_store import Store
 from cluster.history import corrupt_chunks as damage
-from cluster.history.store import Store as HistoryStore
+from cluster.history.sqlite_store import Store as HistoryStore
 from quorate.cli import main
 from quorate.clients.atomic_files import NewFile, sync_folder
 from quorate.clients.resources.backups import Backups

@@ -13,12 +13,12 @@ from msgspec import Raw
 from bench.tasks import app
 from chaos.sim.fast_paths import PATHS, counting
 from cluster import Node, Settings
-from cluster.actors.dispatch.delivery import Delivery
-from cluster.api.http.acceptor import Acceptor
-from cluster.api.http.job_waits import JobWaits
+from cluster.actors.dispatch.assignment_delivery import Delivery
+from cluster.api.http.fast_connection_acceptor import Acceptor
+from cluster.api.http.fast_result_waits import JobWaits
 from cluster.api.jobs.cached_plans import Plans
-from cluster.api.workers import steps
-from cluster.consensus.core import Core
+from cluster.api.workers import durable_step_frames
+from cluster.consensus.raft_protocol import Core
 from cluster.machine.levels import HIGHEST_LEVEL
 from quorate import Client
 from quorate.clients.requests import JobRequest
@@ -29,7 +29,7 @@ REAL = {
     "fast connections": (Acceptor, "take", bool),
     "cached plans": (Plans, "read", bool),
     "fast waits": (JobWaits, "take", bool),
-    "step frames": (steps, "_numbers", any),
+    "step frames": (durable_step_frames, "_numbers", any),
     "send slices": (Delivery, "pass_on", bool),
     "short runs of Raft": (Core, "try_fast_path", bool),
 }

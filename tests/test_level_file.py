@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.level_file import FILE, LevelError, LevelFile
+from cluster.feature_level_file import FILE, LevelError, LevelFile
 from cluster.machine.levels import Support
 
 

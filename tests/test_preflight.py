@@ -9,8 +9,8 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 from cluster import Node, Settings
-from cluster.consensus.log.folder import IDENTITY_FILE, LOCK_FILE, DataFolder
-from cluster.consensus.log.storage import FILES
+from cluster.consensus.log.data_folder_lock import IDENTITY_FILE, LOCK_FILE, DataFolder
+from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.members.identity import encode_identity, new_identity
 from cluster.preflight import NodeStartError
 from quorate.testing import free_port

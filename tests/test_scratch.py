@@ -10,17 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from cluster import scratch
-from cluster.consensus.snapshots.child import ForkedChild
-from cluster.scratch import Scratch, ScratchError
+from cluster import scratch_files
+from cluster.consensus.snapshots.forked_child import ForkedChild
+from cluster.scratch_files import Scratch, ScratchError
 
 
 def test_values_come_back_and_a_file_goes_with_its_last_value(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scratch, "FILE_BYTES", 5_000)
-    monkeypatch.setattr(scratch, "WRITE_BYTES", 2_000)
-    rng, files, before = random.Random(1), Scratch(tmp_path), {*scratch.DESCRIPTORS}
+    monkeypatch.setattr(scratch_files, "FILE_BYTES", 5_000)
+    monkeypatch.setattr(scratch_files, "WRITE_BYTES", 2_000)
+    rng, files, before = random.Random(1), Scratch(tmp_path), {*scratch_files.DESCRIPTORS}
     values = [rng.randbytes(rng.randrange(900)) for _ in range(100)]
     written = files.write(values)
     assert [*map(bytes, written)] == values
@@ -34,7 +34,7 @@ def test_values_come_back_and_a_file_goes_with_its_last_value(
     assert written[0].is_in_sparse_file
     written.clear()
     assert files.usage() == (0, 0)
-    assert before >= scratch.DESCRIPTORS
+    assert before >= scratch_files.DESCRIPTORS
 
 
 @pytest.mark.parametrize("damage", ["changed", "cut"])

@@ -10,35 +10,35 @@ from pathlib import Path
 
 import pytest
 
-from cluster import scratch, step_store
+from cluster import scratch_files, step_result_spilling
 from cluster.actors.step_backpressure import StepRoom
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.durable import table
-from cluster.machine.durable.cancel_cleanup import begin_clean_up
+from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.step_journal import CLEAN_UP, AdvanceFunctions, Record, Save
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.ending.failed_attempts import cancelled_for
 from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import PerJob, Rejected
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo import log as undo_log
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.scratch import Spilled
+from cluster.scratch_files import Spilled
 from cluster.settings import Settings
-from cluster.step_store import StepStore
+from cluster.step_result_spilling import StepStore
 
 JOBS = range(1, 41)
 
 
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(step_store, "RESIDENT_BYTES", 1)
-    monkeypatch.setattr(step_store, "RETRY_SECONDS", 0)
-    monkeypatch.setattr(step_store, "GARBAGE_BYTES_MIN", 1_000)
-    monkeypatch.setattr(scratch, "FILE_BYTES", 20_000)
+    monkeypatch.setattr(step_result_spilling, "RESIDENT_BYTES", 1)
+    monkeypatch.setattr(step_result_spilling, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(step_result_spilling, "GARBAGE_BYTES_MIN", 1_000)
+    monkeypatch.setattr(scratch_files, "FILE_BYTES", 20_000)
 
 
 class Replicas:
@@ -167,7 +167,7 @@ async def test_a_full_disk_is_reported_once_and_loses_nothing(
         for _ in range(3):
             replicas.save()
             await replicas.settle()
-        patch.setattr(step_store, "UNWRITTEN_BYTES_MAX", 1_000)
+        patch.setattr(step_result_spilling, "UNWRITTEN_BYTES_MAX", 1_000)
         with pytest.raises(OSError, match="Free space"):
             snapshot.load(snapshot.dump(replicas.state), spill=StepStore(tmp_path).spill_now)
     assert kinds(replicas.state) == {bytes}
@@ -180,7 +180,7 @@ async def test_a_full_disk_is_reported_once_and_loses_nothing(
 async def test_a_replay_that_outruns_the_disk_waits_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(step_store, "BACKLOG_BYTES_MAX", 50_000)
+    monkeypatch.setattr(step_result_spilling, "BACKLOG_BYTES_MAX", 50_000)
     replicas = Replicas(tmp_path)
     replicas.save()
     replicas.save()

@@ -128,7 +128,7 @@ def test_files_of_tests_have_names_of_their_own() -> None:
 
 # Every guard of consensus and every known defect of its library has its tests.
 
-GUARDS = ROOT / "cluster" / "consensus" / "guards.py"
+GUARDS = ROOT / "cluster" / "consensus" / "safety_guards.py"
 
 
 def guard_names(source: str) -> list[str]:
@@ -231,7 +231,7 @@ FORBIDDEN_IMPORTS = {
     "cluster.history": "pysyncobj",
     "cluster.consensus": "pickle",
     "cluster.insight": "cluster.actors.proposals",
-    "cluster.serving": "quorate.errors",
+    "cluster.api_server": "quorate.errors",
     "cluster.machine.views": "cluster.machine.jobs.storage.blocks",
     "quorate.wire": "quorate.clients",
     "quorate.clients": "quorate.application",
@@ -274,11 +274,11 @@ def test_code_calls_are_found() -> None:
 
 def test_impure_calls_are_found() -> None:
     source = "x = hash('a')\ny = datetime.now(UTC)\nz = 1 / 2\nfor q in {1, 2}: pass"
-    assert len(purity_faults("cluster.machine.jobs.job_transitions", source)) == 2
+    assert len(purity_faults("cluster.machine.jobs.create_cancel_expire", source)) == 2
     assert len(purity_faults("cluster.policy.cron", source)) == 1
     assert purity_faults("cluster.api.jobs.job_routes", source) == []
-    assert len(float_faults("cluster.machine.jobs.job_transitions", source)) == 1
-    assert len(set_walk_faults("cluster.machine.jobs.job_transitions", source)) == 1
+    assert len(float_faults("cluster.machine.jobs.create_cancel_expire", source)) == 1
+    assert len(set_walk_faults("cluster.machine.jobs.create_cancel_expire", source)) == 1
 
 
 def test_a_page_that_names_a_lost_test_is_found() -> None:

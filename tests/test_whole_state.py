@@ -8,9 +8,9 @@ from typing import Any, cast
 
 from cluster.clock import SystemClock
 from cluster.consensus import ConsensusConfig
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.commands import Batch, JobGroup, SubmitJobs, encode_batch
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.raft_state import RaftState
 
 UNLIKE = SubmitJobs([JobGroup(JobSpec("ab"[n % 2]), [b"{}"]) for n in range(2_000)])

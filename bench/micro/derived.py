@@ -9,7 +9,7 @@ from typing import Any, cast
 from bench.micro import replay
 from bench.micro.replay import book, state_after
 from bench.micro.timing import Step, Work
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.history.archivist import Archivist
 from cluster.history import History
 from cluster.machine.effects import EffectsListener

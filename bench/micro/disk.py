@@ -9,13 +9,13 @@ from pathlib import Path
 
 from bench.micro import replay
 from bench.micro.timing import Step, Work
+from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.records import BASE, ENTRY, record
 from cluster.consensus.log.recovery import Recovered
 from cluster.consensus.log.segments import Batch, SegmentFiles
-from cluster.consensus.log.storage import FILES
 from cluster.history.chunks.merging import SPAN_MS_MAX, Merger
-from cluster.history.finished_batch import FinishedBatch
-from cluster.history.store import Store
+from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.sqlite_store import Store
 from cluster.machine.commands import encode_batch
 
 ENTRIES = 100

@@ -9,7 +9,7 @@ from bench.micro.replay import BATCH, NOW_MS, PAYLOAD
 from bench.micro.timing import Step, Work
 from cluster.api.jobs.intake import group_jobs
 from cluster.api.jobs.many.batch_body import Read, decode_batch
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from cluster.settings import Settings
 from quorate.wire.many_jobs import SENT_ALIKE
 

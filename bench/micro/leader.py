@@ -12,18 +12,18 @@ from typing import Any, cast
 
 from bench.micro import replay
 from bench.micro.timing import Step, Work
-from cluster.actors.dispatch.assigned_jobs import Assigned
+from cluster.actors.dispatch.assignment_encoding import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services import Sink
+from cluster.actors.services_for_api import Sink
 from cluster.actors.supervisor import Supervisor
-from cluster.actors.workers.live_output import LiveJobOutput
+from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock, SystemClock
 from cluster.consensus import ConsensusConfig
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.table import KeyColumns
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.limits.table import SetLimit, rate_of
 from cluster.raft_state import RaftState

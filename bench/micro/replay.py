@@ -15,7 +15,7 @@ from cluster.machine.commands import (
     SubmitJobs,
 )
 from cluster.machine.effects import Effects
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 BATCH = 1_000

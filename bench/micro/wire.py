@@ -7,8 +7,8 @@ from typing import Any
 
 from bench.micro import replay
 from bench.micro.timing import Step, Work
-from cluster.api.workers import frames
-from cluster.consensus.network.wire import (
+from cluster.api.workers import frame_codec
+from cluster.consensus.network.message_format import (
     Append,
     AppendReply,
     FrameDecoder,
@@ -110,4 +110,4 @@ def _results_out(jobs: int) -> Work:
 
 def _results_in(jobs: int) -> Work:
     encoded = [encode(batch) for batch in _results(jobs)]
-    return lambda: [frames.decode(frame) for frame in encoded]
+    return lambda: [frame_codec.decode(frame) for frame in encoded]

@@ -14,9 +14,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from bench.harness import Result, Scale
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import views
 from cluster.machine.apply import apply
+from cluster.machine.command_results import Settled, Submitted
 from cluster.machine.commands import (
     AssignJobs,
     Batch,
@@ -29,8 +30,7 @@ from cluster.machine.commands import (
     decode_batch,
     encode_batch,
 )
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Settled, Submitted
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter
 

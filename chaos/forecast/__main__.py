@@ -20,7 +20,7 @@ from chaos.forecast.lab import Lab
 from chaos.forecast.shop import Shop
 from chaos.forecast.studio import Studio
 from cluster.actors.workers import failure_detector
-from cluster.insight.forecast.forecasts import ForecastParameters, forecast
+from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast
 from cluster.insight.forecast.simulation_results import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.jobs import lifecycle

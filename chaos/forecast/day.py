@@ -13,17 +13,17 @@ import msgspec
 
 from chaos.sim.node import SimNode
 from chaos.sim.world import World
-from cluster.actors.dispatch.assigned_jobs import Assigned
-from cluster.actors.services import AttemptError
-from cluster.history.finished_batch import FinishedBatch
-from cluster.history.maintenance import Maintenance
-from cluster.history.store import Store
-from cluster.insight.forecast.child_jobs import live_runs
-from cluster.insight.forecast.forecasts import HistoryInput, read_past
+from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.services_for_api import AttemptError
+from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.pruning_and_merging import Maintenance
+from cluster.history.sqlite_store import Store
+from cluster.insight.forecast.child_job_discovery import live_runs
+from cluster.insight.forecast.forked_forecast_runner import HistoryInput, read_past
 from cluster.machine.commands import Command, JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from quorate.testing.simulation.clock import TrueTime
 from quorate.testing.simulation.ledger import Ledger

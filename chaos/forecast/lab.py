@@ -8,7 +8,7 @@ from typing import ClassVar
 import msgspec
 
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 
 from .day import Day

@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from cluster.machine.limits.table import SetLimit, rate_of
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 
 from .day import Day, workflow
 

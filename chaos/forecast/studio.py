@@ -6,9 +6,9 @@ from __future__ import annotations
 from typing import ClassVar
 
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.table import KeyColumns
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 
 from .day import Day, Worker, workflow
 

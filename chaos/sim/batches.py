@@ -19,7 +19,7 @@ from chaos.sim.worker import MAX_RUN_S, MIN_RUN_S, Key, SimWorker
 from cluster.machine.commands import JobGroup
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from quorate import Batch, Scheduler
 from quorate.executors import Executor
 from quorate.executors.base import Tools
@@ -28,7 +28,7 @@ from quorate.executors.batched import Batched
 if TYPE_CHECKING:
     from chaos.sim.node import SimNode
     from chaos.sim.world import World
-    from cluster.actors.services import Assignment
+    from cluster.actors.services_for_api import Assignment
 
 QUEUE, ALL, LATEST = "batches", "index_all", "index_latest"
 ATTEMPTS_MAX = 50  # no worker is lost so often

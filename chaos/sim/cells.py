@@ -18,13 +18,14 @@ from random import Random
 
 import msgspec
 
-from cluster.cells.directory import SyncAnswer, SyncRequest
-from cluster.cells.sync import Publisher, Subscriber
+from cluster.cells.directory_diff import SyncAnswer, SyncRequest
+from cluster.cells.directory_replication import Publisher, Subscriber
 from cluster.machine import cells as tables
 from cluster.machine import invariants, snapshot
-from cluster.machine.access.keys import AddKey, Key, OpenAccess, RevokeKey
+from cluster.machine.access.api_keys import AddKey, Key, OpenAccess, RevokeKey
 from cluster.machine.apply import apply
 from cluster.machine.cells import HOME, CopyDirectory, JoinCells, PlaceTenant, PutCell
+from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.commands import (
     Batch,
     Command,
@@ -35,8 +36,7 @@ from cluster.machine.commands import (
     encode_batch,
 )
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Rejected, Submitted
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from quorate.testing.simulation.loop import run_virtual
 from quorate.testing.simulation.node_clock import SimClock

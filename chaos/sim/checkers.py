@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from cluster.actors.dispatch.queues.ready import Entry
+from cluster.actors.dispatch.queues.ready_queues import Entry
 from cluster.machine import invariants
 from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.jobs import lifecycle

@@ -10,7 +10,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.machine.command_results import PerJob, Result, Submitted
 from cluster.machine.commands import (
     CancelJobs,
     Command,
@@ -18,8 +19,7 @@ from cluster.machine.commands import (
     RetryJobs,
     SubmitJobs,
 )
-from cluster.machine.model import JobSpec, RetrySpec
-from cluster.machine.results import PerJob, Result, Submitted
+from cluster.machine.shared_value_types import JobSpec, RetrySpec
 
 if TYPE_CHECKING:
     from chaos.sim.node import SimNode

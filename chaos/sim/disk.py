@@ -17,7 +17,7 @@ from pathlib import Path
 from random import Random
 from typing import Protocol
 
-from cluster.consensus.log.storage import Open
+from cluster.consensus.log.file_system_interface import Open
 
 SECTOR_BYTES = 512
 NO_LIMIT = 1 << 62

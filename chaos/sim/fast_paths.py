@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 from chaos.sim.checkers import INVARIANTS_EVERY, Checker
-from cluster.actors.dispatch.immediate import ImmediateDispatch
+from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.schedules.prompt_launcher import PromptLauncher
-from cluster.history.finished_batch import record_of
+from cluster.history.finished_job_conversion import record_of
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
-from cluster.machine.jobs import assignments
-from cluster.machine.jobs.storage import blocks, bulk, slices
-from cluster.machine.jobs.storage.columns import job_columns
+from cluster.machine.jobs import assign_and_complete
+from cluster.machine.jobs.storage import blocks, bulk_fast_paths, slices
+from cluster.machine.jobs.storage.snapshot_columns import job_columns
 from cluster.machine.jobs.storage.table import single_jobs
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.state import State
@@ -36,14 +36,14 @@ if TYPE_CHECKING:
 
 # For each fast path: a function, and a test of its result that shows that the path was taken.
 PATHS: dict[str, tuple[object, str, Callable[[Any], object]]] = {
-    "blocks": (bulk, "create", lambda made: len(single_jobs(made)) < len(made)),
+    "blocks": (bulk_fast_paths, "create", lambda made: len(single_jobs(made)) < len(made)),
     "slices": (blocks.Block, "start_together", bool),
-    "complete slices": (bulk, "_complete_slices", bool),
-    "complete rows": (bulk, "_complete_rows", bool),
-    "cancel blocks": (bulk, "cancel", bool),
-    "cancel rows": (bulk, "cancel_rows", bool),
-    "restore blocks": (bulk, "restore", bool),
-    "restore rows": (bulk, "restore_rows", bool),
+    "complete slices": (bulk_fast_paths, "_complete_slices", bool),
+    "complete rows": (bulk_fast_paths, "_complete_rows", bool),
+    "cancel blocks": (bulk_fast_paths, "cancel", bool),
+    "cancel rows": (bulk_fast_paths, "cancel_rows", bool),
+    "restore blocks": (bulk_fast_paths, "restore", bool),
+    "restore rows": (bulk_fast_paths, "restore_rows", bool),
     "assign batches": (ImmediateDispatch, "parts", bool),
     "assign single jobs": (ImmediateDispatch, "parts_of_singles", bool),
     "assign next jobs": (ImmediateDispatch, "next_parts", bool),
@@ -52,7 +52,7 @@ PATHS: dict[str, tuple[object, str, Callable[[Any], object]]] = {
 }
 THRESHOLDS = (
     (blocks, "BLOCK_JOBS_MIN"), (slices, "SLICE_JOBS_MIN"),
-    (bulk, "BULK_JOBS_MIN"), (assignments, "BULK_JOBS_MIN"),
+    (bulk_fast_paths, "BULK_JOBS_MIN"), (assign_and_complete, "BULK_JOBS_MIN"),
 )  # fmt: skip
 JOB_SECTIONS = (b"\x92\xa4jobs", b"\x92\xa6blocks")  # How their snapshot records begin.
 

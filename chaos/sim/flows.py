@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 from chaos.sim.checkers import Checker
 from chaos.sim.client import RETRY, SimClient
+from cluster.machine.command_results import Locked, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, Command, SubmitLinked
 from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.events import SendEvent
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.requests import Callback, Dependency, LinkedGroup
+from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Locked, Rejected, Submitted
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import (
     ITEM,
     CancelWorkflow,

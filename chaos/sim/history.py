@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from cluster.history import FinishedJob, PastEvent
-from cluster.history.finished_batch import record_of
+from cluster.history.finished_job_conversion import record_of
 from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 

@@ -16,14 +16,14 @@ from cluster.machine.effects import Effects
 from cluster.machine.limits.table import Limit, Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.placement import has
+from cluster.machine.workers.job_requirements import has
 from cluster.machine.workflows.table import WORKFLOWS
-from cluster.plan import COUNT_MAX
+from cluster.schedule_plan import COUNT_MAX
 
 if TYPE_CHECKING:
     from chaos.sim.node import SimNode
     from chaos.sim.world import World
-    from cluster.actors.services import Assignment
+    from cluster.actors.services_for_api import Assignment
 
 STOP_S = (0.02, 0.6)  # a job that shall stop takes so long
 LONG_STOP_S = (2.5, 8.0)  # and now and then so long, which its worker says

@@ -16,16 +16,16 @@ from msgspec.structs import replace
 
 from chaos.sim.checkers import Checker
 from chaos.sim.client import REQUEST_TTL_MS, SimClient, Unanswered
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.machine.command_results import Result, Submitted
 from cluster.machine.commands import SubmitJobs
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
-from cluster.machine.limits.breakers import SetBreaker
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Limit, SetLimit, Subject, rate_of
-from cluster.machine.results import Result, Submitted
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.placement import PARTS, RESOURCE, Bookings, Wants
+from cluster.machine.workers.job_requirements import PARTS, RESOURCE, Bookings, Wants
 
 if TYPE_CHECKING:
     from chaos.sim.node import SimNode

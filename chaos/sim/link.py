@@ -11,14 +11,14 @@ from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 from chaos.sim.node import WORKER_TTL_MS, SimNode
-from cluster.actors.dispatch.assigned_jobs import Assigned
-from cluster.actors.services import (
+from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.services_for_api import (
     AttemptError,
     NotLeader,
     OutcomeUnknown,
     Overloaded,
 )
-from cluster.machine.model import WorkerSpec
+from cluster.machine.shared_value_types import WorkerSpec
 
 if TYPE_CHECKING:
     from chaos.sim.worker import SimWorker

@@ -19,22 +19,22 @@ from chaos.sim.history import SimHistory
 from chaos.sim.rollout import DELAY_S, JudgedState
 from cluster.actors.actor import Actor
 from cluster.actors.dispatch.dispatcher import Dispatcher
-from cluster.actors.dispatch.immediate import ImmediateDispatch
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.history.archivist import Archivist
 from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
-from cluster.actors.maintenance.upgrader import Upgrader
+from cluster.actors.maintenance.feature_level_upgrader import Upgrader
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.proposals.submissions import Submissions
-from cluster.actors.proposals.waiters import Waiters
-from cluster.actors.schedules.planner import Planner
+from cluster.actors.proposals.result_waiters import Waiters
+from cluster.actors.proposals.submission_merging import Submissions
+from cluster.actors.schedules.occurrence_queries import Planner
 from cluster.actors.schedules.prompt_launcher import PromptLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.failure_detector import Detector
-from cluster.actors.workers.live_output import LiveJobOutput
+from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock, GuardedClock
 from cluster.consensus import Consensus, ConsensusConfig

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 from chaos.sim.checkers import Checker
 from chaos.sim.timetable import Entry
 from cluster.machine.effects import Effects
-from cluster.machine.model import ScheduleEvent
-from cluster.machine.schedules.occurrences import RAN_AHEAD
+from cluster.machine.schedules.fire_and_replan import RAN_AHEAD
 from cluster.machine.schedules.recent_history import OUTCOMES_MAX
+from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.policy.timing import Occurrence, Omitted, walk
 from cluster.policy.timing.catchup import UNCOUNTED
 

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from chaos.sim.client import RETRY, TIMEOUT_MS, SimClient, Unanswered
 from chaos.sim.timetable import CALENDAR, DAY_MS, Entry
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.machine.command_results import BackfillStarted, Done, Rejected, Result, Scheduled
 from cluster.machine.commands import (
     CancelJobs,
     Command,
@@ -24,8 +25,7 @@ from cluster.machine.commands import (
     TriggerSchedule,
 )
 from cluster.machine.effects import Effects, ready_rows
-from cluster.machine.model import OVERLAPS, JobSpec
-from cluster.machine.results import BackfillStarted, Done, Rejected, Result, Scheduled
+from cluster.machine.shared_value_types import OVERLAPS, JobSpec
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import TimingError
 

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.checkers import Checker
 from chaos.sim.client import RETRY, SimClient
+from cluster.machine.command_results import Numbered, PerJob, Rejected, Undone
 from cluster.machine.commands import CancelJobs, JobGroup
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import RELAYS
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Numbered, PerJob, Rejected, Undone
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.log import BeginUndo, Undo
 
 if TYPE_CHECKING:

@@ -23,12 +23,12 @@ from chaos.sim.timetable import DAY_MS, few
 from chaos.sim.worker import Key, SimWorker
 from chaos.sim.world import World, owned_task
 from cluster.api.workers.scaling import pools_of, view_of
-from cluster.history.totals import Key as TotalKey
-from cluster.history.totals import Total
+from cluster.history.hourly_and_daily_totals import Key as TotalKey
+from cluster.history.hourly_and_daily_totals import Total
 from cluster.insight.scaling.scaling import Scaling
 from cluster.machine.commands import JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from quorate.cli.cluster.actuator import Actuator, Bounds, Command
 from quorate.errors import NotFound, QuorateError, Unavailable
 from quorate.testing.simulation.clock import EPOCH_MS

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from chaos.sim.link import HEARTBEAT_S, Connection, Frame
 from chaos.sim.node import WORKER_TTL_MS
-from cluster.machine.model import WorkerSpec
+from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
 
 if TYPE_CHECKING:

@@ -45,10 +45,10 @@ from chaos.sim.regrets import RegretfulClient, Regrets
 from chaos.sim.rollout import Rollout
 from chaos.sim.timetable import CALENDAR, LEAD_MS, Scene, few
 from chaos.sim.worker import SimWorker
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.effects import Effects
-from cluster.machine.model import WorkerSpec
-from cluster.machine.workflows import map_items as items
+from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.workflows import map_item_payloads as items
 from quorate.testing.simulation.clock import TrueTime
 from quorate.testing.simulation.ledger import Ledger
 from quorate.testing.simulation.loop import VirtualLoop, close

@@ -10,18 +10,18 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.history.archivist import Archivist
 from cluster.clock import ManualClock
 from cluster.history import History, PastEvent
-from cluster.history.finished_batch import FinishedBatch
-from cluster.history.maintenance import Maintenance
-from cluster.history.store import Store
+from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.pruning_and_merging import Maintenance
+from cluster.history.sqlite_store import Store
 from cluster.machine.apply import apply
+from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Command, RaiseLevel
 from cluster.machine.effects import Effects, EffectsListener, Finished
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.results import Rejected, Result
 from cluster.machine.state import State
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState

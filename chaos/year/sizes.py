@@ -11,7 +11,7 @@ import gc
 from collections.abc import Sequence
 
 from chaos.year.node import FastNode
-from cluster.actors.dispatch.queues.ready import LANES_KEPT_MIN
+from cluster.actors.dispatch.queues.ready_queues import LANES_KEPT_MIN
 from cluster.history.record_types import Query
 from cluster.machine import snapshot, views
 from cluster.vitals.memory import rss_bytes

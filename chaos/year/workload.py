@@ -22,7 +22,7 @@ from cluster.machine.commands import (
     SubmitJobs,
 )
 from cluster.machine.effects import Effects, ready_rows
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

@@ -13,13 +13,13 @@ from heapq import nsmallest
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import views
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.projections.outcomes import ended_by_task
-from cluster.projections.prometheus import counter, gauge
+from cluster.projections.lazy_prometheus_client import counter, gauge
+from cluster.projections.outcome_counts_for_alerts import ended_by_task
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric

@@ -1,8 +1,8 @@
 """The node's HTTP API, for clients and workers.
 
 `build_app` assembles the aiohttp application. Each resource module registers its `Endpoint`s in a
-`Routes` table (see `routing`), from which routing, request decoding and the OpenAPI document are
-derived. A handler receives a decoded `Call` and raises `ProblemError` to reject it.
+`Routes` table (see `endpoint_framework`), from which routing, request decoding and the OpenAPI
+document are derived. A handler receives a decoded `Call` and raises `ProblemError` to reject it.
 
 Invariants: handlers reach the node only through `Services`. They change the replicated state only
 by proposing commands.

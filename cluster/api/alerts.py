@@ -8,22 +8,22 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.actors.alerts.incident_commands import acknowledgement, ends
-from cluster.actors.alerts.measurements import RUN_FAILED
-from cluster.actors.alerts.rules import EACH, SCOPES, WATCHES, Watch, describe_scope
-from cluster.actors.services import Services
+from cluster.actors.alerts.incident_rules import EACH, SCOPES, WATCHES, Watch, describe_scope
+from cluster.actors.alerts.watched_values import RUN_FAILED
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import require_below_count_limit
+from cluster.api.access.quota_enforcement import require_below_count_limit
+from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
+from cluster.api.job_rendering import seconds_or_none, time_field
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.lookup import cursor_of, job_id_of, place_in
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.submission import propose
-from cluster.api.models import PageQuery
+from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.pagination import in_slices
-from cluster.api.render import seconds_or_none, time_field
-from cluster.api.routing import Call, Empty, Query, Routes
+from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.alerts.channels import channels
 from cluster.machine.alerts.table import (
@@ -39,7 +39,7 @@ from cluster.machine.alerts.table import (
 from cluster.machine.checkins import NOUN as CHECKIN
 from cluster.machine.checkins import checkins
 from cluster.machine.levels import HOLDS, ISOLATION
-from cluster.projections.outcomes import TENANT_TASK
+from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 from quorate.wire import alerts as wire
 from quorate.wire.alerts import AlertView, EscalationView, IncidentView
 from quorate.wire.base import Items, Page

@@ -13,26 +13,34 @@ import logging
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access import secrets
-from cluster.api.access.decryption import Decryption
-from cluster.api.access.guard import Guard
+from cluster.api.access.auth_middleware import Guard
 from cluster.api.access.principals import Keyring
-from cluster.api.access.usage import SUBMISSIONS, Submissions
-from cluster.api.dashboard import stream as counts_stream
+from cluster.api.access.quota_enforcement import SUBMISSIONS, Submissions
+from cluster.api.access.response_decryption import Decryption
+from cluster.api.dashboard import live_counts as counts_stream
+from cluster.api.endpoint_framework import (
+    HISTORY_HEADER,
+    KEPT,
+    SERVICES,
+    Endpoint,
+    Kept,
+    Served,
+    places,
+)
 from cluster.api.errors import ProblemError, method_not_allowed, problem_of
-from cluster.api.http.codec import explain_read_only_fields
-from cluster.api.http.connection import HANDLER_ARGS
+from cluster.api.http.connection_timeouts import HANDLER_ARGS
+from cluster.api.http.cross_site_protection import Origins
 from cluster.api.http.forwarding import Forwarding, session_context
 from cluster.api.http.interruption import INTERRUPTION, Interruption
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
-from cluster.api.http.origins import Origins
+from cluster.api.http.request_body_decoding import explain_read_only_fields
 from cluster.api.http.response_cache import SharedAnswers
-from cluster.api.nodes.member_changes import MEMBER_CHANGES, MemberChanges
-from cluster.api.routing import HISTORY_HEADER, KEPT, SERVICES, Endpoint, Kept, Served, places
+from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES, MemberChanges
 from cluster.api.workers import stream
-from cluster.encryption import Encryption
-from cluster.policy.overload import SLOW_FROM, SLOW_S
+from cluster.encryption_at_rest import Encryption
+from cluster.policy.load_shedding import SLOW_FROM, SLOW_S
 
 log = logging.getLogger("quorate.api")
 

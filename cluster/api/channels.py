@@ -8,20 +8,20 @@ import secrets
 from typing import Any
 from urllib.parse import urlsplit
 
-from cluster.actors.alerts.duties import sender_of
-from cluster.actors.alerts.messages import UNREADABLE, Message, library_key
-from cluster.actors.alerts.notifier import delivery_note
-from cluster.actors.alerts.sender import NotSent, decrypted_channel
-from cluster.actors.services import Services
+from cluster.actors.alerts.actor_setup import sender_of
+from cluster.actors.alerts.notification_formats import UNREADABLE, Message, library_key
+from cluster.actors.alerts.notification_worker import delivery_note
+from cluster.actors.alerts.send_attempt import NotSent, decrypted_channel
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import require_below_count_limit
+from cluster.api.access.quota_enforcement import require_below_count_limit
+from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.submission import propose
-from cluster.api.render import time_field, time_text
-from cluster.api.routing import Call, Empty, Query, Routes
+from cluster.api.jobs.proposal_helpers import propose
 from cluster.machine import views
 from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
 from cluster.machine.alerts.table import Alert, Escalation, Incident, alerts, escalations

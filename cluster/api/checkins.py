@@ -12,18 +12,18 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from cluster.actors.payloads.envelopes import GONE
+from cluster.actors.payloads.encryption_envelopes import GONE
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import OPEN, OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import seconds_or_none, time_field
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.submission import propose
+from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
-from cluster.api.render import seconds_or_none, time_field
-from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.machine.checkins import (
     MESSAGE_CHARACTERS_MAX,
     Checkin,
@@ -33,9 +33,9 @@ from cluster.machine.checkins import (
     Signal,
     checkins,
 )
-from cluster.plan import Plan, Trigger
-from cluster.policy.checkin_times import expected_ms
+from cluster.policy.next_expected_checkin import expected_ms
 from cluster.policy.timing import TimingError
+from cluster.schedule_plan import Plan, Trigger
 from quorate.wire.base import Page
 from quorate.wire.checkins import CheckinRequest, CheckinView
 from quorate.wire.parsing.job_fields import AddressName, Label

@@ -14,8 +14,8 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Struct, UnsetType
 
-from cluster.actors.payloads.data_keys import TenantsMixed
-from cluster.actors.services import (
+from cluster.actors.payloads.tenant_key_cache import TenantsMixed
+from cluster.actors.services_for_api import (
     DiskFull,
     LevelTooLow,
     NotLeader,
@@ -23,9 +23,9 @@ from cluster.actors.services import (
     Overloaded,
 )
 from cluster.history import HistoryError
+from cluster.machine.command_results import Rejected
 from cluster.machine.nouns import NOUNS
-from cluster.machine.results import Rejected
-from cluster.scratch import ScratchError
+from cluster.scratch_files import ScratchError
 
 PROBLEM_TYPE = "application/problem+json"
 TYPE_PREFIX = "urn:quorate:problem:"

@@ -12,14 +12,18 @@ from typing import Annotated
 from msgspec import Meta
 
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import READ_QUEUE
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import time_field
 from cluster.api.nodes.cluster import ClusterQuery
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Routes
 from cluster.insight.forecast.exclusions import UnknownNameError
-from cluster.insight.forecast.forecasts import ForecastError, ForecastParameters, Forecasts
+from cluster.insight.forecast.forked_forecast_runner import (
+    ForecastError,
+    ForecastParameters,
+    Forecasts,
+)
 from cluster.insight.forecast.simulation_results import ForecastResult, QueueResult, RunResult
 from cluster.insight.forecast.uncertainties import COMING
 from cluster.insight.forecast.worker_pools import RequestedSize, UnknownPoolError, Viewer

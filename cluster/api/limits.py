@@ -13,23 +13,23 @@ from typing import Any, TypedDict, Unpack
 import msgspec
 from msgspec import UNSET
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import OPERATE, READ_TENANT
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.role_permissions import OPERATE, READ_TENANT
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import require_level
-from cluster.api.http.codec import encode_json
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup import cursor_of, place_in
 from cluster.api.jobs.name_validation import check_label, refuse
-from cluster.api.jobs.submission import propose
-from cluster.api.models import PageQuery
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Empty, Query, Routes
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.base import pagination as pages
 from cluster.machine.levels import SHARING
-from cluster.machine.limits.breakers import PROBE_MS
+from cluster.machine.limits.circuit_breakers import PROBE_MS
 from cluster.machine.limits.table import (
     NO_RATE,
     UNITS_MS,
@@ -40,7 +40,7 @@ from cluster.machine.limits.table import (
     rate_of,
     rate_text,
 )
-from cluster.plan import COUNT_MAX
+from cluster.schedule_plan import COUNT_MAX
 from quorate.wire.base import Page
 from quorate.wire.limits import RATE_TEXT, KeyPauseRequest, LimitChange, LimitRequest, LimitView
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label

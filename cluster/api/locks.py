@@ -7,24 +7,24 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import OPERATE_QUEUE, READ_QUEUE, SUBMIT_QUEUE
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE, SUBMIT_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import while_connected
+from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.lookup import cursor_of, place_in
 from cluster.api.jobs.name_validation import check_label
-from cluster.api.jobs.submission import propose
-from cluster.api.models import PageQuery
-from cluster.api.render import time_field, time_text
-from cluster.api.routing import Call, Query, Routes
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.shared_query_types import PageQuery
 from cluster.machine import locks as views
+from cluster.machine.command_results import Locked, Rejected
 from cluster.machine.locks import AcquireLock, Holder, Lock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.results import Locked, Rejected
 from quorate.wire import locks as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, Label

@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Any
 
+from cluster.api.endpoint_framework import HISTORY_HEADER, HISTORY_TEXT, Endpoint, Header, ReadQuery
 from cluster.api.errors import KINDS, PROBLEM_TYPE, Problem
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from cluster.api.openapi_schemas import REF, schemas_of
-from cluster.api.routing import HISTORY_HEADER, HISTORY_TEXT, Endpoint, Header, ReadQuery
 
 # The order of the sections in /docs, most important first. Tags in neither list go in between.
 TAGS_FIRST = (

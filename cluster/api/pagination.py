@@ -7,16 +7,16 @@ from typing import Annotated, Any, TypeVar
 
 from msgspec import Meta, Struct
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.tenants import own
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.endpoint_framework import Call, ReadQuery
 from cluster.api.errors import refusal
 from cluster.api.jobs.lookup import cursor_of, fitting_answers, place_in
-from cluster.api.routing import Call, ReadQuery
-from cluster.machine.base.named import NamedRows
-from cluster.machine.base.ordered import Search
-from cluster.machine.results import Rejected
+from cluster.machine.base.named_resources import NamedRows
+from cluster.machine.base.sorted_dict import Search
+from cluster.machine.command_results import Rejected
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 

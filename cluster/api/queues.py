@@ -11,23 +11,23 @@ from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, UnsetType
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import require_queue
-from cluster.api.access.rights import OPERATE_QUEUE, READ_QUEUE
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup import cursor_of, place_in
-from cluster.api.jobs.many.bulk import cancel_in_parts
+from cluster.api.jobs.many.bulk_cancel_retry_status import cancel_in_parts
 from cluster.api.jobs.many.selection import live_by_filter
-from cluster.api.jobs.submission import MANY_PATIENCE_S, propose
+from cluster.api.jobs.proposal_helpers import MANY_PATIENCE_S, propose
 from cluster.api.limits import More, limit_command, set_limit
-from cluster.api.models import PageQuery
 from cluster.api.pagination import CURSOR_CHARACTERS_MAX
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Empty, Query, Routes
-from cluster.api.undo.undo_records import open_undo
+from cluster.api.shared_query_types import PageQuery
+from cluster.api.undo.record_creation import open_undo
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import OF_TENANT
 from cluster.machine.base import pagination as pages

@@ -11,27 +11,27 @@ from typing import Any
 
 from msgspec import UNSET
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenants import shown_task
-from cluster.api.declarations import declared_views, queue_view
+from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
+from cluster.api.access.tenant_name_prefixes import shown_task
+from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import require_level
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.submission import propose
+from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.limits import More, breaker_texts, limit_command, set_limit
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.queues import limit_texts, note_of, set_control
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Empty, Query, Routes
-from cluster.api.schedules.declaration_follower import follow_at_once
+from cluster.api.schedules.task_defaults_sync import follow_at_once
+from cluster.api.task_declarations import declared_views, queue_view
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.tenant_task_names import OF_TENANT, named
 from cluster.machine.base import pagination as pages
-from cluster.machine.declarations import DeleteDeclaration, row_name
 from cluster.machine.levels import HOLDS, ISOLATION
 from cluster.machine.limits.table import Subject
+from cluster.machine.task_declarations import DeleteDeclaration, row_name
 from quorate.wire import tasks as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any
 from .errors import BackupError
 
 if TYPE_CHECKING:
-    from .bundle import Bundle
+    from .archive_detection import open_bundle
     from .manifest import Manifest
-    from .unpacking import open_bundle
+    from .tar_format import Bundle
 
 __all__ = ["BackupError", "Bundle", "Manifest", "open_bundle"]
 
@@ -30,6 +30,6 @@ def __getattr__(name: str) -> Any:
     """Import the other public names lazily, because most nodes need only `BackupError`."""
     if name not in __all__:
         raise AttributeError(f"module 'cluster.backup' has no attribute {name!r}")
-    from . import unpacking
+    from . import archive_detection
 
-    return getattr(unpacking, name)
+    return getattr(archive_detection, name)

@@ -17,22 +17,22 @@ from typing import Any
 import msgspec
 
 from cluster.clock import SystemClock
-from cluster.machine.incarnation.numbers import TOKEN_MAX
+from cluster.machine.incarnation.restored_counters import TOKEN_MAX
 from cluster.machine.levels import ISOLATION
 from cluster.settings import Settings, SettingsError, without_credentials
 from quorate.wire.parsing.timestamps import parse_moment
-from quorate.wire.temp_folders import OwnFolder
+from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
-from .bundle import Bundle
+from .archive_detection import open_bundle
+from .archived_log_coverage import reach
 from .errors import BackupError
 from .listing import chosen, folder_of, fuller, has_log, listed
 from .log_archive import Target, utc
-from .log_extent import reach
 from .manifest import Manifest
+from .object_store import fetched, fetched_log, is_address
 from .restore import Restored, restore, verify
-from .restored_state import IDS_SKIPPED, SPEAK, allows_fencing
-from .store import fetched, fetched_log, is_address
-from .unpacking import open_bundle
+from .restored_state_cleanup import IDS_SKIPPED, SPEAK, allows_fencing
+from .tar_format import Bundle
 
 CLOCK_TOLERANCE_MS = 60_000
 

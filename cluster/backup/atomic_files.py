@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Iterable
 from pathlib import Path
 
-from cluster.consensus.log.storage import FILES
+from cluster.consensus.log.file_system_interface import FILES
 
 PART = ".part"  # The suffix of a file that is still being written.
 

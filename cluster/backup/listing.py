@@ -15,16 +15,16 @@ from typing import BinaryIO
 
 from cluster.history.transfer.gaps import without
 
+from .archive_detection import manifest_of, open_plain
 from .atomic_files import PART
 from .errors import BackupError
-from .folder import FULL
+from .folder_ownership import MARK
 from .history_coverage import held
+from .layout_and_retention import FULL
 from .log_archive import COPY as LOG
 from .log_archive import utc
 from .manifest import MANIFEST, Manifest, decode_manifest
-from .ownership import MARK
-from .store import Store, is_address, reason
-from .unpacking import manifest_of, open_plain
+from .object_store import Store, is_address, reason
 
 # In a store, only objects with these suffixes are opened.
 ENDINGS = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zip")

@@ -21,17 +21,17 @@ from typing import NamedTuple
 
 import msgspec
 
-from cluster.consensus.log.storage import FILES
-from cluster.consensus.snapshots.child import ERROR_BYTES, run_child
+from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.snapshots.forked_child import ERROR_BYTES, run_child
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
-from quorate.wire.log_archive import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCED, record, synced
+from quorate.wire.archived_log_format import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCED, record, synced
 
+from .archive_detection import DAMAGED, opened
 from .atomic_files import make_folder
 from .errors import BackupError
-from .unpacking import DAMAGED, opened
 
 # In an object store, the name also has the last index.
 NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")

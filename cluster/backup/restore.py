@@ -19,15 +19,15 @@ from cluster.history import HistoryError
 from cluster.machine import snapshot
 from cluster.machine.state import State
 from cluster.settings import Settings
-from cluster.step_store import StepStore
+from cluster.step_result_spilling import StepStore
 
-from .bundle import Bundle
+from .archived_log_coverage import replay_to_the_end
 from .errors import BackupError
-from .history_part import Past, lacking, read_history, read_steps
+from .job_history_backup import Past, lacking, read_history, read_steps
 from .log_archive import Target, check_target, utc
-from .log_extent import replay_to_the_end
 from .manifest import HISTORY, STATE, STEPS
-from .restored_state import detach, is_quiet
+from .restored_state_cleanup import detach, is_quiet
+from .tar_format import Bundle
 
 HISTORY_FILE = "history.sqlite"
 

@@ -13,8 +13,9 @@ import aiohttp
 from aiohttp import web
 from multidict import CIMultiDict
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
+from cluster.api.endpoint_framework import Endpoint, Served
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.client_disconnect import ClientLeftError
 from cluster.api.http.forwarding import (
@@ -27,11 +28,10 @@ from cluster.api.http.forwarding import (
     send_on,
 )
 from cluster.api.http.minimal_http import INDEX_HEADER
-from cluster.api.http.relay import ASKED, relay
+from cluster.api.http.worker_websocket_relay import ASKED, relay
 from cluster.api.jobs.peer_lookup import SAFE_METHODS
-from cluster.api.routing import Endpoint, Served
-from cluster.cells.peers import Peers, unreachable
-from cluster.cells.targets import TENANT, targets_of
+from cluster.cells.peer_cell_client import Peers, unreachable
+from cluster.cells.target_cell_lookup import TENANT, targets_of
 from cluster.machine import cells as tables
 from cluster.machine.cells import HOME
 from quorate.wire.cluster import CELL_HEADER

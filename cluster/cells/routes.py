@@ -13,26 +13,26 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.keys import require_on
+from cluster.api.access.api_keys import require_on
 from cluster.api.access.principals import Keyring, credential_in, prefix_of
-from cluster.api.access.rights import ADMIN, NODE, READ, Need
-from cluster.api.access.tenants import require_tenant
+from cluster.api.access.role_permissions import ADMIN, NODE, READ, Need
+from cluster.api.access.tenant_name_prefixes import require_tenant
+from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.submission import propose
+from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.api.nodes.health import warnings_of
 from cluster.api.pagination import in_slices
-from cluster.api.routing import Call, Empty, Query, Routes
-from cluster.cells.directory import SyncRequest
-from cluster.cells.peers import Peers, own_urls
+from cluster.cells.directory_diff import SyncRequest
+from cluster.cells.peer_cell_client import Peers, own_urls
 from cluster.cells.runtime import MSGPACK, CellRuntime
 from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.base.named import NamedRows
+from cluster.machine.base.named_resources import NamedRows
 from cluster.machine.cells import (
     HOME,
     Cell,
@@ -44,9 +44,9 @@ from cluster.machine.cells import (
     PutCell,
     Urls,
 )
+from cluster.machine.command_results import Rejected
 from cluster.machine.levels import ISOLATION
 from cluster.machine.queues import SomeQueues
-from cluster.machine.results import Rejected
 from cluster.machine.views import JobFilter
 from quorate.wire.base import Items
 from quorate.wire.cells import CellRequest, CellView, TenantCellRequest, TenantCellView

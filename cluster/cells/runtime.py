@@ -17,21 +17,21 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import Keyring, Principal, credential_in
+from cluster.api.endpoint_framework import Endpoint, Served
 from cluster.api.errors import PROBLEM_TYPE, ProblemError, problem_of
-from cluster.api.jobs.submission import propose
-from cluster.api.routing import Endpoint, Served
-from cluster.cells.directory import SyncAnswer, SyncRequest
-from cluster.cells.peers import Peers, own_urls
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.cells.directory_diff import SyncAnswer, SyncRequest
+from cluster.cells.directory_replication import ABSENT_SECONDS, Publisher, Subscriber
+from cluster.cells.peer_cell_client import Peers, own_urls
 from cluster.cells.router import ROUTED_TO, Router
-from cluster.cells.splitting import Splitter
-from cluster.cells.sync import ABSENT_SECONDS, Publisher, Subscriber
-from cluster.cells.targets import TENANT, changes_directory, is_about_cluster
+from cluster.cells.split_coordinator import Splitter
+from cluster.cells.target_cell_lookup import TENANT, changes_directory, is_about_cluster
 from cluster.machine import cells as tables
-from cluster.machine.base.named import NamedRows
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.named_resources import NamedRows
+from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
 from cluster.machine.splits import DropMoved, splits

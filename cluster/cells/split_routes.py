@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from cluster.actors.services import Services
-from cluster.api.access.keys import require_on
-from cluster.api.access.rights import ADMIN, NODE, READ
+from cluster.actors.services_for_api import Services
+from cluster.api.access.api_keys import require_on
+from cluster.api.access.role_permissions import ADMIN, NODE, READ
+from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.submission import propose
-from cluster.api.routing import Call, Query, Routes
-from cluster.cells.peers import own_urls
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.cells.peer_cell_client import own_urls
 from cluster.cells.runtime import CellRuntime
-from cluster.cells.splitting import MemberReport, Reservation, crossings, own_report, reserve
+from cluster.cells.split_coordinator import (
+    MemberReport,
+    Reservation,
+    crossings,
+    own_report,
+    reserve,
+)
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.network.listener import split_address
 from cluster.machine import cells as tables
 from cluster.machine.cells import CELLS_MAX, HOME, CellName, PutCell
+from cluster.machine.command_results import Rejected
 from cluster.machine.levels import ISOLATION
-from cluster.machine.results import Rejected
 from cluster.machine.splits import BeginSplit, CancelSplit, Split, splits
 from cluster.machine.splitting.reducers import strangers
 from quorate.wire.cells import SplitRequest, SplitView

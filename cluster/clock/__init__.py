@@ -8,10 +8,10 @@ Clocks cannot sleep. Use the event loop to wait, and the replicated timer wheel 
 matter to the cluster.
 """
 
+from cluster.clock.clock_interface import Clock, ManualClock, SystemClock, elapsed_ms
 from cluster.clock.guarded_clock import GuardedClock, Reading
-from cluster.clock.host import host_id
+from cluster.clock.host_identity import host_id
 from cluster.clock.jump_guard import WAIT_MS, Change, Guard, Trust, Votes, agreement
-from cluster.clock.system import Clock, ManualClock, SystemClock, elapsed_ms
 
 __all__ = [
     "WAIT_MS",

@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from cluster.clock.clock_interface import Clock
 from cluster.clock.jump_guard import WAIT_MS, Change, Guard, Trust, Votes
-from cluster.clock.system import Clock
 
 READ_MS_MAX = 20  # A reading is repeated if it takes longer than this.
 READS_MAX = 3

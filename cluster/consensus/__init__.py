@@ -6,7 +6,7 @@ sockets, disk and threads, so the same code runs in a deterministic simulation.
 
 The Raft implementation builds on pysyncobj, called "the engine" here. No other package imports it;
 docs/understand/decisions.md explains why it is wrapped so tightly. A code such as A9 in a comment
-refers to a pysyncobj defect that is listed in guards.py.
+refers to a pysyncobj defect that is listed in safety_guards.py.
 
 Invariants:
 
@@ -16,11 +16,11 @@ Invariants:
 * A node stops if an invariant is violated or its disk fails. A full disk only pauses it.
 """
 
-from . import no_encryptor
+from . import pysyncobj_crypto_stub
 
 # isort: split
-from .consensus import Consensus
-from .interface import (
+from .network.tls import check_tls
+from .public_types import (
     BUSY,
     DISK_FULL,
     ConsensusConfig,
@@ -40,6 +40,6 @@ from .interface import (
     TlsFiles,
     TransferError,
 )
-from .network.tls import check_tls
-from .snapshots.bootstrap import bootstrap, new_folder
+from .raft_node import Consensus
 from .snapshots.file import SnapshotFile, SnapshotFileError, read_copy, write_copy
+from .snapshots.restored_data_folder import bootstrap, new_folder

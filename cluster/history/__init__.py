@@ -14,7 +14,7 @@ Invariants: the event loop never waits for the disk, the Raft log is truncated o
 are synced, and replaying a log entry adds no row twice.
 """
 
-from cluster.history.archive import History
+from cluster.history.background_writer import History
 from cluster.history.record_types import FinishedJob, HistoryError, PastAttempt, PastEvent
 
 __all__ = ["FinishedJob", "History", "HistoryError", "PastAttempt", "PastEvent"]

@@ -11,7 +11,7 @@ import logging
 import sqlite3
 from pathlib import Path
 
-from cluster.consensus.log.storage import FILES, write_file
+from cluster.consensus.log.file_system_interface import FILES, write_file
 from cluster.history.record_types import HistoryError
 from cluster.history.schema import failure, transaction
 from cluster.history.transfer import gaps

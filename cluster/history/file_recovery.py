@@ -13,7 +13,7 @@ from pathlib import Path
 
 from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.schema import check, set_aside, transaction
-from cluster.history.store import Store, WriteProgress
+from cluster.history.sqlite_store import Store, WriteProgress
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import Gap
 

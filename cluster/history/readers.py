@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from cluster.history.record_types import HistoryError
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 
 LOOKUP_CACHE_BYTES = 24 << 20
 SEARCH_CACHE_BYTES = 8 << 20

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 
 import msgspec
 
-from cluster.machine.jobs.notes import Search
+from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.queues import SomeQueues
-from cluster.machine.workers.prices import Use
+from cluster.machine.workers.attempt_cost import Use
 
 
 class HistoryError(Exception):

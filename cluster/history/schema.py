@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from cluster.history import schedule_runs, step_journals, totals, worker_counts
-from cluster.history.chunks import inverted_index, notes_index, signatures
+from cluster.history import hourly_and_daily_totals, schedule_runs, step_journals, worker_counts
+from cluster.history.chunks import inverted_index, metadata_search_index, search_skip_hashes
 from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.transfer import gaps
 
@@ -27,8 +27,8 @@ CHECKED_BYTES_MAX = 64 << 20  # a larger file takes seconds to read; damage show
 # * `pruned_ms`: jobs that finished before this time may have been deleted.
 # * `chunk_last`: the last chunk id. Ids are never reused, because readers cache chunks by id.
 # * `syncs`: see `_commit_will_sync`.
-# * `merged_to`, `packed_to`: see `merging`. `counted_to`: see `totals`. `posted_to`: see
-#   `inverted_index`.
+# * `merged_to`, `packed_to`: see `merging`. `counted_to`: see `hourly_and_daily_totals`.
+# `posted_to`: see   `inverted_index`.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS chunk (
   id INTEGER PRIMARY KEY,
@@ -74,7 +74,7 @@ ALTER TABLE progress ADD COLUMN packed_to INTEGER NOT NULL DEFAULT 0
 ADDITIONS = {
     ("progress", "syncs"): SYNCS,
     ("progress", "packed_to"): MERGED,
-    ("progress", "counted_to"): totals.ADDITION,
+    ("progress", "counted_to"): hourly_and_daily_totals.ADDITION,
     ("progress", "posted_to"): inverted_index.ADDITION,
     ("signature", "said"): "",  # a table of its own
     ("noted", "said"): "",
@@ -239,7 +239,8 @@ def _migrate(db: sqlite3.Connection, steps: list[str]) -> None:
     """Applies the migrations and creates missing tables in one transaction."""
     db.executescript(
         f"BEGIN IMMEDIATE; {';'.join([*steps, ''])} {SCHEMA} {gaps.SCHEMA} {schedule_runs.SCHEMA}"
-        f"{totals.SCHEMA} {signatures.SCHEMA} {notes_index.SCHEMA} "
+        f"{hourly_and_daily_totals.SCHEMA} {search_skip_hashes.SCHEMA} "
+        f"{metadata_search_index.SCHEMA} "
         f"{step_journals.SCHEMA}{worker_counts.SCHEMA}"
         f"{inverted_index.SCHEMA}"
         f"{FIRST_ROW} PRAGMA application_id = {APPLICATION_ID};"

@@ -10,13 +10,13 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
-from cluster.history import schedule_runs, step_journals, totals, worker_counts
-from cluster.history.chunks import chunk
-from cluster.history.chunks.chunk import Chunk
+from cluster.history import hourly_and_daily_totals, schedule_runs, step_journals, worker_counts
+from cluster.history.chunks import chunk_codec
+from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import Inserts
 from cluster.history.record_types import HistoryDamagedError
 from cluster.history.schema import transaction
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 
 SEARCHED_CHUNKS = 1_024  # chunks whose labels are checked in one step
 OTHERS = "*"  # in place of a tenant: everything that does not belong to the kept tenants
@@ -87,11 +87,11 @@ class TenantEraser:
         # rewriting would lose fields that a later release wrote
         if len(left) == len(rows.ids) or not rows.is_whole:
             return
-        values = chunk.thinned(rows, left)
-        packed = chunk.compressed(chunk.encode(values, len(left))) if left else None
+        values = chunk_codec.thinned(rows, left)
+        packed = chunk_codec.compressed(chunk_codec.encode(values, len(left))) if left else None
         db = self._writer.db
         with self._writer.lock, transaction(db):
-            inserts, is_counted = Inserts(db), totals.is_counted(db, chunk_id)
+            inserts, is_counted = Inserts(db), hourly_and_daily_totals.is_counted(db, chunk_id)
             gone = db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,)).rowcount
             # a chunk that was merged meanwhile is found again later
             if gone and packed is not None:
@@ -113,7 +113,7 @@ class TenantEraser:
                 return True
             if schedule_runs.forget(self._writer.db, names, until_ms):
                 return True
-            totals.forget(self._writer.db, names, until_ms)
+            hourly_and_daily_totals.forget(self._writer.db, names, until_ms)
             worker_counts.forget(self._writer.db, names)
         return False
 

@@ -12,8 +12,8 @@ from itertools import accumulate
 
 import msgspec
 
-from cluster.history.chunks import signatures
-from cluster.history.totals import (
+from cluster.history.chunks import search_skip_hashes
+from cluster.history.hourly_and_daily_totals import (
     DAY_MS,
     HOUR_MS,
     HOURS_KEPT,
@@ -42,7 +42,7 @@ def write_totals(
     if not changed.rowcount:
         return
     db.execute("DELETE FROM counted WHERE id <= ?", (last_id,))
-    signatures.write(db, signed)
+    search_skip_hashes.write(db, signed)
     steps: dict[tuple[int, int], dict[Key, Total]] = defaultdict(dict)
     for (hour_ms, key), total in sums.items():
         bare = msgspec.structs.replace(total, due=None)

@@ -18,22 +18,21 @@ from typing import Any
 
 import msgspec
 
-from cluster.machine.base.registry import REDUCERS, reduces
-from cluster.machine.base.steps import Steps, at_once
+from cluster.machine.base.reducer_registry import REDUCERS, reduces
+from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Unreadable
 from cluster.machine.effects import Effects, new_effects
-from cluster.machine.jobs import lock_scheduling
-from cluster.machine.jobs.ending import after_stop
-from cluster.machine.jobs.links import next_jobs, watchers
+from cluster.machine.jobs import lock_handover
+from cluster.machine.jobs.ending import follow_ups_after_stop
+from cluster.machine.jobs.links import follow_up_immediate_dispatch, job_end_watchers
 from cluster.machine.levels import BASE_LEVEL, HIGHEST_LEVEL, REPAIRS, SHARING, is_known
 from cluster.machine.locks import new_leader
 from cluster.machine.nouns import NOUNS
-from cluster.machine.results import Rejected, Result
 from cluster.machine.schedules.overlap import settle
 from cluster.machine.state import NO_JOBS, State
-from cluster.machine.time.time_jumps import LEAP_MS, with_leap
-from cluster.machine.time.timer_handlers import fire
-from cluster.machine.time.wheel import (
+from cluster.machine.time.forward_jumps import LEAP_MS, with_leap
+from cluster.machine.time.replicated_timers import (
     BLOCK_DUE,
     DEADLINE,
     DUE,
@@ -42,6 +41,7 @@ from cluster.machine.time.wheel import (
     SCHEDULE,
     in_order,
 )
+from cluster.machine.time.timer_handlers import fire
 
 for _name in (name for noun in NOUNS for name in noun.reducers):
     import_module(f"cluster.machine.{_name}")
@@ -111,7 +111,7 @@ def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effe
             result = yield from _finish(state, result, effects)
         if len(ended) > ended_before and tables.watched:
             yield from _notify_watchers(state, effects, ended_before)
-            next_jobs.note(state, effects, ready_before)
+            follow_up_immediate_dispatch.note(state, effects, ready_before)
         if tables.turns.by_job or state.attempts_stopped:
             yield from _arrange(state, effects, ended_before, ready_before)
         if undo_log.writes_to:
@@ -221,7 +221,7 @@ def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
         if at > first and (at - first) % TOLD_AT_ONCE == 0:
             yield
         try:
-            yield from watchers.notify_watchers(state, ended[at], effects)
+            yield from job_end_watchers.notify_watchers(state, ended[at], effects)
         except MemoryError:
             raise
         except Exception as bug:
@@ -239,7 +239,7 @@ def _notify_stopped(state: State, effects: Effects) -> Steps[None]:
         yield
         state.tables.undo_log.write_for_stopped(row.letter.job.id)
         try:
-            yield from after_stop.start_waiting_work(state, row, effects)
+            yield from follow_ups_after_stop.start_waiting_work(state, row, effects)
         except MemoryError:
             raise
         except Exception as bug:
@@ -254,7 +254,7 @@ def _arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -
     if state.attempts_stopped:
         yield from _notify_stopped(state, effects)
     try:
-        yield from lock_scheduling.arrange(state, effects, ended_from, ready_from)
+        yield from lock_handover.arrange(state, effects, ended_from, ready_from)
     except MemoryError:
         raise
     except Exception as bug:

@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from sortedcontainers import SortedDict
 
-from cluster.machine.base.columns import is_increasing, same_length
+from cluster.machine.base.column_validation import is_increasing, same_length
 from cluster.machine.base.levels import BASE_LEVEL
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.ordered import Search
-from cluster.machine.base.registry import reduces
-from cluster.machine.results import DONE, Rejected, Result
-from cluster.plan import Count
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.sorted_dict import Search
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_plan import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 CALENDARS_MAX = 1_000
 CALENDAR_DAYS_MAX = 10_000

@@ -17,19 +17,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.access.keys import Key, KeyId, Opening
-from cluster.machine.access.roles import TenantName
+from cluster.machine.access.api_keys import Key, KeyId, Opening
+from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.sign_ons import SignOn, SignOns
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.results import DONE, Rejected, Result
-from cluster.plan import Count
+from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_plan import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 HOME = "home"
 CELLS_MAX = 64

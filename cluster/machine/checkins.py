@@ -14,16 +14,22 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import ISOLATION, RELAYS
-from cluster.machine.base.named import Delete, Name, NamedRows, forget_named, named_refusals
+from cluster.machine.base.named_resources import (
+    Delete,
+    Name,
+    NamedRows,
+    forget_named,
+    named_refusals,
+)
 from cluster.machine.base.noun import SEALED_GROWTH, Noun
-from cluster.machine.base.registry import reduces
-from cluster.machine.results import DONE, Rejected, Result
-from cluster.plan import Count, Ms, Plan, key_bucket
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_plan import Count, Ms, Plan, key_bucket
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 MESSAGE_CHARACTERS_MAX = 1_000
 TOLD_AGAIN_MS = 600_000  # how long the script from `quorate checkins command` retries

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.access.keys import EndGrace
+from cluster.machine.access.api_keys import EndGrace
 from cluster.machine.base.levels import BASE_LEVEL, ISOLATION, REPAIRS, SHARING
 from cluster.machine.base.noun import Noun
-from cluster.plan import Count, Id, Ms
+from cluster.schedule_plan import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -72,6 +72,6 @@ NOUN = Noun(
     },
     commands=(BeginLife, BeginFencedLife, BeginGeneration),
     audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},
-    reducers=("incarnation.after_restore", "time.correction", "upgrade"),
+    reducers=("incarnation.restore_reducers", "time.set_back_reducer", "feature_level_upgrade"),
     look=_audit_view,
 )

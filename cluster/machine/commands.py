@@ -40,8 +40,8 @@ from cluster.machine.jobs.commands import (
     ReleaseJobs,
 )
 from cluster.machine.jobs.dead_letters.table import PurgeDead, RetryJobs
-from cluster.machine.jobs.links.requests import SubmitLinked
-from cluster.machine.jobs.storage.groups import (
+from cluster.machine.jobs.links.commands import SubmitLinked
+from cluster.machine.jobs.storage.submit_commands import (
     FOLLOWING,
     ON_CONFLICT_AFTER,
     ON_CONFLICT_IN_ORDER,
@@ -55,7 +55,6 @@ from cluster.machine.jobs.storage.groups import (
     SubmitMixed,
 )
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobChanges
 from cluster.machine.nouns import NOUNS
 from cluster.machine.queues import SetControl
 from cluster.machine.schedules.commands import (
@@ -71,8 +70,9 @@ from cluster.machine.schedules.commands import (
     StopBackfill,
     TriggerSchedule,
 )
+from cluster.machine.shared_value_types import JobChanges
 from cluster.machine.workers.table import DrainWorker, RegisterWorker, RemoveWorker, UpdateWorker
-from cluster.plan import Count, Ms
+from cluster.schedule_plan import Count, Ms
 
 INT64_MAX = (1 << 63) - 1
 

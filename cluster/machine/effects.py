@@ -15,17 +15,17 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from cluster.machine.base.run_list import RunList
+from cluster.machine.base.grouped_effect_list import RunList
 from cluster.machine.durable.step_journal import Function
-from cluster.machine.jobs.keys.table import KeyRow, KeyUsage
+from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage
 from cluster.machine.jobs.lifecycle import COMPLETED
-from cluster.machine.jobs.links.requests import Needs
+from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.limits.table import Limit, Subject
-from cluster.machine.model import ScheduleEvent, WorkerSpec
 from cluster.machine.queues import Control
+from cluster.machine.shared_value_types import ScheduleEvent, WorkerSpec
 from cluster.machine.tables import Job, JobEntry, SpecRow
-from cluster.machine.workers.prices import Spent, Use
+from cluster.machine.workers.attempt_cost import Spent, Use
 
 UNDONE = "undone"  # `error_type` of an ending that was reversed by undo
 

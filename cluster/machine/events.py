@@ -13,16 +13,16 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import ISOLATION, SHARING
-from cluster.machine.base.named import forget_named
+from cluster.machine.base.named_resources import forget_named
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.registry import Rows
-from cluster.machine.base.tenant_quotas import Usage, prefix_owner
-from cluster.machine.results import Rejected
-from cluster.plan import Count, Id, Ms
+from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.command_results import Rejected
+from cluster.schedule_plan import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 EVENTS_MAX = 100_000
 BYTES_MAX = 64 << 20  # total size of the kept payloads
@@ -133,7 +133,7 @@ NOUN = Noun(
     later={ISOLATION: (PublishEvent, MakeRoomForEvent)},
     commands=(SendEvent, PublishEvent, MakeRoomForEvent),
     sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},
-    reducers=("workflows.events",),
+    reducers=("workflows.event_delivery",),
     forget=forget_named(Events),
     refusals={
         Rejected.FULL: (

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.levels import ISOLATION, RELAYS
-from cluster.machine.base.named import Delete, Name, NamedRows, Put, named_noun
+from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
 from cluster.machine.base.noun import SEALED_GROWTH
-from cluster.machine.rules import audited_job
-from cluster.plan import Count, Ms
+from cluster.machine.event_rules import audited_job
+from cluster.schedule_plan import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -7,12 +7,12 @@ from collections import Counter
 from itertools import chain
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.unique import REQUEST, UNIQUE
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQUE
 from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice
 from cluster.machine.schedules.invariants import check_schedules
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobExtra, JobTable
-from cluster.machine.time.wheel import (
+from cluster.machine.time.replicated_timers import (
     BACKFILL,
     BLOCK_DUE,
     DEADLINE,
@@ -23,8 +23,8 @@ from cluster.machine.time.wheel import (
     STOP,
     TimerGroup,
 )
-from cluster.machine.workers.placement import booked
-from cluster.machine.workflows.workflow_keys import stored_key
+from cluster.machine.workers.job_requirements import booked
+from cluster.machine.workflows.unique_keys import stored_key
 from cluster.timerwheel import Timer
 
 PENDING = (lifecycle.SCHEDULED, lifecycle.READY)

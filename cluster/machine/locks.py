@@ -19,18 +19,18 @@ from msgspec.structs import replace
 
 from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.ordered import Ordered, Search, names_after
-from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.tenant_quotas import Usage, prefix_owner
-from cluster.machine.results import DONE, Locked, Rejected, Result
-from cluster.plan import Count, Ms, key_bucket
+from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.sorted_dict import Ordered, Search, names_after
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.command_results import DONE, Locked, Rejected, Result
+from cluster.schedule_plan import Count, Ms, key_bucket
 from quorate.wire.locks import PLACES_MAX
 
 if TYPE_CHECKING:
-    from cluster.machine.base.steps import Steps
+    from cluster.machine.base.yielding_generators import Steps
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 LOCKS_MAX, LOCKS_SHARE = 100_000, 1_000
 QUEUED_MAX = 1_000  # waiters per lock
@@ -236,7 +236,7 @@ class Locks(Rows[str, Lock]):
 
 def _new_token(state: State) -> int:
     """Return a fencing token that is larger than all earlier ones. A restored cluster has a
-    separate counter (see `incarnation.numbers`). Any other cluster draws from the job id
+    separate counter (see `incarnation.restored_counters`). Any other cluster draws from the job id
     counter."""
     if state.next_token:
         state.next_token += 1

@@ -20,11 +20,11 @@ from cluster.machine.access.tenant_task_names import (
 )
 from cluster.machine.base.levels import REPAIRS
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.ordered import Ordered
-from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.tenant_quotas import Usage, full_text, prefix_owner
-from cluster.machine.results import DONE, Rejected, Result
-from cluster.plan import Count
+from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.sorted_dict import Ordered
+from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_plan import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

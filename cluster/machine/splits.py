@@ -2,7 +2,7 @@
 
 The new cell's nodes first copy the whole state as learners. `SplitOff` is then the only decision.
 Before its log entry, the tenants belong to this cell. After it, they belong to the new cell, and
-the split can only go forward. `cluster.cells.splitting` proposes the commands, and
+the split can only go forward. `cluster.cells.split_coordinator` proposes the commands, and
 `cluster.machine.splitting` applies them.
 """
 
@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
-from cluster.machine.access.roles import TenantName
+from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import TENANTS_MAX
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.registry import Rows
-from cluster.machine.results import Rejected
-from cluster.plan import Count, Ms
+from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.command_results import Rejected
+from cluster.schedule_plan import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
+from cluster.machine.command_results import Result, Submitted
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.cost_accounting import with_spent
 from cluster.machine.jobs.dead_letters.table import DeadJob
-from cluster.machine.jobs.ending.finished_side_data import with_needs
-from cluster.machine.jobs.ending.stopping import Stopping
-from cluster.machine.jobs.keys.unique import release_unique
-from cluster.machine.jobs.spending import with_spent
+from cluster.machine.jobs.ending.side_data_for_history import with_needs
+from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
 from cluster.machine.levels import BASE_LEVEL, BILLS, CORRECTIONS, HOLDS, ISOLATION, REPAIRS
-from cluster.machine.limits.breakers import end_probe
-from cluster.machine.results import Result, Submitted
+from cluster.machine.limits.circuit_breakers import end_probe
 from cluster.machine.tables import Job, Tables, Totals, new_row
-from cluster.machine.time.time_jumps import Leap
-from cluster.machine.time.wheel import Timers
+from cluster.machine.time.forward_jumps import Leap
+from cluster.machine.time.replicated_timers import Timers
 
 FIRST_ID = 1
 NO_JOBS = range(0)

@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 from msgspec import Struct
 from sortedcontainers import SortedDict
 
-from cluster.machine.access.keys import Keys, Openings
-from cluster.machine.access.payload_keys import PayloadKeys
+from cluster.machine.access.api_keys import Keys, Openings
+from cluster.machine.access.payload_encryption_keys import PayloadKeys
 from cluster.machine.access.secrets import Secrets
 from cluster.machine.access.sign_ons import SignOns
 from cluster.machine.access.tenant_task_names import own_task
@@ -27,43 +27,46 @@ from cluster.machine.alerts.table import Alerts, Incidents
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.tenant_retention import AuditShares
 from cluster.machine.audit.trail import Audit
-from cluster.machine.base.ordered import Ordered
-from cluster.machine.base.registry import AnyTable, counted
+from cluster.machine.base.reducer_registry import AnyTable, counted
+from cluster.machine.base.sorted_dict import Ordered
 from cluster.machine.calendars import Calendars
 from cluster.machine.checkins import Checkins
-from cluster.machine.durable.call_table import Callers
+from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.event_backlogs import Backlogs
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.events import Events
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoints
+from cluster.machine.jobs.cost_accounting import Spending
 from cluster.machine.jobs.dead_letters.table import DeadLetters
-from cluster.machine.jobs.ending.stopping import StoppingJobs
-from cluster.machine.jobs.keys.table import JobKeys
-from cluster.machine.jobs.keys.unique import KeyRecord, UniqueRecord
+from cluster.machine.jobs.description_and_metadata import JobNotes
+from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
+from cluster.machine.jobs.keys.limit_key_table import JobKeys
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import KeyRecord, UniqueRecord
+from cluster.machine.jobs.links.job_end_watchers import Watched
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
-from cluster.machine.jobs.links.watchers import Watched
 from cluster.machine.jobs.lock_queues import Turns
-from cluster.machine.jobs.notes import JobNotes
-from cluster.machine.jobs.spending import Spending
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, new_row
 from cluster.machine.jobs.storage.table import JobEntry, JobTable, single_jobs
-from cluster.machine.limits.breakers import Breakers
+from cluster.machine.limits.circuit_breakers import Breakers
 from cluster.machine.limits.rate_limiters import Starts
 from cluster.machine.limits.table import Limits
 from cluster.machine.locks import Locks
 from cluster.machine.mailboxes.table import Mailboxes
-from cluster.machine.model import JobChanges, JobSpec, ScheduleEvent
 from cluster.machine.nouns import NOUNS
 from cluster.machine.queues import Controls
-from cluster.machine.schedules.run_index import RunIndex
-from cluster.machine.schedules.run_links import ScheduleLinkTable, ScheduleWorkflowTable
+from cluster.machine.schedules.run_options_and_workflow import (
+    ScheduleLinkTable,
+    ScheduleWorkflowTable,
+)
+from cluster.machine.schedules.runs_by_occurrence import RunIndex
+from cluster.machine.shared_value_types import JobChanges, JobSpec, ScheduleEvent
 from cluster.machine.splits import Splits
 from cluster.machine.undo.log import UndoLog
 from cluster.machine.workers.table import Workers
 from cluster.machine.workflows.table import WorkflowTable
-from cluster.plan import Plan
+from cluster.schedule_plan import Plan
 from cluster.timerwheel import Timer
 
 __all__ = [  # re-exported, so that other modules need not know the storage package

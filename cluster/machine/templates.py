@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from sortedcontainers import SortedSet
 
 from cluster.machine.base.levels import RELAYS
-from cluster.machine.base.named import (
+from cluster.machine.base.named_resources import (
     Delete,
     Name,
     NamedRows,
@@ -23,16 +23,16 @@ from cluster.machine.base.named import (
     named_refusals,
 )
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.snapshot_records import lists_by_weight
-from cluster.machine.base.tenant_quotas import Usage, prefix_owner
-from cluster.machine.results import DONE, Rejected, Result
-from cluster.plan import Count, Ms
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_plan import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 VERSIONS_MAX = 100  # per template, not counting tagged versions and the active one
 KEPT_BYTES_MAX = 4 << 20  # for all versions of one template

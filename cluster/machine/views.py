@@ -11,16 +11,15 @@ from itertools import islice
 
 from msgspec import Struct
 
-from cluster.machine.access.keys import Keys, Opening
+from cluster.machine.access.api_keys import Keys, Opening
 from cluster.machine.access.tenants import Tenant
 from cluster.machine.audit.trail import Audit
-from cluster.machine.declarations import declarations
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.listing import Failure, failures
 from cluster.machine.jobs.dead_letters.table import DeadJob
+from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.gate_facts import add_gate_facts, gate_facts
-from cluster.machine.jobs.keys.table import JobKey
-from cluster.machine.jobs.notes import Search
+from cluster.machine.jobs.keys.limit_key_table import JobKey
 from cluster.machine.jobs.storage.listing import (
     Kinds,
     job_ids,
@@ -28,9 +27,8 @@ from cluster.machine.jobs.storage.listing import (
     running,
     still_fitting,
 )
-from cluster.machine.limits.breakers import Breaker, breaker_of
+from cluster.machine.limits.circuit_breakers import Breaker, breaker_of
 from cluster.machine.limits.table import Limit, Subject
-from cluster.machine.model import Attempt, JobSpec
 from cluster.machine.queues import Control, Kind, SomeQueues
 from cluster.machine.schedules.views import (
     BackfillView,
@@ -45,10 +43,12 @@ from cluster.machine.schedules.views import (
     schedule_count,
     schedules,
 )
+from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.placement import Wants
-from cluster.machine.workers.prices import Spent, Use
+from cluster.machine.task_declarations import declarations
+from cluster.machine.workers.attempt_cost import Spent, Use
+from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workers.table import (
     WorkerView,
     active_workers,

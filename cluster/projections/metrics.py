@@ -19,8 +19,8 @@ from cluster.machine.effects import Effects, Ended
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.views import QueueView
-from cluster.projections.gauge_names import gauges
-from cluster.projections.prometheus import counter, gauge, histogram, load, page
+from cluster.projections.gauge_help_and_aliases import gauges
+from cluster.projections.lazy_prometheus_client import counter, gauge, histogram, load, page
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal, Self
 import msgspec
 from msgspec import Meta
 
-from quorate.wire.parsing.env_values import bare
+from quorate.wire.parsing.env_value_cleanup import bare
 
 from .addresses import (
     SettingsError,
@@ -26,9 +26,9 @@ from .addresses import (
     parse_address,
     require_one_spelling,
 )
-from .layers import Layers, flag_of, secret_names, variable_of
-from .masking import HIDDEN, without_credentials
+from .file_env_and_flags import Layers, flag_of, secret_names, variable_of
 from .secret_file import secret_of
+from .url_credential_masking import HIDDEN, without_credentials
 
 __all__ = [
     "HIDDEN",

@@ -4,7 +4,7 @@ import ipaddress
 import re
 from collections.abc import Iterable
 
-from .masking import without_bare_credentials
+from .url_credential_masking import without_bare_credentials
 
 
 class SettingsError(ValueError):
@@ -68,7 +68,7 @@ def _normalized(address: str) -> list[tuple[str, int]]:
 
 def check_outgoing(alerts_to: str, dashboard_url: str, traces_to: str) -> None:
     """Validate the settings for alerts, dashboard links and traces. Raises SettingsError."""
-    from quorate.wire.outgoing.address_rules import AddressRules
+    from quorate.wire.outgoing.allowed_ip_rules import AddressRules
 
     try:
         AddressRules.parse(alerts_to)

@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from . import descriptors, heap, memory
-from .loopwatch import LoopWatch
+from . import file_descriptors, malloc_tuning, memory
+from .event_loop_watchdog import LoopWatch
 
 log = logging.getLogger("quorate.vitals")
 
@@ -57,7 +57,7 @@ class Vitals:
         # walk.
         self._taking = self._taken = self._filled = 0
         self.files = Level(
-            "file descriptors", 1, descriptors.limit(), "raise the limit (ulimit -n)"
+            "file descriptors", 1, file_descriptors.limit(), "raise the limit (ulimit -n)"
         )
         self.loop = LoopWatch(observe_lag_ms, stall_warn_ms, stall_exit_s, on_stuck, self.check)
 
@@ -86,13 +86,13 @@ class Vitals:
         if used < WARN_SHARE * self._bound.limit:
             self._free = 0
         elif (begun_s := time.monotonic()) >= self._free_until_s:
-            self._free, self._filled = heap.free_bytes(), 0
+            self._free, self._filled = malloc_tuning.free_bytes(), 0
             ended_s = time.monotonic()
             self._free_until_s = ended_s + LOOK_FACTOR * (ended_s - begun_s)
         self.memory.note(used - max(self._free - self._filled * KEPT_FACTOR, 0))
         self._taken = 0
         if self.files.is_warned:
-            self.files.note(descriptors.count())
+            self.files.note(file_descriptors.count())
 
     @property
     def queue_jobs_max(self) -> int:
@@ -158,8 +158,8 @@ class Vitals:
             "memory_limit_bytes": self._bound.limit,
             "memory_limit_from": self._bound.source,
             "resident_bytes": memory.rss_bytes(),
-            "open_files": descriptors.count(),
-            "open_files_limit": descriptors.limit(),
+            "open_files": file_descriptors.count(),
+            "open_files_limit": file_descriptors.limit(),
             "loop_stalls": self.loop.stalls_total,
             "loop_longest_stall_seconds": round(self.loop.longest_s, 3),
         }

@@ -32,17 +32,17 @@ LIMITS = """
 Payload of a job, without a store for large payloads | bytes | payload_max_bytes
 Result of a job, without a store for large outputs | bytes | output_max_bytes
 Result in a store for large outputs | bytes | quorate.large_outputs.STORED_BYTES_MAX
-Nesting of a payload or result | levels | wire.parsing.nesting.NESTED_MAX
+Nesting of a payload or result | levels | wire.parsing.nesting_depth.NESTED_MAX
 Name of a task or queue, or one tag | characters | wire.parsing.job_fields.LABEL_CHARACTERS_MAX
 Unique key or idempotency key | characters | wire.parsing.job_fields.KEY_CHARACTERS_MAX
 Tags of a job | | wire.parsing.job_fields.TAGS_MAX
 Metadata entries of a job | | wire.parsing.job_fields.METADATA_MAX
 Description or metadata value | characters | wire.parsing.job_fields.NOTE_CHARACTERS_MAX
-Jobs that one job depends on | | wire.parsing.limits.DEPENDENCIES_MAX
-Limit keys of a job | | wire.parsing.limits.KEYS_MAX
-Lock places that a job takes | | wire.parsing.limits.LOCKS_MAX
-Worker labels that a job requires | | wire.parsing.limits.WANTS_MAX
-Checkpoint of a job | bytes | wire.parsing.limits.CHECKPOINT_BYTES_MAX
+Jobs that one job depends on | | wire.parsing.size_limits.DEPENDENCIES_MAX
+Limit keys of a job | | wire.parsing.size_limits.KEYS_MAX
+Lock places that a job takes | | wire.parsing.size_limits.LOCKS_MAX
+Worker labels that a job requires | | wire.parsing.size_limits.WANTS_MAX
+Checkpoint of a job | bytes | wire.parsing.size_limits.CHECKPOINT_BYTES_MAX
 Checkpoints of all jobs together | bytes | machine.jobs.checkpoints.TOTAL_BYTES_MAX
 Duration of an attempt, if the job sets no timeout | seconds | job_timeout_seconds
 Delay that `RetryLater` can request | seconds | quorate.errors.RETRY_LATER_SECONDS_MAX
@@ -80,18 +80,18 @@ Mailboxes of all live jobs and dead letters | bytes | machine.mailboxes.table.BY
 Stream chunks kept for one job | bytes | cluster.actors.workers.stream_chunks.JOB_BYTES_MAX
 
 ## Workflows and events
-Steps of a workflow, including nested workflows | | wire.parsing.limits.STEPS_MAX
+Steps of a workflow, including nested workflows | | wire.parsing.size_limits.STEPS_MAX
 Dependencies between the steps of a workflow | | api.workflows.intake.EDGES_MAX
-Runs in one rerun of a range of dates | | api.workflows.rerun.RUNS_MAX
+Runs in one rerun of a range of dates | | api.workflows.rerun_and_mark_steps.RUNS_MAX
 Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
-Jobs of one step at a time | | machine.workflows.running.OPEN_MAX
-Result that is passed to a later step | bytes | api.jobs.outputs.PASSED_ON_BYTES_MAX
+Jobs of one step at a time | | machine.workflows.advancing.OPEN_MAX
+Result that is passed to a later step | bytes | api.jobs.output_limits.PASSED_ON_BYTES_MAX
 Name of an event | characters | machine.events.NAME_CHARACTERS_MAX
 Time to live of an event | seconds | wire.events.TTL_SECONDS_MAX
 Event names that are stored at a time | | machine.events.EVENTS_MAX
 
 ## Schedules and calendars
-Cron expression | characters | wire.parsing.timing.fields.EXPRESSION_CHARACTERS_MAX
+Cron expression | characters | wire.parsing.cron.fields.EXPRESSION_CHARACTERS_MAX
 Triggers of a schedule | | wire.parsing.schedule_fields.TRIGGERS_MAX
 Explicit times in a trigger | | wire.parsing.schedule_fields.TIMES_MAX
 Time windows of a schedule | | wire.parsing.schedule_fields.WINDOWS_MAX
@@ -99,9 +99,9 @@ Blackout periods of a schedule | | wire.parsing.schedule_fields.BLACKOUTS_MAX
 Calendars of a schedule | | wire.parsing.schedule_fields.CALENDARS_MAX
 Highest value of `catchup_max_runs` | | wire.parsing.schedule_fields.CATCHUP_RUNS_MAX
 Highest value of `keep_runs` | | wire.parsing.schedule_fields.KEEP_RUNS_MAX
-Remembered runs of all schedules together | | machine.schedules.run_index.RECORDS_MAX
+Remembered runs of all schedules together | | machine.schedules.runs_by_occurrence.RECORDS_MAX
 Highest `max_parallel` of a backfill | | wire.schedules.PARALLEL_MAX
-Runs in one backfill | | api.schedules.manual_runs.BACKFILL_RUNS_MAX
+Runs in one backfill | | api.schedules.trigger_and_backfill.BACKFILL_RUNS_MAX
 Unfinished backfills of a schedule | | machine.schedules.backfills.OPEN_MAX
 Days in a calendar | | wire.calendars.DAYS_MAX
 
@@ -110,32 +110,32 @@ Name of a lock | characters | machine.locks.NAME_CHARACTERS_MAX
 Time to live of a lock between renewals | seconds | wire.locks.TTL_SECONDS_MAX
 Places in a lock (semaphore) | | wire.locks.PLACES_MAX
 Waiters for one lock | | machine.locks.QUEUED_MAX
-Content of a template | bytes | wire.placeholders.CONTENT_BYTES_MAX
-Parameters of a template | | wire.placeholders.PARAMETERS_MAX
-Value of a secret | bytes | wire.parsing.references.SECRET_BYTES_MAX
-Tasks that a secret is bound to | | wire.parsing.references.BOUND_TASKS_MAX
+Content of a template | bytes | wire.template_parameters.CONTENT_BYTES_MAX
+Parameters of a template | | wire.template_parameters.PARAMETERS_MAX
+Value of a secret | bytes | wire.parsing.stored_secret_references.SECRET_BYTES_MAX
+Tasks that a secret is bound to | | wire.parsing.stored_secret_references.BOUND_TASKS_MAX
 
 ## Requests and workers
 Body of a batch or of a worker's results | bytes | request_max_bytes
-Body of other requests, in addition to the payload | bytes | api.routing.BODY_BYTES_MAX
+Body of other requests, in addition to the payload | bytes | api.endpoint_framework.BODY_BYTES_MAX
 Jobs in one batch request | | api.jobs.many.batch_body.BATCH_JOBS_MAX
-Jobs that one bulk operation selects | | wire.many_jobs.IDS_MAX
+Jobs that one bulk operation selects | | wire.bulk_operations.IDS_MAX
 Time that one request can wait for a result | seconds | wire.base.WAIT_SECONDS_MAX
 Time that a worker's poll can wait | seconds | wire.workers.POLL_SECONDS_MAX
 Silence after which a worker counts as lost | seconds | worker_ttl_seconds
-Frame that a worker sends | bytes | api.workers.frames.READ_BYTES_MAX
-Queues that an API key is restricted to | | wire.keys.QUEUES_MAX
+Frame that a worker sends | bytes | api.workers.frame_codec.READ_BYTES_MAX
+Queues that an API key is restricted to | | wire.api_keys.QUEUES_MAX
 
 ## Objects in a cluster
-Nodes | | cluster.consensus.members.members.MEMBERS_MAX
+Nodes | | cluster.consensus.members.member_list.MEMBERS_MAX
 Tenants | | machine.access.tenants.TENANTS_MAX
-Declared tasks | | machine.declarations.Declarations.rows_max
+Declared tasks | | machine.task_declarations.Declarations.rows_max
 Concurrency limits and rate limits on keys | | machine.limits.table.LIMITS_MAX
 Calendars | | machine.calendars.CALENDARS_MAX
 Templates | | machine.templates.Templates.rows_max
 Secrets | | machine.access.secrets.Secrets.rows_max
 Webhooks | | machine.hooks.Hooks.rows_max
-Event rules | | machine.rules.Rules.rows_max
+Event rules | | machine.event_rules.Rules.rows_max
 Check-ins | | machine.checkins.Checkins.rows_max
 Alerts | | machine.alerts.table.Alerts.rows_max
 Alert channels | | machine.alerts.channels.Channels.rows_max

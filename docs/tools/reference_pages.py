@@ -24,8 +24,8 @@ from prometheus_client import CollectorRegistry
 
 import quorate
 from cluster.api.errors import KINDS
-from cluster.projections.gauge_names import EXPLAINED, RENAMED
-from cluster.settings.layers import flag_of, variable_of
+from cluster.projections.gauge_help_and_aliases import EXPLAINED, RENAMED
+from cluster.settings.file_env_and_flags import flag_of, variable_of
 from quorate.cli.command_line import build_parser
 from quorate.integrations import prometheus
 from quorate.node import Node, Settings

@@ -1,1 +1,1 @@
-from quorate.clients.resources.audit import *
+from quorate.clients.resources.audit_verification import *

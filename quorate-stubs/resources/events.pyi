@@ -1,1 +1,1 @@
-from quorate.clients.resources.events import *
+from quorate.clients.resources.job_event_stream import *

@@ -1,1 +1,1 @@
-from quorate.clients.resources.overload import *
+from quorate.clients.resources.load_shedding import *

@@ -1,1 +1,1 @@
-from quorate.clients.resources.report import *
+from quorate.clients.resources.finished_job_report import *

@@ -34,17 +34,17 @@ from ..clients.transport import node_list
 from ..errors import TaskDefinitionError
 from ..wire.schedules import ScheduleView
 from . import declaration_sync
-from .callables import as_function
+from .callable_adapters import as_function
 from .computed_keys import is_computed
-from .declared_rules import DeclaredRule, ReactionOptions, begun_by
-from .definition_checks import (
+from .event_rules import DeclaredRule, ReactionOptions, begun_by
+from .lifecycle_hooks import Hooks
+from .option_validation import (
     check_function,
     check_payload,
     check_schedule,
     check_task,
     check_timing,
 )
-from .lifecycle_hooks import Hooks
 from .outbox_option import submit_to_outbox, submit_to_outbox_sync
 from .task_kinds import Kind, kind_of
 from .tasks import Task
@@ -54,9 +54,9 @@ if TYPE_CHECKING:
     from ..clients.resources.locks import Lock
     from ..clients.resources.messages import Messages
     from ..clients.sync_types import SyncMessages
-    from .batches import Batch
+    from .batch_task_option import Batch
     from .chains import Chain, Group, Link
-    from .task_types import BatchDecorator, TaskDecorator, TaskOptions
+    from .static_task_types import BatchDecorator, TaskDecorator, TaskOptions
     from .templates import DeclaredTemplate, TemplateOptions
     from .workflow_functions import Flow
 
@@ -231,7 +231,7 @@ class Scheduler:
         }
         options = {option: value for option, value in given.items() if value is not None}
         if batch is not None:
-            from .batches import check_batch
+            from .batch_task_option import check_batch
 
             check_batch(batch, kind, JOB_TIMEOUT_SECONDS if timeout is None else timeout)
         final: tuple[Any, ...] = (non_retryable,)

@@ -15,7 +15,7 @@ from ..clients.sync import SyncRun
 from ..errors import TaskDefinitionError
 from .computed_keys import require_fixed
 from .tasks import Task
-from .unsupported_options import require_no_outbox
+from .unsupported_workflow_options import require_no_outbox
 
 if TYPE_CHECKING:
     from .app import Scheduler

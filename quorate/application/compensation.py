@@ -11,11 +11,11 @@ from msgspec import UNSET
 
 from ..clients.requests import JobRequest, job_request
 from ..errors import TaskDefinitionError
-from ..wire.parsing.releases import ANY
+from ..wire.parsing.app_release_label import ANY
 from .computed_keys import require_fixed
 
 if TYPE_CHECKING:
-    from .task_types import TaskOptions
+    from .static_task_types import TaskOptions
     from .tasks import Task
 
 

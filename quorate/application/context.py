@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 from ..clients import current_job
 from ..clients.current_job import comes_first, waiting_for_others
 from ..wire.parsing.trace_ids import traceparent
-from .attempts.job_log import LOG_BYTES_MAX, BoundedLog, JobLogger
-from .durable.calls import Calls
+from .attempts.attempt_log_buffer import LOG_BYTES_MAX, BoundedLog, JobLogger
+from .durable.context_methods import Calls
 
 if TYPE_CHECKING:
     from ..clients.child_jobs import ChildJobs
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .attempts.checkpoints import Step, WorkDone
     from .durable.blocking_calls import Threads
     from .durable.function_attempt import Function
-    from .durable.step_store import Store
+    from .durable.step_store_interface import Store
     from .durable.stream_chunks import ChunkBuffer
     from .durable.unawaited_calls import UnawaitedCalls
 
@@ -356,7 +356,7 @@ class Context(Calls):
     def step_store(self) -> Store:
         """Returns the store in which the job's steps are saved."""
         if self._store is None:
-            from .durable.step_store import NoStore
+            from .durable.step_store_interface import NoStore
 
             make = getattr(self._port, "store_of", None)
             self._store = NoStore() if make is None else make(self)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..errors import QuorateError, TaskDefinitionError
 from . import django_connections
 from .context import Context, current
-from .observers import watched
+from .telemetry_observers import watched
 
 if TYPE_CHECKING:
     from .tasks import Task

@@ -30,22 +30,22 @@ from ..clients.requests import (
 )
 from ..clients.sync import SyncHandle
 from ..errors import PayloadInvalid, QuorateError
-from ..wire.parsing.marker_search import any_has
-from ..wire.parsing.payload_flags import ABSENT, given
+from ..wire.parsing.fast_byte_search import any_has
+from ..wire.parsing.payload_whitespace_flags import ABSENT, given
 from .compensation import Undoable
 from .computed_keys import COMPUTED, computed, is_computed
 from .durable.blocking_calls import called_directly
 from .durable.sync_context import SyncContext
+from .function_signatures import Signature, read_batch_signature, read_signature
 from .lazy_annotations import header_of
 from .outbox_option import submit_to_outbox, submit_to_outbox_sync
 from .payload_binding import Bind
-from .signatures import Signature, read_batch_signature, read_signature
 from .task_kinds import Kind
 
 if TYPE_CHECKING:
     from ..clients.client import Client
     from .app import Scheduler
-    from .batches import Batch
+    from .batch_task_option import Batch
 
 P = ParamSpec("P")
 T = TypeVar("T")

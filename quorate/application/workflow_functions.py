@@ -37,10 +37,10 @@ from ..errors import PayloadInvalid, TaskDefinitionError
 from ..wire.parsing.job_fields import TaskOptions
 from .compensation import Undoable
 from .computed_keys import require_fixed
-from .definition_checks import check_schedule, check_task, with_sample_time
 from .lazy_annotations import header_of
+from .option_validation import check_schedule, check_task, with_sample_time
 from .payload_binding import is_ended_job
-from .unsupported_options import require_no_outbox
+from .unsupported_workflow_options import require_no_outbox
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, get_args
 
 from ..wire.alerts import WATCHED
 from ..wire.channels import Kind
-from .generic_commands import add_delete, add_list
+from .command_helpers import Shown, ask, done, rows
+from .generated_crud_commands import add_delete, add_list
 from .options import Commands, UsageError, leaf, option, seconds, with_client
 from .output import complain, print_done
-from .request_commands import Shown, ask, done, rows
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
+from .command_helpers import Shown, ask, done
 from .offline_commands import offline
 from .options import Commands, leaf, option
 from .output import print_table
-from .request_commands import Shown, ask, done
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -8,10 +8,10 @@ from datetime import date
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from .generic_commands import add_list
+from .command_helpers import Shown, ask, done, plain
+from .generated_crud_commands import add_list
 from .options import Commands, UsageError, leaf, option, with_client
 from .output import print_item, print_rows, print_table, wants_json
-from .request_commands import Shown, ask, done, plain
 
 if TYPE_CHECKING:
     from ..clients.client import Client

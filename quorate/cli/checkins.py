@@ -6,9 +6,9 @@ from argparse import Namespace
 from typing import TYPE_CHECKING
 
 from ..wire.checkins import CheckinRequest
-from .generic_commands import add_delete, add_list, add_set, add_show
+from .command_helpers import Shown, ask, done
+from .generated_crud_commands import add_delete, add_list, add_set, add_show
 from .options import Commands, UsageError
-from .request_commands import Shown, ask, done
 
 if TYPE_CHECKING:
     from ..clients.client import Client

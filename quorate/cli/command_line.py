@@ -59,9 +59,9 @@ class Simple(NamedTuple):
     columns: str
 
     def declare(self, name: str, parser: argparse.ArgumentParser) -> None:
-        from . import generic_commands
+        from . import generated_crud_commands
 
-        generic_commands.add(verbs_of(parser), name, self.columns.split())
+        generated_crud_commands.add(verbs_of(parser), name, self.columns.split())
 
 
 class Extension(NamedTuple):
@@ -107,7 +107,8 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
     "outbox": Extension(extend.BUNDLED_COMMANDS["outbox"]),
     "undo": Command("revert a bulk operation, such as a cancellation or a purge", "undo"),
     "report": Command(
-        "report success rates, durations and worker time, by task or queue", "cluster.report"
+        "report success rates, durations and worker time, by task or queue",
+        "cluster.finished_job_report",
     ),
     "forecast": Command(
         "predict when queues will be empty and whether deadlines will be met", "cluster.forecast"
@@ -122,10 +123,14 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
     "backup": Noun("take, verify and restore backups", "backup"),
     "debug": Noun("collect diagnostics from the nodes", "cluster.debug"),
     "bisect": Command(
-        "find when a problem began, and which changes preceded it", "incidents", "add_bisect"
+        "find when a problem began, and which changes preceded it",
+        "bisect_and_incident",
+        "add_bisect",
     ),
     "incident": Noun(
-        "record a past problem in a file, and replay it as a test", "incidents", "add_incident"
+        "record a past problem in a file, and replay it as a test",
+        "bisect_and_incident",
+        "add_incident",
     ),
     "rehearse": Command(
         "check that a new release replays the cluster's log with the same results", "rehearsal"

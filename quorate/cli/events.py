@@ -6,9 +6,9 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from ..errors import NotFound
+from .command_helpers import Shown, ask, done, rows
 from .options import Commands, UsageError, json_value, leaf, option, with_client
 from .output import print_done
-from .request_commands import Shown, ask, done, rows
 from .triggered_job_options import add_started, started
 
 if TYPE_CHECKING:

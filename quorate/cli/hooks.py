@@ -7,9 +7,9 @@ from argparse import Namespace
 from typing import TYPE_CHECKING
 
 from ..wire.hooks import SENDERS
-from .generic_commands import add_delete, add_list, add_show
+from .command_helpers import Shown, ask, done, rows
+from .generated_crud_commands import add_delete, add_list, add_show
 from .options import Commands, option
-from .request_commands import Shown, ask, done, rows
 from .triggered_job_options import add_started, started
 
 if TYPE_CHECKING:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING
 
-from .generic_commands import add_list
+from .command_helpers import Shown, ask, done
+from .generated_crud_commands import add_list
 from .options import Commands, UsageError, option
 from .queues import (
     breaker_options,
@@ -15,7 +16,6 @@ from .queues import (
     limits_text,
     open_options,
 )
-from .request_commands import Shown, ask, done
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -5,9 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING
 
-from .generic_commands import add_list
+from .command_helpers import Shown, ask, done
+from .generated_crud_commands import add_list
 from .options import Commands, option
-from .request_commands import Shown, ask, done
 
 if TYPE_CHECKING:
     from ..clients.client import Client

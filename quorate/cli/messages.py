@@ -6,8 +6,8 @@ from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING, Any
 
 from ..errors import NotFound
+from .command_helpers import Shown, ask, done, rows
 from .options import Commands, UsageError, json_value, leaf, option, with_client
-from .request_commands import Shown, ask, done, rows
 
 if TYPE_CHECKING:
     from ..clients.client import Client

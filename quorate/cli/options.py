@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ..wire.parsing.booleans import parse_switch
 from ..wire.parsing.durations import parse_duration
-from ..wire.parsing.env_values import bare
+from ..wire.parsing.env_value_cleanup import bare
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -117,7 +117,7 @@ async def whole_output(client: Client, output: Any) -> Any:
 
 def complain(problem: object) -> None:
     """Prints a problem as a single line on stderr, with secrets masked."""
-    from ..clients.texts.masking import masked
+    from ..clients.texts.secret_masking import masked
 
     print(f"quorate: {masked(' '.join(str(problem).split()))}", file=sys.stderr)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from .generic_commands import add_show
+from .command_helpers import Shown, ask, done, rows
+from .generated_crud_commands import add_show
 from .options import Commands, option
-from .request_commands import Shown, ask, done, rows
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -6,12 +6,12 @@ import argparse
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from .countdown import goes_on, is_watched, yes_option
-from .generic_commands import add_list, add_show
+from .abort_countdown import goes_on, is_watched, yes_option
+from .command_helpers import Shown, ask, done, item, plain, rows
+from .generated_crud_commands import add_list, add_show
 from .options import Commands, UsageError, leaf, option, seconds, with_client
 from .output import print_done, wants_json
 from .progress import progress
-from .request_commands import Shown, ask, done, item, plain, rows
 from .undo import bulk_undo_hint
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..wire.temp_folders import OwnFolder
-from .incidents import HEEDED, PAST
+from ..wire.self_cleaning_temp_folders import OwnFolder
+from .bisect_and_incident import HEEDED, PAST
 from .offline_commands import CLEANUP_SECONDS, answer, offline
 from .options import UsageError, command, option, seconds, with_client
 from .output import print_json, wants_json
@@ -142,7 +142,7 @@ def _judge(args: argparse.Namespace, data: str) -> int:
 async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int:
     import asyncio
 
-    from .log_streaming import follow
+    from .rehearsal_log_streaming import follow
 
     codes, loop = list[int](), asyncio.get_running_loop()
 
@@ -187,7 +187,7 @@ async def _marks(client: Client) -> list[dict[str, Any]]:
 async def _from_any_node(client: Client, ask: Callable[[Client], Awaitable[None]]) -> None:
     """Calls `ask` on each node until one succeeds. Raises the last node's error if none does."""
     from ..errors import QuorateError, Unavailable
-    from .log_streaming import nodes_to_read, only
+    from .rehearsal_log_streaming import nodes_to_read, only
 
     error: QuorateError = Unavailable("the cluster lists no node that can be read from")
     for address in await nodes_to_read(client):

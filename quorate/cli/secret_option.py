@@ -18,7 +18,7 @@ HELP = f"set a field of the payload to a text with secrets, e.g. {EXAMPLE}; may 
 def with_secrets(payload: Any, options: Sequence[str]) -> Any:
     """Returns the payload with the --secret fields set. Missing parent objects are created."""
     from ..clients.secret import Secret
-    from ..wire.parsing.secret_references import NAME
+    from ..wire.parsing.stored_secret_references import NAME
 
     for option in options:
         pointer, _, text = option.partition("=")
@@ -39,7 +39,7 @@ def with_explicit_references(definition: Mapping[str, Any]) -> Mapping[str, Any]
 
     from ..clients import payloads
     from ..clients.secret import Secret
-    from ..wire.parsing.secret_references import filled, named_in
+    from ..wire.parsing.stored_secret_references import filled, named_in
 
     text = payloads.encode(definition.get("payload"))
     secrets = {name: Secret(name).encode() for name in named_in(text)}

@@ -7,10 +7,10 @@ from argparse import Namespace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from .command_helpers import plain
 from .options import UsageError, command, with_client
 from .output import complain, print_done, print_rows, wants_json
 from .progress import progress
-from .request_commands import plain
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -27,7 +27,7 @@ from ..errors import (
 )
 from ..wire.bulk_operations import TAKES_ALIKE, TAKES_HEADER, BatchAnswer
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
-from ..wire.parsing.surrogates import HALF_CHARACTER, find_half
+from ..wire.parsing.unpaired_surrogates import HALF_CHARACTER, find_half
 from .requests import HomogeneousTexts, JobRequest, size_of, texts_of
 from .transport import ATTEMPT_TIMEOUT_SECONDS, Transport
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from ..errors import ClientClosed, QuorateError
 from .batching import is_new, submit_all
-from .connection.blocking import RUNNER
+from .connection.sync_async_bridge import RUNNER
 from .current_job import CURRENT, RunningJob
 from .requests import JobRequest
 from .transport import Transport

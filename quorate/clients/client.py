@@ -15,9 +15,9 @@ from ..errors import BatchRefused
 from ..wire.cluster import TransferRequest, UpgradeRequest
 from .batching import ExistingJobId, Submitter, is_new, submit_all, submit_one
 from .child_jobs import submitted
-from .connection.blocking import is_blocking
 from .connection.credentials import Credentials
 from .connection.per_loop_storage import PerLoop
+from .connection.sync_async_bridge import is_blocking
 from .handle import Handle
 from .large_outputs import LargeOutputs
 from .large_payloads import LargePayloads
@@ -38,17 +38,17 @@ if TYPE_CHECKING:
     from .resources.checkins import Checkins
     from .resources.clock import ClusterClock
     from .resources.debug import DebugBundles
+    from .resources.event_rules import Rules
+    from .resources.finished_job_report import Reports
     from .resources.forecast import Forecasts
     from .resources.hooks import Hooks
     from .resources.limits import Limits
+    from .resources.load_shedding import Overload
     from .resources.locks import Locks
     from .resources.members import Members
     from .resources.messages import Messages
-    from .resources.overload import Overload
     from .resources.questions import Questions
     from .resources.queues import Queues, TaskNames
-    from .resources.report import Reports
-    from .resources.rules import Rules
     from .resources.scaling import Scaling
     from .resources.schedules import Schedules
     from .resources.secrets import Secrets
@@ -63,7 +63,9 @@ _HOME = {
     "channels": "alerts",
     "events": "workflow_events",
     "forecasts": "forecast",
-    "reports": "report",
+    "overload": "load_shedding",
+    "reports": "finished_job_report",
+    "rules": "event_rules",
     "task_names": "queues",
 }
 

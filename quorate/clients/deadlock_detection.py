@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from ..errors import Conflict, Deadlock, QuorateError, TooManyWaiting, Unavailable, ValidationError
 from ..wire.workers import WaitsRequest
 from . import payloads
-from .connection.blocking import on_loop
+from .connection.sync_async_bridge import on_loop
 from .connection.url_paths import path_of
 from .current_job import CURRENT, RunningJob
 from .durations import Duration

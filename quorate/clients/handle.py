@@ -22,11 +22,11 @@ from ..errors import (
     TooManyWaiting,
 )
 from .child_jobs import awaited
-from .connection.blocking import now
+from .connection.sync_async_bridge import now
 from .current_job import CURRENT, waiting_for_others
 from .deadlock_detection import unless_endless
 from .durations import Duration, to_seconds
-from .resources.job_streams import Stream
+from .resources.job_output_stream import Stream
 from .transport import Consistency
 from .views import JobView, Why
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from ..wire.durable import Name
     from ..wire.mailboxes import SentMessage
     from .client import Client
-    from .resources.events import JobEvent
+    from .resources.job_event_stream import JobEvent
 else:
     Client = Any  # Lets the annotations of `Handle` be resolved at run time.
 

@@ -5,8 +5,8 @@ The cluster holds only a reference (claim check), which readers replace with the
     {"$stored": "s3://bucket/outputs/17-1-<32 hex digits>.json", "bytes": 6291456}
 
 References in payloads are untrusted. So only files with unguessable Quorate names are read, and
-only under the configured URL. Files are immutable. `worker.store_garbage_collection` deletes a file
-once the cluster has forgotten its jobs.
+only under the configured URL. Files are immutable. `worker.large_file_garbage_collection` deletes a
+file once the cluster has forgotten its jobs.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from ..errors import NonRetryable, QuorateError, Unavailable
-from ..wire.parsing.env_values import bare
+from ..wire.parsing.env_value_cleanup import bare
 from .atomic_files import NewFile, make_folder
-from .connection.blocking import call_blocking
+from .connection.sync_async_bridge import call_blocking
 from .large_value_file_names import FILE, output_name, payload_name, used_name
 from .payloads import decode_large
 from .uploads import is_address, without_credentials

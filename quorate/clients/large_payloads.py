@@ -19,10 +19,10 @@ from msgspec.structs import replace
 
 from ..errors import NotFound, PayloadTooLarge
 from ..wire.large_value_store import StoreView
-from ..wire.parsing.payload_flags import mark_of, marked
-from ..wire.parsing.secret_references import named_in
+from ..wire.parsing.payload_whitespace_flags import mark_of, marked
+from ..wire.parsing.stored_secret_references import named_in
 from . import payloads, secret
-from .connection.blocking import call_blocking, on_loop
+from .connection.sync_async_bridge import call_blocking, on_loop
 from .large_outputs import STORED_BYTES_MAX, LargeOutputs
 from .requests import JobRequest
 from .transport import Transport

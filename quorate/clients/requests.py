@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from ..errors import PayloadInvalid, ValidationError
 from ..wire.bulk_operations import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE
-from ..wire.parsing.releases import ANY, RELEASE, SAME
+from ..wire.parsing.app_release_label import ANY, RELEASE, SAME
 from . import payloads
+from .app_release import meant_release
 from .current_job import CURRENT, comes_first, inherited_time
 from .custom_codecs import to_plain
 from .durations import Duration, to_rfc3339, to_seconds
-from .releases import meant_release
 from .submission_watchers import WATCHERS, trace_here
 
 Priority = int | Literal["critical", "high", "normal", "low"]

@@ -7,11 +7,12 @@ import re
 from typing import Self
 
 from ..errors import PayloadInvalid
-from ..wire.parsing import secret_markers as markers
-from ..wire.parsing.secret_references import EXPLICIT, NAME, without_explicit
+from ..wire.parsing import secret_references_in_requests as markers
+from ..wire.parsing.stored_secret_references import EXPLICIT, NAME, without_explicit
 
-# Identifies the references that this process has made; see `wire.parsing.secret_markers`. The
-# variable lets the files that the command line reads contain references, too.
+# Identifies the references that this process has made; see
+# `wire.parsing.secret_references_in_requests`. The variable lets the files that the command line
+# reads contain references, too.
 _GIVEN = os.environ.get("QUORATE_SECRET_MARKER", "")
 if _GIVEN and not markers.MARKER.fullmatch(_GIVEN):
     raise ValueError(f"QUORATE_SECRET_MARKER must have {markers.MARKER_RULE}")

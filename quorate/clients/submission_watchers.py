@@ -1,6 +1,6 @@
 """The registry of watchers, and the calls that a client makes to them when it submits jobs.
 
-`application/observers.py` adds the calls that are made when a job runs.
+`application/telemetry_observers.py` adds the calls that are made when a job runs.
 """
 
 from __future__ import annotations

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 from msgspec import UNSET
 
 from ..errors import ClientClosed, ClosedMeanwhile
-from .connection.blocking import RUNNER
 from .connection.blocking_call_warning import warn_inside_loop
+from .connection.sync_async_bridge import RUNNER
 from .durations import Duration
 from .handle import Handle
 from .transport import Consistency
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from ..wire.durable import Name
     from ..wire.mailboxes import SentMessage
     from .client import Client
-    from .resources.events import JobEvent
-    from .resources.job_streams import Stream
+    from .resources.job_event_stream import JobEvent
+    from .resources.job_output_stream import Stream
     from .resources.workflows import RerunAnswer, Run, WorkflowView
     from .sync_types import SyncCalls as _Calls
 else:
@@ -161,8 +161,9 @@ class Runner(LoopThread):
         self._client = client
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs `work` in the calling thread. It must follow the rule of `connection.blocking`, as
-        all methods of the client do; `run` takes any coroutine."""
+        """Runs `work` in the calling thread. It must follow the rule of
+        `connection.sync_async_bridge`, as all methods of the client do; `run` takes any
+        coroutine."""
         warn_inside_loop(work)
         if self._is_stopped:
             work.close()

@@ -9,7 +9,7 @@ from quorate.clients.durations import Duration
 from quorate.clients.requests import JobRequest, Priority, SubmitOptions
 from quorate.clients.resources.access import AuditEntry
 from quorate.clients.resources.calendars import Day, Days
-from quorate.clients.resources.events import JobEvent
+from quorate.clients.resources.job_event_stream import JobEvent
 from quorate.clients.resources.messages import Address, Recipient
 from quorate.clients.resources.schedules import ScheduleSpec
 from quorate.clients.schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger, WorkflowScheduleOptions
@@ -17,6 +17,7 @@ from quorate.clients.sync import SyncHandle
 from quorate.clients.transport import Consistency
 from quorate.errors import HistoryAtRisk
 from quorate.wire.alerts import AlertView, IncidentView
+from quorate.wire.api_keys import AccessView, KeyView, NewKey, Role
 from quorate.wire.base import Page
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.calendars import CalendarSummary, CalendarView
@@ -28,18 +29,17 @@ from quorate.wire.cluster import MemberView
 from quorate.wire.durable import Name, SavedStep
 from quorate.wire.event_rules import RuleView
 from quorate.wire.events import SentEvent
+from quorate.wire.finished_job_report import By, Order, ReportAnswer, ReportRow, Span
 from quorate.wire.forecast import ForecastAnswer
 from quorate.wire.hooks import DeduplicateBy, HookView, Secret, Sender
 from quorate.wire.jobs import FailedSteps, JobView, LogEntry, TimelineEvent, Why
-from quorate.wire.keys import AccessView, KeyView, NewKey, Role
 from quorate.wire.limits import LimitView
+from quorate.wire.load_shedding import OverloadView
 from quorate.wire.locks import LockView
 from quorate.wire.mailboxes import MailboxView, MessageView, SentMessage, StateView
-from quorate.wire.overload import OverloadView
 from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.wire.questions import QuestionView
 from quorate.wire.queues import PurgedQueue, QueueView
-from quorate.wire.report import By, Order, ReportAnswer, ReportRow, Span
 from quorate.wire.scaling import PoolView, ReleasedView
 from quorate.wire.schedules import Backfill, BackfillOrder, BackfillProgress, Forecast, RunDates, ScheduleChange, ScheduleDiff, ScheduleEvent, ScheduleResumed, ScheduleView
 from quorate.wire.secrets import SecretView

@@ -3,7 +3,7 @@
 A request is retried only if it cannot take effect twice: nothing was sent, the node refused it
 before applying it, or the request is idempotent. This module knows nothing about jobs.
 
-The blocking and the async client share these rules; `connection.blocking` explains how.
+The blocking and the async client share these rules; `connection.sync_async_bridge` explains how.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
-from ..wire import lazy_certificates  # noqa: F401
+from ..wire import lazy_ca_loading  # noqa: F401
 
 # isort: split
 import aiohttp
@@ -35,22 +35,22 @@ from ..errors import (
     error_from_problem,
 )
 from ..wire.cluster import CELL_HEADER
-from ..wire.parsing import secret_markers as markers
-from ..wire.parsing.env_values import bare
+from ..wire.parsing import secret_references_in_requests as markers
+from ..wire.parsing.env_value_cleanup import bare
 from ..wire.parsing.retry_after import retry_after_seconds
 from . import payloads, secret
-from .connection import blocking
+from .connection import sync_async_bridge
 from .connection.addresses import Addresses, is_url
 from .connection.blocking_sockets import SocketPool
 from .connection.credentials import Credentials
+from .connection.default_retry_duration import default_seconds
 from .connection.http1 import NOT_SENT, Timeout, target_of
-from .connection.loop_connections import LoopConnections, once
 from .connection.member_discovery import LEADER_HEADER, DiscoveryTask, DiscoveryThread
+from .connection.per_loop_connections import LoopConnections, once
 from .connection.per_loop_storage import PerLoop
-from .connection.retry_time import default_seconds
 from .connection.tls_probe import speaks_tls
 from .connection.url_paths import path_of
-from .texts.masking import masked
+from .texts.secret_masking import masked
 
 # How fresh a read is: the contacted node's state, the leader's, or all acknowledged writes.
 Consistency = Literal["stale", "leader", "linearizable"]
@@ -276,7 +276,7 @@ class Transport:
             connect_seconds = min(connect_seconds, retry_seconds / (len(self.nodes) + 1))
         if method == "POST" and "Idempotency-Key" not in head:
             head |= _new_key(path, retry_seconds + answer_seconds)
-        give_up_at = blocking.now() + retry_seconds - waited_seconds
+        give_up_at = sync_async_bridge.now() + retry_seconds - waited_seconds
         held_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
         left_seconds = max(retry_seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
         # A non-idempotent request must not start so late that a timeout leaves its outcome unknown.
@@ -287,7 +287,7 @@ class Transport:
         tries, unspent_seconds = 0, held_seconds
         while True:
             timeout = Timeout(min(answer_seconds, left_seconds + held_seconds), connect_seconds)
-            node, asked_at = self.node, blocking.now() if unspent_seconds else 0.0
+            node, asked_at = self.node, sync_async_bridge.now() if unspent_seconds else 0.0
             outcome = await self._try(
                 node, method, path, body=body, query=query, head=head, timeout=timeout,
                 is_repeated=unknown is not None,
@@ -301,10 +301,12 @@ class Transport:
             if self._on_trouble is not None:
                 self._on_trouble(str(outcome.error))
             tries += 1
-            held = min(_held_seconds(outcome, blocking.now() - asked_at, timeout), unspent_seconds)
+            held = min(
+                _held_seconds(outcome, sync_async_bridge.now() - asked_at, timeout), unspent_seconds
+            )
             give_up_at, unspent_seconds = give_up_at + held, unspent_seconds - held
             pause = _pause_seconds(tries, len(self.nodes), outcome.wait_seconds)
-            left_seconds = give_up_at - blocking.now() - pause
+            left_seconds = give_up_at - sync_async_bridge.now() - pause
             # Keep the earlier error if the last try had hardly any time.
             is_short = timeout.total < connect_seconds
             silent[node] = (is_short and silent.get(node)) or str(outcome.error)
@@ -330,7 +332,7 @@ class Transport:
     async def pause(self, seconds: float, trouble: object) -> None:
         """Sleeps before a retry. Raises ClosedMeanwhile if the client has been closed."""
         if not self._is_closed:
-            await blocking.sleep(seconds)
+            await sync_async_bridge.sleep(seconds)
         if self._is_closed:
             raise ClosedMeanwhile(trouble)
 
@@ -405,7 +407,7 @@ class Transport:
         timeout: Timeout,
     ) -> Response | _Failure:
         try:
-            if not blocking.is_blocking():
+            if not sync_async_bridge.is_blocking():
                 answer = await self._line().ask(
                     method, node, path, body=body, query=query, head=head, timeout=timeout
                 )

@@ -13,9 +13,9 @@ from pathlib import Path
 import aiohttp
 
 from ..errors import QuorateError, Unavailable
-from ..wire.outgoing.file_transfer import put_file
+from ..wire.outgoing.fsspec_transfer import put_file
 from .atomic_files import NewFile
-from .texts.masking import USER
+from .texts.secret_masking import USER
 
 ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.
 ADDRESS = re.compile(rf"(?<=://)(?:{USER})?([^\s?#'\"]*)[^\s'\"]*")

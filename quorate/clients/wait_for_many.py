@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context as Variables
 
 from ..errors import ClientClosed, ClosedMeanwhile
-from .connection.blocking import is_blocking, on_loop
+from .connection.sync_async_bridge import is_blocking, on_loop
 from .views import FINISHED, ItemResult, JobView
 
 BLOCKING_MAX = 64

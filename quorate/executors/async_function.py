@@ -8,14 +8,14 @@ from inspect import iscoroutinefunction
 from types import FunctionType
 from typing import Any
 
-from ..application.attempts.forked_children import end_child
+from ..application.attempts.forked_child_exit import end_child
 from ..application.context import GetContext
 from ..application.payload_binding import OPEN
 from ..application.tasks import Task
 from ..clients.payloads import LARGE_BYTES
-from ..wire.parsing.payload_flags import ALONE, MARK_BYTES
+from ..wire.parsing.payload_whitespace_flags import ALONE, MARK_BYTES
 from .base import Executor, Tools
-from .cpu_time import LoopMeter
+from .cpu_and_memory_metering import LoopMeter
 
 
 class AsyncFunction(Executor):

@@ -17,7 +17,7 @@ import msgspec
 from .. import extend
 from ..application.context import Context, GetContext
 from ..application.tasks import INTERRUPTIONS
-from ..clients.job_threads import JobThreads
+from ..clients.minimal_thread_pool import JobThreads
 from ..errors import PayloadInvalid
 from .engine_settings import ContainerRules, Engines, reached
 from .process_pool import ProcessPool, RecycleLimits

@@ -22,7 +22,7 @@ from ..application.context import LOG_BYTES_MAX, Context, GetContext
 from ..errors import NonRetryable
 from . import sandbox as confinement
 from .base import Executor, JobLimits, Sandbox, Tools, confinement_of, read_payload
-from .cpu_time import peak_of_child
+from .cpu_and_memory_metering import peak_of_child
 from .process_group import ProcessGroup, signal_group
 
 if TYPE_CHECKING:

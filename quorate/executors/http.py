@@ -17,10 +17,10 @@ import msgspec
 from ..application.context import GetContext
 from ..clients.payloads import FilledPayload
 from ..clients.texts import safe
-from ..clients.texts.masking import masked
+from ..clients.texts.secret_masking import masked
 from ..errors import NonRetryable
 from ..wire.outgoing import Answer, NotAllowed, NotAnswered, NotReadable
-from ..wire.parsing import secret_references as references
+from ..wire.parsing import stored_secret_references as references
 from ..wire.parsing.nesting_depth import is_too_deep
 from ..wire.parsing.retry_after import retry_after_seconds
 from ..wire.parsing.secrets_in_urls import filled_url

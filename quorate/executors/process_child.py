@@ -19,9 +19,9 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from ..application import django_project
+from ..application import django_setup
 from ..application.app import Scheduler
-from ..application.attempts.failures import (
+from ..application.attempts.exception_reports import (
     is_postponed,
     log_failure,
     retry_after_ms,
@@ -30,27 +30,27 @@ from ..application.attempts.failures import (
     trace_of,
     type_name,
 )
-from ..application.attempts.forked_children import end_child
-from ..application.attempts.job_logging import close_line, keep_prints, keep_records
+from ..application.attempts.forked_child_exit import end_child
+from ..application.attempts.log_and_print_capture import close_line, keep_prints, keep_records
 from ..application.context import CURRENT, Context
 from ..application.durable.blocking_calls import finish_from_thread
-from ..application.durable.step_store import Store
+from ..application.durable.interruptible_thread_call import ThreadStopped
+from ..application.durable.step_store_interface import Store
 from ..application.durable.stream_chunks import DONE
 from ..application.durable.sync_context import SyncContext
-from ..application.durable.thread_call import ThreadStopped
-from ..application.observers import notify_failed
-from ..application.scheduler_lookup import scheduler_of
+from ..application.find_scheduler_in_app import scheduler_of
 from ..application.tasks import Task
+from ..application.telemetry_observers import notify_failed
 from ..application.workflow_functions import Step
 from ..clients.payloads import encode, encode_result
 from ..clients.texts import print_any_text, safe
 from ..clients.texts.log_formats import configure
 from ..clients.texts.log_masking import hide_in_records
-from ..clients.texts.masking import Mask
+from ..clients.texts.secret_masking import Mask
 from ..errors import BeginAgain, NonRetryable
 from . import process_messages as wire
-from .cpu_time import ProcessMeter
-from .process_steps import PipeChunkBuffer, PipeStore
+from .cpu_and_memory_metering import ProcessMeter
+from .durable_step_relay import PipeChunkBuffer, PipeStore
 from .sandbox import confine, isolate, limit_cpu
 
 SANDBOXED = " (in the sandbox, which has no network and restricts files: see --sandbox-read)"
@@ -319,7 +319,7 @@ def _import(begin: wire.Begin) -> dict[str, Mapping[str, Any]]:
             os.environ[variable] = value
         return {name: vars(import_module(name)) for name in begin.modules}
     configure(begin.log_level, is_json=begin.log_json)
-    django_project.set_up()
+    django_setup.set_up()
     return {
         name: _run_main(begin.main_path) if name == "__main__" else vars(import_module(name))
         for name in begin.modules

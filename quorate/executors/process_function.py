@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from ..application.attempts.failures import ReportedRemoteError
+from ..application.attempts.exception_reports import ReportedRemoteError
 from ..application.context import Context, GetContext
 from ..application.durable.stream_chunks import void
 from ..application.tasks import Task
@@ -22,9 +22,9 @@ from ..clients.payloads import FilledPayload
 from ..errors import BeginAgain, NonRetryable, TaskDefinitionError
 from . import process_messages as wire
 from .base import Executor, NeverBegun, ProcessCrashed, Tools
-from .pool_process import PoolProcess, ProcessGone
+from .durable_step_relay import ProcessSteps
+from .pool_process_handle import PoolProcess, ProcessGone
 from .process_child import find
-from .process_steps import ProcessSteps
 
 
 class Stopped(ReportedRemoteError):

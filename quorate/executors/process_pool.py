@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from . import process_messages as wire
-from .pool_process import PoolProcess, ProcessGone
+from .pool_process_handle import PoolProcess, ProcessGone
 
 if TYPE_CHECKING:
     from .base import Tools

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..wire.parsing.env_values import bare
+from ..wire.parsing.env_value_cleanup import bare
 from . import sandbox
 from .sandbox import is_within
 

@@ -1,7 +1,7 @@
 """Runs a plain function in a thread of the worker.
 
 A stop first sets `ctx.cancelled`. If the function continues, an exception is raised in its thread
-(see `thread_call.py`). The job ends only when the function has ended.
+(see `interruptible_thread_call.py`). The job ends only when the function has ended.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from functools import partial
 from typing import Any
 
 from ..application.context import GetContext
+from ..application.durable.interruptible_thread_call import ThreadCall, ThreadStopped
 from ..application.durable.sync_context import SyncContext
-from ..application.durable.thread_call import ThreadCall, ThreadStopped
 from ..application.tasks import Task
 from .base import Executor, Tools
-from .cpu_time import LoopMeter, OnLoop, in_thread
+from .cpu_and_memory_metering import LoopMeter, OnLoop, in_thread
 
 
 class ThreadFunction(Executor):

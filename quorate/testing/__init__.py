@@ -23,12 +23,15 @@ from msgspec import UNSET
 
 from ..application.tasks import Task
 from ..clients import payloads
-from ..wire.parsing.payload_flags import ABSENT, given
-from .attempt import run_attempt
+from ..wire.parsing.payload_whitespace_flags import ABSENT, given
 from .fake_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
-from .incidents import check_incident
+from .incident_replay import check_incident
 from .mocked_steps import Script
-from .simulation import Stuck, aiohttp_mocks  # noqa: F401  (it sees aiohttp before a test mocks it)
+from .run_single_attempt import run_attempt
+from .simulation import (
+    Stuck,
+    bypass_aiohttp_mocks,  # noqa: F401  (it sees aiohttp before a test mocks it)
+)
 from .stub_context import ContextStub, NotDurable
 
 if TYPE_CHECKING:

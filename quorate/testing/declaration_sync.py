@@ -10,7 +10,7 @@ import msgspec
 from ..application import declaration_sync
 from ..errors import QuorateError
 from ..wire.parsing.job_fields import TaskOptions
-from ..worker.declarations import NO_OPTIONS, TASKS_AT_ONCE, options_of
+from ..worker.task_declarations import NO_OPTIONS, TASKS_AT_ONCE, options_of
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler

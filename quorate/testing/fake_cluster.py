@@ -5,7 +5,7 @@ asks the node for one job at a time, runs it and reports the result, until no jo
 that is submitted by another job runs inside that call to `submit`, up to `NESTED_MAX` jobs deep.
 
 Durable functions are the exception. Their steps, waits and questions stay in memory
-(`attempt_runner.py`), and the node sees a waiting function as a postponed job.
+(`eager_attempt_runner.py`), and the node sees a waiting function as a postponed job.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ from urllib.parse import unquote
 
 import msgspec
 
-from ..application.attempts.failures import text_of
+from ..application.attempts.exception_reports import text_of
 from ..application.durable.blocking_calls import in_thread
 from ..clients import payloads, secret
 from ..clients.batching import submit_all
 from ..clients.client import Client
 from ..clients.connection.url_paths import path_of
 from ..clients.durations import Duration, to_seconds
-from ..clients.texts.masking import Mask
+from ..clients.texts.secret_masking import Mask
 from ..clients.transport import Response, refuse
 from ..clients.views import FINISHED, EndedJob
 from ..errors import BatchRefused, NonRetryable, QuorateError
 from ..wire.bulk_operations import TAKES_HEADER
 from ..wire.locks import TTL_SECONDS_MAX
-from ..wire.parsing.payload_trace import split_origin
-from ..wire.parsing.secret_references import EXPLICIT, named_in
+from ..wire.parsing.stored_secret_references import EXPLICIT, named_in
+from ..wire.parsing.trace_context_in_payload import split_origin
 from . import fake_questions
-from .attempt_runner import Completed, Failed, Outcome, Run, has_loop
-from .source_locations import note_submission
+from .eager_attempt_runner import Completed, Failed, Outcome, Run, has_loop
+from .user_code_locations import note_submission
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
@@ -675,7 +675,7 @@ class FakeCluster:
         run = self._runs.get(job.job_id)
         if run is None or run.assignment.payload != job.payload:
             events = [(name, p) for sent, name, p in [*self._events.values()] if job.job_id < sent]
-            from .node_mailbox import NodeMailbox
+            from .eager_mailbox import NodeMailbox
 
             task, mailbox = (
                 self._app.tasks[job.name],

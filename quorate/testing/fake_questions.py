@@ -9,11 +9,11 @@ import msgspec
 
 from ..clients.transport import Response
 from ..errors import ValidationError
-from ..wire.answer_schema import misfit
+from ..wire.question_answer_validation import misfit
 from ..wire.questions import AnswerRequest, QuestionView
 
 if TYPE_CHECKING:
-    from .attempt_runner import Run
+    from .eager_attempt_runner import Run
 
 
 def views(runs: Iterable[Run]) -> Iterator[QuestionView]:

@@ -12,21 +12,21 @@ import copy
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from ..application.attempts.failures import text_of, type_name
+from ..application.attempts.exception_reports import text_of, type_name
 from ..application.durable import step_names as names
 from ..application.durable.recorded_decisions import decision_of
 from ..application.durable.step_names import StepNameError
-from ..application.durable.step_results import StepRefused
-from ..application.durable.step_store import StepMove
+from ..application.durable.step_result_encoding import StepRefused
+from ..application.durable.step_store_interface import StepMove
 from ..application.durable.unawaited_calls import NeverAwaited
 from ..clients import payloads
 from ..wire.durable import MoveAnswer, StepView
-from .attempt import run_attempt
 from .memory_mailbox import MemoryMailbox
-from .memory_store import MemoryStore
+from .memory_step_store import MemoryStore
 from .mocked_steps import Diverged, Replay, Script
-from .source_locations import Chances, keeping_origins
+from .run_single_attempt import run_attempt
 from .stub_context import ContextStub, HasLeft, NotDurable
+from .user_code_locations import Chances, keeping_origins
 
 if TYPE_CHECKING:
     from ..application.tasks import Task

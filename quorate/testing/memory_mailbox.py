@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 from msgspec import Raw
 
-from ..application.durable.step_store import StepMove
+from ..application.durable.step_store_interface import StepMove
 from ..clients import payloads
 from ..wire.durable import MoveAnswer
 from ..wire.mailboxes import DEFAULT_TOPIC

@@ -18,15 +18,15 @@ from ..application.durable.step_retries import NO_OPTIONS, Options
 from ..application.durable.step_threads import STEP
 from ..clients import payloads
 from ..errors import PayloadInvalid
-from ..wire.answer_schema import misfit
 from ..wire.durable import StepView
-from .source_locations import calling_place
+from ..wire.question_answer_validation import misfit
+from .user_code_locations import calling_place
 
 if TYPE_CHECKING:
     from ..application.context import Context
-    from ..application.durable.step_store import StepMove
+    from ..application.durable.step_store_interface import StepMove
     from ..wire.questions import Asked as Question
-    from .memory_store import MemoryStore
+    from .memory_step_store import MemoryStore
 
 Call = Callable[[], Awaitable[Any]]
 

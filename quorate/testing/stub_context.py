@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from ..application.durable.function_attempt import Function
     from .memory_mailbox import MemoryMailbox
-    from .memory_store import MemoryStore
+    from .memory_step_store import MemoryStore
     from .mocked_steps import Script
 
 Task = asyncio.Task[Any]
@@ -211,7 +211,7 @@ class ContextStub(Context):
     def store(self) -> MemoryStore:
         """The store of saved steps. Its clock skips the function's waits."""
         if self.recorder.store is None:
-            from .memory_store import MemoryStore
+            from .memory_step_store import MemoryStore
 
             self.recorder.store = MemoryStore()
         return self.recorder.store

@@ -6,8 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from .api_keys import TenantName
 from .base import Answer, Request, choice
-from .keys import TenantName
 
 NodeUrl = Annotated[str, Meta(max_length=300, pattern=r"^https?://[A-Za-z0-9._:\[\]-]+/?$")]
 

@@ -9,7 +9,11 @@ from msgspec import UNSET, Meta, UnsetType, field
 from .base import Answer, Request, Time
 from .cross_field_rules import Rules, any_given
 from .jobs import AttemptNumber
-from .parsing.secret_references import BOUND_TASKS_MAX, SECRET_BYTES_MAX, SECRET_CHARACTERS_MIN
+from .parsing.stored_secret_references import (
+    BOUND_TASKS_MAX,
+    SECRET_BYTES_MAX,
+    SECRET_CHARACTERS_MIN,
+)
 
 ALL_TASKS = "*"
 BoundTask = Annotated[

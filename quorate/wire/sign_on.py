@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from .keys import Role, TenantName
+from .api_keys import Role, TenantName
 
 GRANTS_MAX = 1_000
 SESSION_SECONDS = 43_200.0

@@ -25,25 +25,26 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from msgspec.structs import astuple
 
-from ..application.attempts.job_logging import keep_prints, keep_records
+from ..application.attempts.log_and_print_capture import keep_prints, keep_records
 from ..application.task_kinds import Kind
 from ..clients.client import Client
 from ..clients.connection.credentials import Credentials
-from ..clients.connection.retry_time import RETRY_SECONDS
+from ..clients.connection.default_retry_duration import RETRY_SECONDS
 from ..clients.durations import Duration, to_seconds
 from ..clients.large_outputs import LargeOutputs
 from ..clients.transport import node_list
 from ..errors import QuorateError
 from ..executors import BUILT_IN, JobLimits, Sandbox, Tools, executors_for
 from ..executors.command import kill_groups, require_limits
-from ..executors.cpu_time import UsageMeter
+from ..executors.cpu_and_memory_metering import UsageMeter
 from ..executors.engine_settings import ContainerRules, Engines
 from ..executors.process_pool import RecycleLimits
-from ..wire.outgoing.address_rules import AddressRules
+from ..wire.outgoing.allowed_ip_rules import AddressRules
+from ..wire.parsing.app_release_label import RELEASE
 from ..wire.parsing.prices import PRICE
-from ..wire.parsing.releases import RELEASE
 from . import resource_labels
-from .built_in_tasks import (
+from .bounded_shutdown_wait import within
+from .built_in_task_queues import (
     application_of,
     end_leftovers,
     left_out,
@@ -53,17 +54,16 @@ from .built_in_tasks import (
     require_valid_built_in_queues,
     run_companions,
 )
-from .cost_reports import CostReporter
 from .descriptor_leaks import Descriptors
-from .link import Identity, Link, LinkParts
+from .large_output_store import OutputStore, require_store
+from .link_interface import Identity, Link, LinkParts
 from .long_poll_link import PollLink
-from .output_store import OutputStore, require_store
+from .rate_limit_costs import CostReporter
 from .report_queue import ReportQueue
 from .runner import Runner
 from .running_attempt import RunningAttempt
 from .secrets import SecretReader
 from .shutdown_errors import ResultsUndelivered, WorkerAborted
-from .shutdown_timeouts import within
 from .signals import listen
 from .step_store import StepLink
 from .watchdog import Watchdog
@@ -72,7 +72,7 @@ from .websocket_link import StreamLink
 if TYPE_CHECKING:
     from ..application.app import Scheduler
     from ..executors.fork_server import ForkServer
-    from .declarations import Declarer
+    from .task_declarations import Declarer
 
 logger = logging.getLogger("quorate.worker")
 
@@ -393,7 +393,7 @@ class Worker:
         if self.log_prints:
             keep_prints()
         if self.app is not None:
-            from .declarations import Declarer  # a worker without tasks does not load it
+            from .task_declarations import Declarer  # a worker without tasks does not load it
 
             await self.app.hooks.start_worker()
             self.app.hooks.start_process()

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Iterable
 
-from ..application.attempts.failures import (
+from ..application.attempts.exception_reports import (
     MESSAGE_CHARS_MAX,
     ReportedRemoteError,
     is_postponed,
@@ -21,10 +21,10 @@ from ..application.attempts.failures import (
     type_name,
 )
 from ..application.durable.unawaited_calls import cause_of
-from ..application.observers import WATCHERS, Outcome, notify_ended, notify_failed
+from ..application.telemetry_observers import WATCHERS, Outcome, notify_ended, notify_failed
 from ..errors import BeginAgain, NonRetryable
 from ..executors.base import NeverBegun, ProcessCrashed
-from .frames import Key
+from .frame_decoding import Key
 from .report_queue import ReportQueue
 from .running_attempt import CANCELLED, LEFT, RELEASED, STALE, STOPPED, TIMEOUT, RunningAttempt
 

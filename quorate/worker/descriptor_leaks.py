@@ -7,7 +7,7 @@ import errno
 import os
 from collections.abc import Callable, Collection
 
-from .frames import Key
+from .frame_decoding import Key
 
 
 class Descriptors:

@@ -8,13 +8,13 @@ from collections.abc import Collection, Iterable, Mapping
 from contextvars import Context as Variables
 from typing import Any
 
-from ..application.attempts.failures import text_of
+from ..application.attempts.exception_reports import text_of
 from ..application.context import CROWD, WAITING_MAX, Context
-from ..application.durable.step_store import IN_THREAD, LOST, NoStore, Store
+from ..application.durable.step_store_interface import IN_THREAD, LOST, NoStore, Store
 from ..application.durable.sync_context import SyncContext
 from ..errors import BeginAgain, QuorateError
 from ..executors import Executor
-from .frames import Key
+from .frame_decoding import Key
 from .job_reporting import JobPort
 from .running_attempt import LEFT, RunningAttempt
 from .step_store import StepLink

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from contextvars import Context as Variables
 
-from .frames import Key
+from .frame_decoding import Key
 from .running_attempt import RunningAttempt
 
 _polling: set[asyncio.Task[None]] = set()  # The loop holds only weak references.

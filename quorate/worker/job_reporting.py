@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from ..application.context import CROWD, WAITING_MAX, Context
 from ..application.durable.stream_chunks import DONE, ChunkBuffer
-from .cost_reports import CostReporter
+from .rate_limit_costs import CostReporter
 from .report_queue import ReportQueue
 
 if TYPE_CHECKING:
-    from .frames import Key
+    from .frame_decoding import Key
 
 logger = logging.getLogger("quorate.worker")
 

@@ -12,7 +12,7 @@ import msgspec
 from ..clients.connection.addresses import Addresses
 from ..clients.connection.credentials import is_refused
 from ..clients.connection.member_discovery import read_view
-from .link import KeyRefused, LinkLost
+from .link_interface import KeyRefused, LinkLost
 
 CONNECT_SECONDS = 3.0
 SECOND_OPINION_SECONDS = 1.0

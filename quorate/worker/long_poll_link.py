@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ..clients.texts.masking import masked
+from ..clients.texts.secret_masking import masked
 from ..clients.transport import Transport
 from ..clients.views import read
 from ..errors import (
@@ -30,8 +30,8 @@ from ..errors import (
 )
 from ..wire.frames.from_node import Assignment
 from ..wire.logical_time import LogicalTime
-from ..wire.parsing.payload_flags import given
-from ..wire.parsing.payload_trace import with_origin
+from ..wire.parsing.payload_whitespace_flags import given
+from ..wire.parsing.trace_context_in_payload import with_origin
 from ..wire.workers import (
     AssignmentAnswer,
     CheckpointRequest,
@@ -50,12 +50,12 @@ from ..wire.workers import (
     ReleaseRequest,
     WorkerRequest,
 )
-from .chunk_outbox import ChunkPoster
-from .frames import Key
+from .connection_failure_logging import OutageLog
+from .frame_decoding import Key
 from .function_wakeups import wake
-from .link import LinkParts
-from .outage_log import OutageLog
+from .link_interface import LinkParts
 from .report_queue import Result
+from .stream_chunk_sender import ChunkPoster
 
 logger = logging.getLogger("quorate.worker")
 

@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 from ..application.context import LOG_BYTES_MAX
 from ..clients.texts import safe
 from ..clients.texts.log_masking import hide_in_records
-from ..clients.texts.masking import Mask
+from ..clients.texts.secret_masking import Mask
 from ..wire.frames import encode
-from .checkpoints import AT_ONCE as CHECKPOINTS_AT_ONCE
-from .checkpoints import CheckpointOutbox
-from .chunk_outbox import ChunkOutbox
-from .frames import Key
-from .step_frames import StepOutbox
+from .checkpoint_sender import AT_ONCE as CHECKPOINTS_AT_ONCE
+from .checkpoint_sender import CheckpointOutbox
+from .durable_step_frames import StepOutbox
+from .frame_decoding import Key
+from .stream_chunk_sender import ChunkOutbox
 
 FRAME_BYTES_MAX = 512 * 1024
 ITEM_OVERHEAD_BYTES = 32

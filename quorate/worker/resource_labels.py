@@ -8,9 +8,9 @@ import re
 from collections.abc import Mapping
 from datetime import datetime, time
 
-from ..clients.releases import own_release, require_release
+from ..clients.app_release import own_release, require_release
+from ..wire.parsing.app_release_label import ANY, RELEASE, SAME
 from ..wire.parsing.prices import PREEMPTIBLE, PRICE, REGULAR_PRICE, price_text, require_price
-from ..wire.parsing.releases import ANY, RELEASE, SAME
 
 RESOURCE = "resource."
 AMOUNT_MAX = 2_000_000

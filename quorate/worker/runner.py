@@ -16,13 +16,13 @@ from pathlib import Path
 from types import FrameType
 
 from ..application.tasks import NO_TIMEOUT_SECONDS
-from ..executors import Executor, cpu_time
+from ..executors import Executor, cpu_and_memory_metering
 from ..wire.frames.from_node import Assignment, Like
 from ..wire.logical_time import LogicalTime
-from ..wire.parsing.marker_search import any_has
-from .frames import Key
-from .job_tasks import JobTasks
-from .output_store import MARKS
+from ..wire.parsing.fast_byte_search import any_has
+from .frame_decoding import Key
+from .job_asyncio_tasks import JobTasks
+from .large_output_store import MARKS
 from .report_queue import ReportQueue
 from .running_attempt import (
     CANCELLED,
@@ -48,7 +48,7 @@ HAND_OVER_SECONDS = 2.0  # If the loop is blocked so long, unstarted jobs are ha
 ALARM_SECONDS = 1.0
 WORKER_SOURCE_PATHS = (
     str(Path(__file__).parent),
-    cpu_time.__file__,
+    cpu_and_memory_metering.__file__,
 )  # `measuring` wraps each step of a job.
 
 

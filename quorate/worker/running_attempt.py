@@ -10,11 +10,11 @@ import threading
 
 import msgspec
 
-from ..application.attempts.job_logging import close_line
+from ..application.attempts.log_and_print_capture import close_line
 from ..application.context import Context, Port, StopReason
 from ..executors import Executor
 from ..wire.logical_time import LogicalTime
-from .frames import Key
+from .frame_decoding import Key
 
 # The reasons for stopping an attempt. Each is reported differently.
 CANCELLED, TIMEOUT, RELEASED, STALE = "cancelled", "timeout", "released", "stale"

@@ -6,14 +6,14 @@ import msgspec
 
 from ..clients.connection.credentials import Credentials
 from ..clients.payloads import FilledPayload
-from ..clients.texts.masking import Mask
+from ..clients.texts.secret_masking import Mask
 from ..clients.transport import Transport
 from ..clients.views import read
 from ..errors import NonRetryable, NotFound, QuorateError, RetryLater, Unavailable
-from ..wire.parsing import secret_markers as markers
-from ..wire.parsing.secret_references import filled, named_in
+from ..wire.parsing import secret_references_in_requests as markers
+from ..wire.parsing.stored_secret_references import filled, named_in
 from ..wire.secrets import JobSecretsAnswer, JobSecretsRequest
-from .frames import Key
+from .frame_decoding import Key
 
 ASK_SECONDS = 20.0
 AGAIN_SECONDS = 5.0

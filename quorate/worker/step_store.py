@@ -16,8 +16,8 @@ from contextvars import Context as Variables
 import msgspec
 from msgspec.structs import replace
 
-from ..application.attempts.failures import text_of
-from ..application.durable.step_store import StepMove, Store
+from ..application.attempts.exception_reports import text_of
+from ..application.durable.step_store_interface import StepMove, Store
 from ..clients.connection.credentials import Credentials
 from ..clients.transport import Transport
 from ..clients.views import read
@@ -32,8 +32,8 @@ from ..errors import (
 )
 from ..wire.durable import MOVES_MAX, Move, MoveAnswer, MovesAnswer, MovesRequest, StepsAnswer
 from ..wire.jobs import JobView
-from .frames import Key
-from .step_frames import PendingMove, StepOutbox
+from .durable_step_frames import PendingMove, StepOutbox
+from .frame_decoding import Key
 
 logger = logging.getLogger("quorate.worker")
 

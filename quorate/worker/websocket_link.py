@@ -13,16 +13,16 @@ import aiohttp
 import msgspec
 
 from ..clients.connection.credentials import is_refused
-from ..clients.texts.masking import masked
+from ..clients.texts.secret_masking import masked
 from ..errors import WorkerRefused
 from ..wire import frames
 from ..wire.frames import from_node, from_worker
 from ..wire.parsing import trace_ids as traces
-from .frames import SPOKEN, decode
+from .connection_failure_logging import OutageLog
+from .frame_decoding import SPOKEN, decode
 from .function_wakeups import wake
 from .leader_finder import CONNECT_SECONDS, LeaderFinder, Way
-from .link import KeyRefused, LinkLost, LinkParts
-from .outage_log import OutageLog
+from .link_interface import KeyRefused, LinkLost, LinkParts
 from .resource_labels import labels_now
 
 logger = logging.getLogger("quorate.worker")

@@ -11,26 +11,26 @@ from pathlib import Path
 from typing import Any, cast
 
 from cluster.actors.actor import Actor
-from cluster.actors.dispatch.assigned_jobs import Assigned
+from cluster.actors.dispatch.assignment_encoding import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
-from cluster.actors.dispatch.immediate import ImmediateDispatch
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import ENTRIES_IN_FLIGHT_MAX, PATIENCE_S, Proposer
-from cluster.actors.proposals.submissions import Submissions
-from cluster.actors.proposals.waiters import Waiters
+from cluster.actors.proposals.result_waiters import Waiters
+from cluster.actors.proposals.submission_merging import Submissions
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.workers.failure_detector import Detector
-from cluster.actors.workers.live_output import LiveJobOutput
+from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.consensus import ConsensusConfig, PeerStatus, ProposalCallback, ProposalOutcome, Role
-from cluster.consensus.members.members import MemberList, first_members
+from cluster.consensus.members.member_list import MemberList, first_members
+from cluster.machine.command_results import Result, Submitted
 from cluster.machine.commands import Command, DrainWorker, JobGroup, SubmitJobs, decode_batch
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Result, Submitted
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.raft_state import RaftState
-from quorate.testing.simulation.loop import run_virtual
 from quorate.testing.simulation.node_clock import SimClock
+from quorate.testing.simulation.virtual_time_loop import run_virtual
 from quorate.wire.frames.from_node import Assignment
 
 LATENCY_S = 0.001

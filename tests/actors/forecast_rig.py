@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from cluster.history.totals import DAY_MS, EncodedTotals, Key, Total, spread_of
-from cluster.insight.forecast.arrivals import HOUR, STEP_MS
-from cluster.insight.forecast.forecasts import HistoryInput
+from cluster.history.hourly_and_daily_totals import DAY_MS, EncodedTotals, Key, Total, spread_of
+from cluster.insight.forecast.arrival_prediction import HOUR, STEP_MS
+from cluster.insight.forecast.forked_forecast_runner import HistoryInput
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     Batch,
@@ -19,7 +19,7 @@ from cluster.machine.commands import (
     SubmitJobs,
 )
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 NOW_MS = 20_000 * DAY_MS

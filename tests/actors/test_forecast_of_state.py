@@ -8,11 +8,11 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, PAST, RUN_MS, jobs, state_of, stored, tell
 
-from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, spread_of
 from cluster.insight.forecast import simulation_results as telling
-from cluster.insight.forecast.arrivals import HOUR
-from cluster.insight.forecast.forecasts import ForecastParameters, forecast
-from cluster.insight.forecast.key_groups import KEYS_MAX
+from cluster.insight.forecast.arrival_prediction import HOUR
+from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast
+from cluster.insight.forecast.key_and_lock_grouping import KEYS_MAX
 from cluster.insight.forecast.run_statistics import RunStatistics
 from cluster.insight.forecast.simulation_results import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
@@ -22,12 +22,12 @@ from cluster.machine.commands import (
     RegisterWorker,
     SubmitJobs,
 )
-from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyJobs, KeySet
-from cluster.machine.jobs.links.requests import Dependency, LinkedGroup, SubmitLinked
-from cluster.machine.limits.breakers import SetBreaker
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
+from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
+from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import SetLimit, rate_of
-from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import SetControl
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 

@@ -9,13 +9,13 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, stored
 
-from cluster.history.finished_batch import FinishedBatch
-from cluster.history.store import Store
-from cluster.history.totals import DAY_MS, HOUR_MS, Total, spread_of
-from cluster.insight.forecast import child_jobs as offspring
-from cluster.insight.forecast.child_jobs import live_runs, maker_of
-from cluster.insight.forecast.child_waits import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
-from cluster.insight.forecast.forecasts import ForecastParameters, forecast, read_past
+from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, spread_of
+from cluster.history.sqlite_store import Store
+from cluster.insight.forecast import child_job_discovery as offspring
+from cluster.insight.forecast.child_job_discovery import live_runs, maker_of
+from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
+from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast, read_past
 from cluster.insight.forecast.simulation_results import RunResult
 from cluster.insight.forecast.worker_pools import ANYBODY, RequestedSize, Viewer
 from cluster.machine.apply import apply
@@ -33,8 +33,8 @@ from cluster.machine.commands import (
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import SomeQueues
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 

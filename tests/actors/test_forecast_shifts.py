@@ -8,11 +8,15 @@ import pytest
 from forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 
 from cluster.history import worker_counts as crews
-from cluster.history.store import Store
-from cluster.history.totals import DAY_MS, HOUR_MS
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS
+from cluster.history.sqlite_store import Store
 from cluster.history.worker_counts import WorkerCount, WorkerCountHistory
-from cluster.insight.forecast.forecasts import ForecastParameters, HistoryInput, forecast
-from cluster.insight.forecast.worker_patterns import PoolSizePredictor
+from cluster.insight.forecast.forked_forecast_runner import (
+    ForecastParameters,
+    HistoryInput,
+    forecast,
+)
+from cluster.insight.forecast.worker_count_prediction import PoolSizePredictor
 from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.commands import RemoveWorker
 

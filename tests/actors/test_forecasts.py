@@ -11,8 +11,8 @@ from typing import Any, cast
 import pytest
 
 from cluster.history import History
-from cluster.insight.forecast import forecasts
-from cluster.insight.forecast.forecasts import (
+from cluster.insight.forecast import forked_forecast_runner
+from cluster.insight.forecast.forked_forecast_runner import (
     ForecastError,
     ForecastParameters,
     Forecasts,
@@ -61,7 +61,7 @@ def for_ever(*_: object) -> Any:
 
 
 async def test_a_forecast_ends_with_the_last_who_wants_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forecasts, "forecast", for_ever)
+    monkeypatch.setattr(forked_forecast_runner, "forecast", for_ever)
     node = Node(monkeypatch)
     first, second = node.ask(ONE), node.ask(ONE)
     await node.has_begun.wait()
@@ -84,14 +84,14 @@ async def test_a_forecast_ends_with_the_last_who_wants_it(monkeypatch: pytest.Mo
 
 
 async def test_one_that_takes_too_long_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forecasts, "forecast", for_ever)
-    monkeypatch.setattr(forecasts, "TIME_S", 0.6)
+    monkeypatch.setattr(forked_forecast_runner, "forecast", for_ever)
+    monkeypatch.setattr(forked_forecast_runner, "TIME_S", 0.6)
     with pytest.raises(ForecastError, match="longer than 1 second"):
         await Node(monkeypatch).ask(ONE)
 
 
 async def test_one_that_takes_too_much_memory_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forecasts, "forecast", lambda *_: bytes(1 << 30))
+    monkeypatch.setattr(forked_forecast_runner, "forecast", lambda *_: bytes(1 << 30))
     with pytest.raises(ForecastError, match="MemoryError"):
         await Node(monkeypatch).ask(ONE)
 
@@ -100,7 +100,7 @@ async def test_one_that_takes_too_much_memory_is_ended(monkeypatch: pytest.Monke
 async def test_what_was_quickly_made_is_soon_made_anew(
     monkeypatch: pytest.MonkeyPatch, times: int, made: int
 ) -> None:
-    monkeypatch.setattr(forecasts, "KEPT_TIMES", times)
+    monkeypatch.setattr(forked_forecast_runner, "KEPT_TIMES", times)
     node = Node(monkeypatch)
     assert await node.ask(ONE) == await node.ask(ONE)
     assert len(node.children) == made

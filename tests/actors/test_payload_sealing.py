@@ -7,18 +7,18 @@ from typing import Any, get_args
 
 import msgspec
 
-from cluster.actors.payloads.envelopes import Envelopes, opened
-from cluster.actors.payloads.sealing import _SEALS
+from cluster.actors.payloads.command_encryption import _SEALS
+from cluster.actors.payloads.encryption_envelopes import Envelopes, opened
 from cluster.machine.alerts.channels import SetChannel
 from cluster.machine.alerts.table import AcknowledgeIncident, EscalateIncident, MoveIncident
 from cluster.machine.checkins import HearCheckin, PutCheckin
 from cluster.machine.commands import Command
-from cluster.machine.declarations import PutDeclaration
 from cluster.machine.durable.questions import AnswerQuestion, TellQuestion
 from cluster.machine.durable.step_journal import AdvanceFunctions
+from cluster.machine.event_rules import PutRule
 from cluster.machine.hooks import PutHook
-from cluster.machine.jobs.notes import NoteJobs
-from cluster.machine.rules import PutRule
+from cluster.machine.jobs.description_and_metadata import NoteJobs
+from cluster.machine.task_declarations import PutDeclaration
 from cluster.machine.templates import StoreTemplate
 
 SAYING = {

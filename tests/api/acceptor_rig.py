@@ -9,8 +9,8 @@ import msgspec
 from aiohttp import web
 from api_fakes import FakeNode
 
-from cluster.api.access.usage import SUBMISSIONS
-from cluster.api.http.acceptor import Acceptor
+from cluster.api.access.quota_enforcement import SUBMISSIONS
+from cluster.api.http.fast_connection_acceptor import Acceptor
 
 JOB = b'{"name":"t","payload":{"to":"a"}}'
 

@@ -15,29 +15,29 @@ from typing import Any, NamedTuple
 import msgspec
 from aiohttp.test_utils import TestClient, TestServer
 
-from cluster.actors.dispatch.assigned_jobs import Assigned
+from cluster.actors.dispatch.assignment_encoding import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
-from cluster.actors.dispatch.immediate import ImmediateDispatch
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.history.archivist import Archivist
-from cluster.actors.history.fetcher import Fetcher
-from cluster.actors.history.removal_check import RemovalCheck
-from cluster.actors.maintenance.upgrader import Upgrader
-from cluster.actors.payloads.sealing import Sealer
+from cluster.actors.history.gap_fetcher import Fetcher
+from cluster.actors.history.member_removal_check import RemovalCheck
+from cluster.actors.maintenance.feature_level_upgrader import Upgrader
+from cluster.actors.payloads.command_encryption import Sealer
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.proposals.submissions import Submissions
-from cluster.actors.proposals.waiters import Waiters
-from cluster.actors.schedules.planner import Planner
-from cluster.actors.services import AttemptError, Services
+from cluster.actors.proposals.result_waiters import Waiters
+from cluster.actors.proposals.submission_merging import Submissions
+from cluster.actors.schedules.occurrence_queries import Planner
+from cluster.actors.services_for_api import AttemptError, Services
 from cluster.actors.supervisor import Supervisor
-from cluster.actors.time.clock_watch import AskError, ClockWatch
+from cluster.actors.time.clock_skew_monitor import AskError, ClockWatch
 from cluster.actors.time.peer_clocks import ClockAnswer
 from cluster.actors.time.time_corrector import TimeCorrector
-from cluster.actors.workers.live_output import LiveJobOutput
+from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api import build_app
-from cluster.backup.source import Source
+from cluster.backup.node_interface import Source
 from cluster.clock import GuardedClock, ManualClock
 from cluster.consensus import (
     MembershipError,
@@ -47,16 +47,16 @@ from cluster.consensus import (
     ReadFailure,
     TransferError,
 )
-from cluster.consensus.observe import Health
+from cluster.consensus.read_only_views import Health
 from cluster.history import History
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import RaiseLevel, decode_batch, encode_entry
 from cluster.machine.effects import new_effects
+from cluster.machine.feature_level_upgrade import raise_level
 from cluster.machine.levels import HIGHEST_LEVEL, OWN
-from cluster.machine.model import WorkerSpec
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.upgrade import raise_level
 from cluster.projections.metrics import Metrics
 from cluster.projections.pause_intervals import PauseIntervals
 from cluster.projections.time_series import TimeSeries

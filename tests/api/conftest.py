@@ -10,7 +10,7 @@ from aiohttp import web
 from api_fakes import Api, FakeNode, serving
 from tenants_rig import Tenants
 
-from cluster.api.docs import Document
+from cluster.api.swagger_ui import Document
 from cluster.machine.apply import Strictness
 
 BUILD_DOCUMENT = Document._build

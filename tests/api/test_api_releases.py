@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from api_fakes import Api
 
-from quorate.wire.parsing.releases import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE
 
 OLD, NEW = {RELEASE: "3a1b"}, {RELEASE: "4f2c"}
 

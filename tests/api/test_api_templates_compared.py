@@ -6,7 +6,7 @@ from typing import Any
 
 from api_fakes import Api
 
-from quorate.wire.template_content import content_of, digest_of
+from quorate.wire.template_digest import content_of, digest_of
 from quorate.wire.templates import TemplateContent
 
 STEPS = [{"id": "load", "name": "load"}, {"id": "send", "name": "send", "after": ["load"]}]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from datetime import UTC, datetime, timedelta
 
+from cluster.api.job_rendering import time_text
 from cluster.api.jobs.intake import INSTANT_MS_END
-from cluster.api.render import time_text
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -6,10 +6,10 @@ from io import BytesIO
 from pathlib import Path
 
 from cluster.backup import Manifest
-from cluster.backup.bundle import measure, stream
 from cluster.backup.log_archive import KeptLog, Target, replay
 from cluster.backup.manifest import STATE
-from cluster.consensus.members.members import first_members
+from cluster.backup.tar_format import measure, stream
+from cluster.consensus.members.member_list import first_members
 from cluster.consensus.snapshots.file import write_content
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
@@ -21,7 +21,7 @@ from cluster.machine.commands import (
     SubmitJobs,
     encode_batch,
 )
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 CLUSTER = b"c" * 16

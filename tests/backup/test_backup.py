@@ -15,25 +15,25 @@ from backup_rig import FLAGS, NODE_A, keep, replayed, write_backup
 
 from cluster.backup import BackupError, Manifest, open_bundle
 from cluster.backup.__main__ import main
-from cluster.backup.history_part import Past
+from cluster.backup.job_history_backup import Past
 from cluster.backup.log_archive import KeptLog
 from cluster.backup.manifest import CHECK, NO_CHECK, STATE, decode_manifest, encode_manifest
 from cluster.backup.restore import load_state
-from cluster.backup.restored_state import detach
+from cluster.backup.restored_state_cleanup import detach
 from cluster.consensus import ConsensusStartError, new_folder
-from cluster.consensus.log.folder import DataFolder
-from cluster.consensus.log.storage import FILES
-from cluster.history.finished_batch import finished_of, needs_bytes, record_of, spec_bytes
+from cluster.consensus.log.data_folder_lock import DataFolder
+from cluster.consensus.log.file_system_interface import FILES
+from cluster.history.finished_job_conversion import finished_of, needs_bytes, record_of, spec_bytes
 from cluster.history.record_types import FinishedJob, PastAttempt
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     Batch,
     CompleteJobs,
     encode_batch,
 )
-from cluster.machine.jobs.links.requests import Needs
-from cluster.machine.model import JobSpec
+from cluster.machine.jobs.links.commands import Needs
+from cluster.machine.shared_value_types import JobSpec
 
 
 def test_a_backup_is_a_tar_that_anybody_can_read(tmp_path: Path) -> None:

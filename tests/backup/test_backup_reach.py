@@ -11,9 +11,9 @@ import pytest
 from backup_rig import CLUSTER, FLAGS, NODE_A, NODE_B, keep, replayed, write_backup
 
 from cluster.backup.__main__ import main
-from cluster.backup.folder import BackupFolder
+from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import kept_files
-from cluster.backup.store import Copies, Store
+from cluster.backup.object_store import Copies, Store
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 from cluster.backup.log_archive import KeptLog, Target, replay
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, JobGroup, SetTimeBack, SubmitJobs, encode_batch
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 JOB = SubmitJobs([JobGroup(JobSpec("task"), [b"x"])])

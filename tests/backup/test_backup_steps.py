@@ -15,16 +15,16 @@ from cluster.backup import open_bundle
 from cluster.backup.__main__ import main
 from cluster.backup.log_archive import KeptLog
 from cluster.backup.manifest import STATE
-from cluster.backup.source import Source
-from cluster.backup.take import take, write_file
+from cluster.backup.node_interface import Source
+from cluster.backup.take_backup import take, write_file
 from cluster.clock import ManualClock
 from cluster.history import History
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.durable.step_journal import AdvanceFunctions, Record, Save
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 JOBS = [1, 2, 3, 4]

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from cluster.backup import BackupError, Manifest, open_bundle
-from cluster.backup.bundle import END, measure, stream
 from cluster.backup.manifest import HISTORY, STATE
+from cluster.backup.tar_format import END, measure, stream
 
 
 def pieces(sizes: dict[str, int]) -> list[bytes]:

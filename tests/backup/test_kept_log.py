@@ -11,7 +11,7 @@ import pytest
 from backup_rig import CLUSTER, NODE_A, NODE_B, batches, keep, replayed, replayed_to
 
 from cluster.backup import BackupError
-from cluster.backup.folder import BackupFolder
+from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import KeptLog, Target, kept_files, needed
 from cluster.machine.apply import apply
 from cluster.machine.commands import (

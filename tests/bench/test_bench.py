@@ -19,7 +19,7 @@ from bench.spend import group_of, shares_of
 from bench.turns import middle
 from bench.usage import usage_of
 from cluster.consensus.snapshots.snapshotter import LEADER_SHARE
-from quorate.testing.simulation.loop import run_virtual
+from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 OUTAGE = 300, 20, 5  # jobs, so many at a time, failures that open the breaker
 NO_SESSION: Any = None
@@ -159,12 +159,15 @@ def test_percentiles_keep_three_digits() -> None:
 
 def test_a_sample_belongs_to_the_command_it_is_spent_for() -> None:
     loop = "run (asyncio/runners.py:190)"
-    applying = [loop, "complete_jobs (cluster/machine/jobs/assignments.py:9)"]
+    applying = [loop, "complete_jobs (cluster/machine/jobs/assign_and_complete.py:9)"]
     assert (
         group_of([*applying, "Block.leave (cluster/machine/jobs/storage/blocks.py:3)"])
         == "apply: complete"
     )
-    assert group_of([loop, "Link.send (cluster/consensus/network/link.py:9)"]) == "node to node"
+    assert (
+        group_of([loop, "Link.send (cluster/consensus/network/peer_connection.py:9)"])
+        == "node to node"
+    )
     assert group_of([loop]) == "event loop and sockets"
     assert group_of(["main (somewhere.py:1)"]) == "elsewhere"
 
@@ -172,9 +175,10 @@ def test_a_sample_belongs_to_the_command_it_is_spent_for() -> None:
 def test_waiting_for_the_disk_is_no_work() -> None:
     samples = "\n".join(
         [
-            "main (a.py:1);Link.send (cluster/consensus/network/link.py:9) 30",
-            "main (a.py:1);FileStorage.sync_data (cluster/consensus/log/storage.py:7) 60",
-            "main (a.py:1);Lane.take (cluster/actors/dispatch/queues/ready.py:7) 10",
+            "main (a.py:1);Link.send (cluster/consensus/network/peer_connection.py:9) 30",
+            "main (a.py:1);"
+            "FileStorage.sync_data (cluster/consensus/log/file_system_interface.py:7) 60",
+            "main (a.py:1);Lane.take (cluster/actors/dispatch/queues/ready_queues.py:7) 10",
         ]
     )
     assert shares_of(samples) == {"node to node": 0.75, "ready queues": 0.25}

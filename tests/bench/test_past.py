@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bench import past
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 
 
 def test_jobs_that_come_again_do_so_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

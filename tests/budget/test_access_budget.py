@@ -13,7 +13,7 @@ from aiohttp import web
 from api_fakes import FakeNode
 from steps import Steps
 
-from cluster.api.access import usage
+from cluster.api.access import quota_enforcement
 
 BATCH = msgspec.json.encode([{"name": "t", "payload": {"n": n}} for n in range(1_000)])
 
@@ -68,7 +68,7 @@ async def measured(
 async def test_asking_for_keys_costs_little(
     tmp_path: Path, path: str, body: bytes, most: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(usage, "SUBMISSIONS_MAX", 1_000_000)
+    monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 1_000_000)
     without = await measured(tmp_path / "a", path, body, has_key=False)
     asked = await measured(tmp_path / "b", path, body, has_key=True)
     assert asked <= most * without

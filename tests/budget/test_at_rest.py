@@ -14,7 +14,7 @@ LAZY = ("croniter", "cryptography", "dateutil", "holidays", "smtplib")
 LAZY_IN_NODES = {
     *(*LAZY, "fsspec", "http.server", "joserfc", "prometheus_client"),
     *("importlib.metadata", "statistics", "tarfile", "tomllib", "zipfile", "zoneinfo"),
-    *("cluster.insight.forecast", "cluster.api.route_table", "cluster.backup.bundle"),
+    *("cluster.insight.forecast", "cluster.api.route_table", "cluster.backup.tar_format"),
     *("cluster.cells", "quorate.wire.outgoing.mail"),
 }
 LAZY_IN_WORKERS = {
@@ -44,7 +44,7 @@ from _abc import _get_dump
 from pathlib import Path
 
 def tell():
-    late = sys.modules["quorate.wire.lazy_certificates"]
+    late = sys.modules["quorate.wire.lazy_ca_loading"]
     read = [] if late._incomplete else [{certificates!r}]
     errors = getattr(sys.modules.get("aiohttp.web"), "HTTPException", object)
     if errors is not object and len(_get_dump(errors)[2]) > {most}:

@@ -17,7 +17,7 @@ from budget_table import COUNTS, MEMORY, STEPS, Budget, about
 from steps import Steps
 
 from bench.micro.__main__ import steps as micro_steps
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import SystemClock
 from cluster.consensus import ConsensusConfig
 from cluster.machine.commands import (
@@ -30,10 +30,10 @@ from cluster.machine.commands import (
     SubmitJobs,
     encode_batch,
 )
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState
-from quorate.worker import job_tasks, runner
+from quorate.worker import job_asyncio_tasks, runner
 
 ROUND_JOBS = 1_000
 ROUNDS = 5
@@ -89,7 +89,7 @@ def test_a_job_costs_no_more_frames_and_bytes_than_its_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a busy machine jobs take longer than a slice, and their results would come in two frames.
-    monkeypatch.setattr(job_tasks, "SLICE_SECONDS", 3_600)
+    monkeypatch.setattr(job_asyncio_tasks, "SLICE_SECONDS", 3_600)
     measured = asyncio.run(measure(tmp_path, FrameCounter(monkeypatch)))
     print(measured)
     assert overruns(measured, COUNTS) == {}, "per 1,000 jobs"
@@ -111,7 +111,7 @@ def counted(work: Callable[[], object]) -> Steps:
 
 def count_instructions(folder: Path) -> dict[str, tuple[float, object]]:
     """Returns the instructions of each step, and where most of them are."""
-    runner.SWEEP_SECONDS = job_tasks.SLICE_SECONDS = 3_600  # They look at the clock.
+    runner.SWEEP_SECONDS = job_asyncio_tasks.SLICE_SECONDS = 3_600  # They look at the clock.
     found = {}
     for part in PARTS:
         (folder / part).mkdir()

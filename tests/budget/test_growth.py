@@ -13,13 +13,13 @@ from forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 from steps import Steps
 
 from bench import growth
-from cluster.history.totals import HOUR_MS
-from cluster.insight.forecast.forecasts import ForecastParameters, forecast
-from cluster.machine.jobs.keys.table import KeyColumns
-from cluster.machine.jobs.links.requests import Dependency, LinkedGroup, SubmitLinked
+from cluster.history.hourly_and_daily_totals import HOUR_MS
+from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns
+from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec
 from cluster.machine.queues import SetControl
+from cluster.machine.shared_value_types import JobSpec
 
 MOST = 1.5
 ROUNDS = 3

@@ -15,7 +15,7 @@ from budget_table import LONE, LONE_STEPS, SUBMISSION_STEPS
 from steps import Steps
 from test_budgets import cheapest, overruns
 
-from cluster.consensus.log import disk
+from cluster.consensus.log import disk_writer_thread
 from cluster.consensus.replication import commit_announcer as announcer
 from quorate import Client
 from quorate.testing import local_node
@@ -62,14 +62,16 @@ def test_a_lone_job_takes_no_more_turns_than_its_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: Counter[str] = Counter()
-    say = disk.DiskThread._call_on_loop
+    say = disk_writer_thread.DiskThread._call_on_loop
 
-    def counted(thread: disk.DiskThread, function: Any, *arguments: object) -> None:
+    def counted(thread: disk_writer_thread.DiskThread, function: Any, *arguments: object) -> None:
         told["turns"] += 1
         say(thread, function, *arguments)
 
-    monkeypatch.setattr(disk.DiskThread, "_call_on_loop", counted)
-    monkeypatch.setattr(disk, "BLOCKING_WAIT_S", 3_600)  # the disk of a busy machine is slow
+    monkeypatch.setattr(disk_writer_thread.DiskThread, "_call_on_loop", counted)
+    monkeypatch.setattr(
+        disk_writer_thread, "BLOCKING_WAIT_S", 3_600
+    )  # the disk of a busy machine is slow
     monkeypatch.setattr(announcer, "ANNOUNCE_AFTER_S", 0.05)  # so is the worker
     measured = asyncio.run(measure(tmp_path, FrameCounter(monkeypatch), told))
     print(measured)
@@ -95,7 +97,7 @@ async def measure_steps(folder: Path) -> tuple[dict[str, float], dict[str, Any]]
 def test_a_lone_job_takes_no_more_instructions_than_its_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk, "BLOCKING_WAIT_S", 3_600)
+    monkeypatch.setattr(disk_writer_thread, "BLOCKING_WAIT_S", 3_600)
     measured, where = asyncio.run(measure_steps(tmp_path))
     print(measured)
     grown = overruns(measured, LONE_STEPS)

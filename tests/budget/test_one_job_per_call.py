@@ -22,7 +22,7 @@ from quorate.testing import local_node
 pytestmark = pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of 3.11")
 
 CALLS = 10
-EDGE = ("cluster/api/", "proposals/under_way", "proposals/waiters")
+EDGE = ("cluster/api/", "proposals/under_way", "proposals/result_waiters")
 
 
 async def measure() -> dict[str, tuple[int, Steps]]:

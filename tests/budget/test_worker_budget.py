@@ -17,10 +17,10 @@ from steps import Steps
 from test_budgets import overruns
 
 from quorate import Scheduler
-from quorate.clients.job_threads import JobThreads
+from quorate.clients.minimal_thread_pool import JobThreads
 from quorate.executors import Tools, executors_for
 from quorate.wire.frames.from_node import Assignment
-from quorate.worker import job_tasks, runner
+from quorate.worker import job_asyncio_tasks, runner
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.running_attempt import RunningAttempt
 from quorate.worker.watchdog import ThreadCalls
@@ -30,7 +30,7 @@ ROUNDS = 10
 WORKER = (
     "quorate/worker/",
     "quorate/executors/",
-    "quorate/clients/job_threads",
+    "quorate/clients/minimal_thread_pool",
     "quorate/application/",
     "quorate/clients/payloads",
 )
@@ -91,7 +91,7 @@ def test_an_ordinary_job_takes_no_more_instructions_than_its_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(runner, "SWEEP_SECONDS", 3_600)
-    monkeypatch.setattr(job_tasks, "SLICE_SECONDS", 3_600)
+    monkeypatch.setattr(job_asyncio_tasks, "SLICE_SECONDS", 3_600)
     found = {name: asyncio.run(steps_per_job(name)) for name in app.tasks}
     measured = {name: steps.within(*WORKER) / GROUP for name, steps in found.items()}
     print(measured)

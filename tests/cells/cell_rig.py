@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 
+from cluster.backup.archive_detection import open_bundle
 from cluster.backup.restore import restore
-from cluster.backup.unpacking import open_bundle
 from cluster.node import Node
 from cluster.settings import Settings
 from quorate.testing import free_port

@@ -5,25 +5,25 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.cells import simulate
-from cluster.cells import directory, sync
+from cluster.cells import directory_diff, directory_replication
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_few_cells_agree_although_every_copy_comes_in_parts(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(directory, "ANSWER_ROWS", 7)
-    monkeypatch.setattr(directory, "COMMAND_ROWS", 3)
+    monkeypatch.setattr(directory_diff, "ANSWER_ROWS", 7)
+    monkeypatch.setattr(directory_diff, "COMMAND_ROWS", 3)
     counts = simulate(seed, cells=5, tenants=100)
     assert counts["jobs"] == 100
     assert all(counts[each] for each in ("lost messages", "cells behind", "confirmed revocations"))
 
 
 def test_the_simulation_notices_a_home_that_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def nobody_behind(self: sync.Publisher) -> list[str]:
+    async def nobody_behind(self: directory_replication.Publisher) -> list[str]:
         return []
 
-    monkeypatch.setattr(sync.Publisher, "await_copies", nobody_behind)
+    monkeypatch.setattr(directory_replication.Publisher, "await_copies", nobody_behind)
     with pytest.raises(AssertionError, match="lacks a key"):
         simulate(0, cells=5, tenants=100)
 

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from cell_rig import ADMIN, Cells, running_cells, until
 
-from cluster.cells import sync
+from cluster.cells import directory_replication
 from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access.sign_ons import SetSignOn, SignOn
@@ -40,7 +40,7 @@ async def double(n: int) -> int:
 @pytest.fixture(autouse=True)
 def patient_home(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, `home` must not give up on a cell that is only slow."""
-    monkeypatch.setattr(sync, "COPY_SECONDS", 20.0)
+    monkeypatch.setattr(directory_replication, "COPY_SECONDS", 20.0)
 
 
 @pytest.fixture
@@ -200,7 +200,7 @@ async def test_a_new_key_is_not_called_invalid_by_a_cell_that_is_behind(
     await cells.tenant("red", "c2")
     runtime: Any = cells.nodes["c2"].services.cells
     await runtime.close()  # The cell stops copying.
-    monkeypatch.setattr(sync, "COPY_SECONDS", 0.01)
+    monkeypatch.setattr(directory_replication, "COPY_SECONDS", 0.01)
     new = await cells.key(tenant="red")
     assert (await cells.call("home", "GET", "/v1/jobs", key=new)).refusal == (503, "not_ready")
 
@@ -224,7 +224,7 @@ async def test_a_cell_works_while_another_is_down_and_catches_up(
     await home.start()
     await until(lambda: home.raft.is_leader)
     await cells.must("home", "POST", "/v1/jobs", JOB, blue)
-    monkeypatch.setattr(sync, "COPY_SECONDS", 0.01)
+    monkeypatch.setattr(directory_replication, "COPY_SECONDS", 0.01)
     revoked = await cells.call("home", "DELETE", f"/v1/keys/{red.split('_')[1]}")
     assert (revoked.status, revoked.headers["X-Quorate-Cells-Behind"]) == (204, "c2")
     await c2.start()

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from cell_rig import Cells, running_cells, until
 
-from cluster.consensus.log.storage import FILES
-from cluster.consensus.snapshots.succession import SUCCESSOR_FOLDER, adopt_successor
+from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.snapshots.new_cluster_from_member import SUCCESSOR_FOLDER, adopt_successor
 from cluster.machine import cells as tables
 from cluster.machine.splits import splits
 from cluster.node import Node
@@ -107,7 +107,7 @@ async def test_the_old_cell_keeps_its_log_until_a_failed_founding_is_repeated(
 
     settings = joining(cells)
     with monkeypatch.context() as patch:
-        patch.setattr("cluster.cells.splitting.write_successor", fail)
+        patch.setattr("cluster.cells.split_coordinator.write_successor", fail)
         await cells.must("home", "PUT", SPLIT, request_for(settings.advertise))
         assert "no space left" in (await (await cells.start(settings)).ended() or "")
     await waits_for(cells, "did not start as a node of that cell")

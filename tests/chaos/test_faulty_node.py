@@ -15,7 +15,7 @@ import pytest
 from chaos.live.faults.bit_flips import flip
 from chaos.live.programs import faulty_node
 from cluster.clock import SystemClock
-from cluster.consensus.log.storage import Open
+from cluster.consensus.log.file_system_interface import Open
 
 
 @pytest.fixture

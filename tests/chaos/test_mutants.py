@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 from chaos.live.programs import mutants
-from cluster.actors.dispatch.queues.ready import Lane
+from cluster.actors.dispatch.queues.ready_queues import Lane
 from cluster.actors.proposals.leadership_proof import LeadershipProof
-from cluster.actors.services import NotLeader
+from cluster.actors.services_for_api import NotLeader
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.apply import apply
-from cluster.machine.base.registry import REDUCERS
+from cluster.machine.base.reducer_registry import REDUCERS
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from cluster.api.access.first_key import read_first_key
+from cluster.api.access.bootstrap_admin_key import read_first_key
 from cluster.settings import Settings
 
 yaml = pytest.importorskip("yaml", reason="PyYAML is missing: pip install --group schedulers")

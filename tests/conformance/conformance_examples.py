@@ -15,7 +15,7 @@ from conformance_site import Answer, Caller
 from route_bodies import BODIES
 
 from cluster.api.access.principals import Principal
-from cluster.api.access.rights import ROLES
+from cluster.api.access.role_permissions import ROLES
 from cluster.api.openapi import build_document
 from cluster.api.route_table import TABLE
 from cluster.machine.alerts.table import MoveIncident

@@ -19,9 +19,9 @@ import pytest
 from aiohttp import web
 from api_fakes import FakeNode
 
-from cluster.api.access.issuers import IssuerMetadata, Issuers
-from cluster.api.access.usage import SUBMISSIONS
-from cluster.api.http.acceptor import Acceptor
+from cluster.api.access.oidc_token_verification import IssuerMetadata, Issuers
+from cluster.api.access.quota_enforcement import SUBMISSIONS
+from cluster.api.http.fast_connection_acceptor import Acceptor
 
 ENCRYPTION_KEYS = f"{'ab' * 32} red={'cd' * 32}"
 WAITING = 0  # In place of a status: the request waits, as it was asked to.

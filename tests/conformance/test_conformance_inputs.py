@@ -37,8 +37,8 @@ from input_values import DEEP, QUICK, Size
 
 from cluster.actors.time_slicing import Slices
 from cluster.api import checkins
-from cluster.api.access import guard, usage
-from cluster.api.jobs.submission import propose
+from cluster.api.access import auth_middleware, quota_enforcement
+from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.openapi import build_document
 from cluster.api.route_table import TABLE
 from cluster.machine.checkins import PutCheckin
@@ -82,8 +82,8 @@ def meter(monkeypatch: pytest.MonkeyPatch) -> Meter:
     meter, begin = Meter(LINES_MAX), Slices.__init__
     cut_off_network(monkeypatch)
     monkeypatch.setattr(Slices, "__init__", lambda self, clock: begin(self, meter))
-    monkeypatch.setattr(guard, "FREE_GUESSES", 10**9)
-    monkeypatch.setattr(usage, "SUBMISSIONS_MAX", 10**9)
+    monkeypatch.setattr(auth_middleware, "FREE_GUESSES", 10**9)
+    monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 10**9)
     return meter
 
 

@@ -18,8 +18,8 @@ from conformance_examples import (
 )
 from conformance_site import ENCRYPTED, Caller, Site, require_none
 
+from cluster.api.endpoint_framework import KEPT
 from cluster.api.http.idempotency import Answers
-from cluster.api.routing import KEPT
 from cluster.consensus import ProposalOutcome
 
 OF_CLUSTER = "It asks for a state of the cluster itself, so a repeat changes nothing more."

@@ -24,8 +24,8 @@ from conformance_examples import (
 )
 from conformance_site import ENCRYPTED, Caller, Site
 
-from cluster.actors.payloads import sealing
-from cluster.api.access import guard
+from cluster.actors.payloads import command_encryption
+from cluster.api.access import auth_middleware
 from cluster.machine.events import PublishEvent
 
 NAME = "It names something, and the state machine has to compare it."
@@ -153,7 +153,7 @@ async def test_the_text_of_a_plain_tenant_is_found_in_every_medium(site: Site) -
 async def test_a_planted_field_that_is_not_encrypted_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(sealing.DECLARED, PublishEvent, ())
+    monkeypatch.setitem(command_encryption.DECLARED, PublishEvent, ())
     assert "POST /v1/events/{name} /payload" in await disk_faults(site, ENCRYPTED, "/v1/events")
 
 
@@ -204,5 +204,5 @@ async def test_a_planted_answer_that_is_not_redacted_is_found(
     async def as_it_is(answer: object) -> object:
         return answer
 
-    monkeypatch.setattr(guard, "without_payloads", as_it_is)
+    monkeypatch.setattr(auth_middleware, "without_payloads", as_it_is)
     assert "POST /v1/schedules /payload" in await viewer_faults(site, "plaintenant", "/schedules")

@@ -12,8 +12,8 @@ from conformance_examples import dead_job, routes, use_everything
 from conformance_site import ENCRYPTED, Caller, Site, require_none
 
 from cluster.machine import invariants
-from cluster.machine.splitting import removal
-from cluster.machine.splitting.removal import KEPT, Removal
+from cluster.machine.splitting import tenant_removal
+from cluster.machine.splitting.tenant_removal import KEPT, Removal
 
 STAYING = "stayingtenant"
 # Besides KEPT, the sections that may name a tenant of the other cell, and why.
@@ -67,5 +67,5 @@ async def test_every_resource_is_in_exactly_one_cell_after_a_split(site: Site) -
 async def test_a_planted_table_that_is_not_divided_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delitem(removal.REMOVED, Removal.named_rows)
+    monkeypatch.delitem(tenant_removal.REMOVED, Removal.named_rows)
     assert f"section hooks names {ENCRYPTED}" in await split_faults(site)

@@ -20,8 +20,8 @@ from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 
 from cluster.machine import invariants
 from cluster.machine.access import tenant_deletion, tenants
-from cluster.machine.base.named import NamedRows
-from cluster.machine.base.tenant_quotas import Usage
+from cluster.machine.base.named_resources import NamedRows
+from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.nouns import NOUNS
 
 TABLES = {table.section: table for noun in NOUNS for table in noun.tables}
@@ -42,8 +42,13 @@ def _small(module: str, limit: str, share: str) -> dict[str, int]:
 
 # A table of `NamedRows` needs no entry: it is filled by `PUT /v1/SECTION/{name}`.
 FILLED_BY: dict[str, list[Filling]] = {
-    "keys": [Filling("POST /v1/keys", _small("access.keys", "KEYS_MAX", "KEYS_SHARE") | {
-        f"{MACHINE}.access.keys.KEYS_SHARE": SHARE + 1})],  # each tenant has its admin's key
+    "keys": [
+        Filling(
+            "POST /v1/keys",
+            _small("access.api_keys", "KEYS_MAX", "KEYS_SHARE")
+            | {f"{MACHINE}.access.api_keys.KEYS_SHARE": SHARE + 1},
+        )
+    ],  # each tenant has its admin's key
     "controls": [
         Filling(route, _small("queues", "CONTROLS_MAX", "CONTROLS_SHARE"))
         for route in ("POST /v1/queues/{name}/pause", "POST /v1/tasks/{name}/pause")
@@ -54,18 +59,23 @@ FILLED_BY: dict[str, list[Filling]] = {
     "breakers": [
         Filling(
             "POST /v1/tasks/{name}/breaker",
-            _small("limits.breakers", "BREAKERS_MAX", "BREAKERS_SHARE"),
+            _small("limits.circuit_breakers", "BREAKERS_MAX", "BREAKERS_SHARE"),
         )
     ],
     "declarations": [
-        Filling("POST /v1/tasks", _small("declarations.Declarations", "rows_max", "rows_share"))
+        Filling(
+            "POST /v1/tasks", _small("task_declarations.Declarations", "rows_max", "rows_share")
+        )
     ],
     "locks": [Filling("POST /v1/locks/{name}", _small("locks", "LOCKS_MAX", "LOCKS_SHARE"))],
     "checkpoints": [
-        Filling("PUT /v1/jobs/{job_id}/checkpoint", {
-            f"{MACHINE}.jobs.checkpoints.TOTAL_BYTES_MAX": 3 * LIMIT,
-            f"{MACHINE}.jobs.checkpoints.BYTES_SHARE": 3 * SHARE,
-        })
+        Filling(
+            "PUT /v1/jobs/{job_id}/checkpoint",
+            {
+                f"{MACHINE}.jobs.checkpoints.TOTAL_BYTES_MAX": 3 * LIMIT,
+                f"{MACHINE}.jobs.checkpoints.BYTES_SHARE": 3 * SHARE,
+            },
+        )
     ],
     "workflows": [
         Filling(
@@ -78,24 +88,33 @@ FILLED_BY: dict[str, list[Filling]] = {
     ],
     "functions": [Filling("POST /v1/steps", {f"{MACHINE}.durable.table.BYTES_MAX": 5_000})],
     "mailboxes": [
-        Filling(route, {
-            f"{MACHINE}.mailboxes.table.BYTES_MAX": 650 * LIMIT,
-            f"{MACHINE}.mailboxes.table.BYTES_SHARE": 650 * SHARE,
-        })
+        Filling(
+            route,
+            {
+                f"{MACHINE}.mailboxes.table.BYTES_MAX": 650 * LIMIT,
+                f"{MACHINE}.mailboxes.table.BYTES_SHARE": 650 * SHARE,
+            },
+        )
         for route in ("POST /v1/jobs/{job_id}/messages", "POST /v1/messages")
     ],
     "events": [Filling("POST /v1/events/{name}", _small("events", "EVENTS_MAX", "EVENTS_SHARE"))],
     "backlogs": [
-        Filling("POST /v1/events/{name}", {
-            f"{MACHINE}.durable.event_retention.BYTES_MAX": 300 * LIMIT,
-            f"{MACHINE}.durable.event_retention.BYTES_SHARE": 300 * SHARE,
-        })
+        Filling(
+            "POST /v1/events/{name}",
+            {
+                f"{MACHINE}.durable.event_retention.BYTES_MAX": 300 * LIMIT,
+                f"{MACHINE}.durable.event_retention.BYTES_SHARE": 300 * SHARE,
+            },
+        )
     ],
     "undo_log": [Filling("POST /v1/jobs/cancel", {f"{MACHINE}.undo.log.ENTRIES_MAX": LIMIT})],
     "past_pools": [
-        Filling("DELETE /v1/workers/{worker_id}", _small("workers.pools", "PAST_MAX", "PAST_SHARE"))
+        Filling(
+            "DELETE /v1/workers/{worker_id}",
+            _small("workers.remembered_pools", "PAST_MAX", "PAST_SHARE"),
+        )
     ],
-}  # fmt: skip
+}
 OF_JOBS = "It has no limit of its own: a row belongs to a live job, and those have a quota."
 OF_ADMINS = "Only keys of no tenant can write to it."
 NOT_FILLED: dict[str, str] = {

@@ -18,15 +18,15 @@ import pytest
 from consensus_helpers import ListMachine
 
 from cluster.consensus import ConsensusConfig, ProposalOutcome, Role
-from cluster.consensus.core import Core
 from cluster.consensus.counters import Counters
-from cluster.consensus.guards import Guards
-from cluster.consensus.log.disk import Batch, SegmentFiles
+from cluster.consensus.log.disk_writer_thread import Batch, SegmentFiles
+from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Recovered, read_journal, settle
-from cluster.consensus.log.storage import FILES
 from cluster.consensus.network.mesh import Connected, Disconnected, Event, Received
-from cluster.consensus.network.wire import EMPTY, Append, Blob, Message
+from cluster.consensus.network.message_format import EMPTY, Append, Blob, Message
+from cluster.consensus.raft_protocol import Core
+from cluster.consensus.safety_guards import Guards
 from cluster.consensus.snapshots.file import file_name, write_content
 from cluster.consensus.snapshots.install import Installer, align, choose_snapshot, restore
 from cluster.consensus.snapshots.receive import SnapshotReceiver

@@ -10,16 +10,13 @@ import pytest
 from consensus_helpers import ListMachine
 
 from cluster.consensus import ConsensusConfig, Role
-from cluster.consensus.core import Core
 from cluster.consensus.counters import Counters
-from cluster.consensus.engine import Engine
-from cluster.consensus.guards import Guards
-from cluster.consensus.log.disk import Batch
+from cluster.consensus.log.disk_writer_thread import Batch
+from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Recovered
-from cluster.consensus.log.storage import FILES
 from cluster.consensus.network.mesh import Connected, Disconnected, Event, Received
-from cluster.consensus.network.wire import (
+from cluster.consensus.network.message_format import (
     EMPTY,
     Append,
     AppendReply,
@@ -30,6 +27,9 @@ from cluster.consensus.network.wire import (
     VoteReply,
     encode_entries,
 )
+from cluster.consensus.pysyncobj_adapter import Engine
+from cluster.consensus.raft_protocol import Core
+from cluster.consensus.safety_guards import Guards
 from cluster.consensus.snapshots.install import Installer
 from cluster.consensus.snapshots.receive import SnapshotReceiver
 from cluster.consensus.snapshots.store import SnapshotStore

@@ -13,15 +13,15 @@ from pathlib import Path
 from consensus_helpers import ListMachine
 
 from chaos.sim.disk import Fate, MemoryStorage, PowerCut
-from cluster.consensus.guards import Guards
-from cluster.consensus.log.folder import DataFolder
+from cluster.consensus.log.data_folder_lock import DataFolder
+from cluster.consensus.log.file_system_interface import BufferedWriter
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import read_journal, settle
 from cluster.consensus.log.segments import Batch, SegmentFiles
-from cluster.consensus.log.storage import BufferedWriter
 from cluster.consensus.members.identity import new_identity
-from cluster.consensus.members.members import first_members
-from cluster.consensus.network.wire import SnapshotChunk
+from cluster.consensus.members.member_list import first_members
+from cluster.consensus.network.message_format import SnapshotChunk
+from cluster.consensus.safety_guards import Guards
 from cluster.consensus.snapshots.file import SnapshotFile, write_content
 from cluster.consensus.snapshots.install import align, choose_snapshot, restore
 from cluster.consensus.snapshots.receive import Arrived, SnapshotReceiver

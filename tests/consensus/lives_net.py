@@ -15,10 +15,10 @@ from consensus_helpers import ListMachine
 from consensus_net import CLUSTER, Net, NetNode
 
 from cluster.consensus import ProposalOutcome, Role
-from cluster.consensus.members.members import first_members
-from cluster.consensus.members.refusals import TOLD
+from cluster.consensus.members.member_list import first_members
+from cluster.consensus.members.refused_connection_messages import TOLD
 from cluster.consensus.network.mesh import Refused
-from cluster.consensus.network.wire import PROTOCOL, Hello
+from cluster.consensus.network.message_format import PROTOCOL, Hello
 from cluster.consensus.snapshots.file import file_name, write_content
 
 PLANTED = (100, 3)  # index and term of the backup

@@ -16,10 +16,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from cluster.consensus.counters import Counters
-from cluster.consensus.interface import ConsensusConfig, TlsFiles
 from cluster.consensus.network.handshake import GREETING_BYTES, PROOF_BYTES, Handshake
 from cluster.consensus.network.mesh import Mesh
-from cluster.consensus.network.wire import Hello
+from cluster.consensus.network.message_format import Hello
+from cluster.consensus.public_types import ConsensusConfig, TlsFiles
 from quorate.cli.access import certificates
 
 KEY = b"k" * 32

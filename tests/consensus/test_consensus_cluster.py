@@ -20,8 +20,8 @@ from cluster.consensus import (
     Role,
     TransferError,
 )
-from cluster.consensus.log.disk import DiskThread
-from cluster.consensus.network.wire import EMPTY, Append, Blob, Message
+from cluster.consensus.log.disk_writer_thread import DiskThread
+from cluster.consensus.network.message_format import EMPTY, Append, Blob, Message
 
 
 async def told(node: TestNode, role: tuple[Role, int, str | None]) -> None:

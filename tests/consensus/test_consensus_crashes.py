@@ -15,7 +15,7 @@ from crash_rig import ROOT, Rig, revive, run_until_cut
 from chaos.sim.disk import Everything, Fate, MemoryStorage, Nothing, Whims
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.log import records
-from cluster.consensus.log.storage import make_folders
+from cluster.consensus.log.file_system_interface import make_folders
 
 Script = Callable[[Rig], None]
 WHIMS = 6

@@ -17,17 +17,22 @@ from consensus_world import World, command
 
 from chaos.sim.disk import MemoryStorage, Nothing, PowerCut, Whims
 from cluster.consensus import Consensus, ConsensusConfig, ConsensusStartError, ProposalOutcome
-from cluster.consensus.engine import SEND_BYTES, engine_settings
-from cluster.consensus.guards import ALL_ON, Guards
-from cluster.consensus.host import RealHost
-from cluster.consensus.log.disk import SegmentFiles
+from cluster.consensus.io_interfaces import RealHost
+from cluster.consensus.log.disk_writer_thread import SegmentFiles
+from cluster.consensus.log.file_system_interface import FILES, make_folders, sync_path
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Recovered, read_journal, settle
-from cluster.consensus.log.storage import FILES, make_folders, sync_path
-from cluster.consensus.members.members import first_members
-from cluster.consensus.network.wire import HigherTerm, PreVote, PreVoteReply, SnapshotChunk
-from cluster.consensus.snapshots.child import run_child
+from cluster.consensus.members.member_list import first_members
+from cluster.consensus.network.message_format import (
+    HigherTerm,
+    PreVote,
+    PreVoteReply,
+    SnapshotChunk,
+)
+from cluster.consensus.pysyncobj_adapter import SEND_BYTES, engine_settings
+from cluster.consensus.safety_guards import ALL_ON, Guards
 from cluster.consensus.snapshots.file import SnapshotFile, file_name, write_content
+from cluster.consensus.snapshots.forked_child import run_child
 from cluster.consensus.snapshots.install import choose_snapshot
 from cluster.consensus.snapshots.receive import Arrived, SnapshotReceiver
 from cluster.consensus.snapshots.snapshotter import Snapshotter

@@ -17,7 +17,7 @@ from consensus_world import World, command
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from cluster.consensus.members.generations import TERM_MAX, Founding
+from cluster.consensus.members.regions_and_generations import TERM_MAX, Founding
 from cluster.consensus.network.handshake import (
     GREETING_BYTES,
     MAGIC,
@@ -25,7 +25,7 @@ from cluster.consensus.network.handshake import (
     Handshake,
     HandshakeError,
 )
-from cluster.consensus.network.wire import (
+from cluster.consensus.network.message_format import (
     FRAME_BYTES_MAX,
     HEAD_BYTES_MAX,
     NUMBER_MAX,

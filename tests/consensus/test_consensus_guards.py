@@ -1,7 +1,8 @@
 """The schedules that break the bare library, played against one real core.
 
-The letters are those of cluster/consensus/guards.py. Where it is cheap, a schedule is played again
-with the guard switched off and must go wrong: so the test would notice if the guard were lost.
+The letters are those of cluster/consensus/safety_guards.py. Where it is cheap, a schedule is played
+again with the guard switched off and must go wrong: so the test would notice if the guard were
+lost.
 """
 
 from __future__ import annotations
@@ -13,10 +14,9 @@ import pytest
 from consensus_world import CLUSTER, World, command
 
 from cluster.consensus import ProposalOutcome, Role
-from cluster.consensus.guards import GUARDS, Guards, first_of_term, plan_append
-from cluster.consensus.members.members import first_members
+from cluster.consensus.members.member_list import first_members
 from cluster.consensus.network.mesh import Connected
-from cluster.consensus.network.wire import (
+from cluster.consensus.network.message_format import (
     Append,
     AppendReply,
     PreVote,
@@ -26,6 +26,7 @@ from cluster.consensus.network.wire import (
     SnapshotReply,
     VoteReply,
 )
+from cluster.consensus.safety_guards import GUARDS, Guards, first_of_term, plan_append
 from cluster.consensus.snapshots.file import write_content
 
 MakeWorld = Callable[..., World]

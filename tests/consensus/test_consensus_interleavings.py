@@ -1,7 +1,8 @@
 """The schedules that lose or fork acknowledged writes in the bare library, on whole clusters.
 
 Each is played with its guards on, where nothing may be lost, and with them off, where it must be:
-so the schedule is known to be the right one. The letters are those of cluster/consensus/guards.py.
+so the schedule is known to be the right one. The letters are those of
+cluster/consensus/safety_guards.py.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ import pytest
 from consensus_net import CLUSTER, Net
 
 from cluster.consensus import ProposalOutcome, Role
-from cluster.consensus.members.members import first_members
-from cluster.consensus.network.wire import (
+from cluster.consensus.members.member_list import first_members
+from cluster.consensus.network.message_format import (
     AppendReply,
     PreVoteReply,
     ReadPong,

@@ -18,8 +18,8 @@ from consensus_world import World
 
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus import pysyncobj_patches as library
-from cluster.consensus.engine import Engine
-from cluster.consensus.network.wire import ENTRY_HEAD, Append, encode_entries
+from cluster.consensus.network.message_format import ENTRY_HEAD, Append, encode_entries
+from cluster.consensus.pysyncobj_adapter import Engine
 
 MakeWorld = Callable[..., World]
 

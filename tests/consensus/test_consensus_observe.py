@@ -12,8 +12,8 @@ from consensus_helpers import SMALL, ListMachine, entries, running, until
 from consensus_world import World, command
 
 from cluster.consensus import Consensus
-from cluster.consensus.members.members import NOBODY
-from cluster.consensus.observe import Health, applied_members, health_of, observe_timer
+from cluster.consensus.members.member_list import NOBODY
+from cluster.consensus.read_only_views import Health, applied_members, health_of, observe_timer
 
 MakeWorld = Callable[..., World]
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from consensus_helpers import ListMachine, TestNode, running, until
 
-from cluster.consensus.log import spilling
+from cluster.consensus.log import spill_to_disk
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Recovered
-from cluster.consensus.observe import applied_entries
-from cluster.scratch import Scratch, Spilled
+from cluster.consensus.read_only_views import applied_entries
+from cluster.scratch_files import Scratch, Spilled
 
 ENTRIES = [random.Random(number).randbytes(1_000) for number in range(60)]
 
@@ -28,9 +28,9 @@ async def test_a_slow_follower_and_a_restart_get_the_spilled_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ListMachine, "has_state_on_disk", lambda _: True, raising=False)
-    monkeypatch.setattr(spilling, "RESIDENT_BYTES", 3_000)
-    monkeypatch.setattr(spilling, "STEP_BYTES", 1)
-    monkeypatch.setattr(spilling, "READ_BYTES", 5_000)
+    monkeypatch.setattr(spill_to_disk, "RESIDENT_BYTES", 3_000)
+    monkeypatch.setattr(spill_to_disk, "STEP_BYTES", 1)
+    monkeypatch.setattr(spill_to_disk, "READ_BYTES", 5_000)
     async with running(tmp_path, 3) as cluster:
         await cluster.commit(ENTRIES[0])
         await cluster.all_equal()

@@ -10,8 +10,8 @@ import pytest
 from consensus_helpers import TestNode, free_addresses, running, until
 
 from cluster.consensus import ConsensusConfig, ConsensusStartError
-from cluster.consensus.log.folder import DataFolder
-from cluster.consensus.log.storage import FILES
+from cluster.consensus.log.data_folder_lock import DataFolder
+from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.pysyncobj_patches import SHA256, check_sources
 
 ENTRIES = [b"entry %d" % number for number in range(40)]

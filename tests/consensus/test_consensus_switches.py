@@ -17,20 +17,20 @@ from consensus_world import World, command
 
 from cluster.consensus import ProposalOutcome, Role, TransferError
 from cluster.consensus.counters import Counters
-from cluster.consensus.guards import ALL_ON, GUARDS, Guards
-from cluster.consensus.interface import ConsensusConfig
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Recovered
-from cluster.consensus.network.wire import (
+from cluster.consensus.network.message_format import (
     Append,
     AppendReply,
     HigherTerm,
     SnapshotReply,
     TimeoutNow,
 )
+from cluster.consensus.public_types import ConsensusConfig
+from cluster.consensus.replication.leadership_transfer import choose, transfer_leadership
 from cluster.consensus.replication.proposals import Proposals
 from cluster.consensus.replication.replicator import WINDOW_MESSAGES
-from cluster.consensus.replication.transfer import choose, transfer_leadership
+from cluster.consensus.safety_guards import ALL_ON, GUARDS, Guards
 from cluster.consensus.snapshots.send import INSTALL_GRACE_S
 from cluster.settings import Settings
 

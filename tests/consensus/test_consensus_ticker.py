@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 from consensus_world import World, command
 
-from cluster.consensus.consensus import Ticker, rest_s
+from cluster.consensus.raft_node import Ticker, rest_s
 
 OFTEN_S = 0.01
 LONGEST_S = 0.3 / 4  # of the shortest election timeout, 300 ms

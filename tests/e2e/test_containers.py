@@ -12,7 +12,7 @@ import pytest
 from chaos.live.processes import LocalCluster
 from quorate import Client, attached
 from quorate.contrib.engines.base import EngineAway
-from quorate.contrib.engines.containers.api import EngineApi
+from quorate.contrib.engines.containers.docker_api_client import EngineApi
 from tests.e2e.conftest import FLAGS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]

@@ -19,7 +19,7 @@ import pytest
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
 from cluster.api.jobs.peer_lookup import ASKED_BY
 from cluster.backup import open_bundle
-from cluster.backup.history_part import read_history
+from cluster.backup.job_history_backup import read_history
 from quorate import Client, JobRequest, Scheduler, Worker
 from tests.e2e.conftest import FLAGS
 from tests.e2e.test_behind_proxy import outside, pipe

@@ -10,8 +10,8 @@ import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild
 from cluster.backup import open_bundle
-from cluster.consensus.log.durable_mark import COMMITTED, read_mark
-from cluster.consensus.log.storage import FILES
+from cluster.consensus.log.durable_position_file import COMMITTED, read_mark
+from cluster.consensus.log.file_system_interface import FILES
 from quorate import Client, JobRequest
 from tests.e2e.conftest import STEADY
 

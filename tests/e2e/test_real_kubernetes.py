@@ -24,8 +24,8 @@ from quorate.contrib.engines import base
 from quorate.contrib.engines.kubernetes.api import KubernetesApi
 from quorate.contrib.engines.kubernetes.credentials import find_access
 from quorate.contrib.engines.kubernetes.engine import SUSPENDED, KubernetesEngine
-from quorate.contrib.engines.kubernetes.spec import KubernetesPayload
-from quorate.contrib.engines.output_parser import GAP_NOTICE
+from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload
+from quorate.contrib.engines.program_output_parser import GAP_NOTICE
 from quorate.testing import ContextStub
 
 NAMESPACE = os.environ.get("QUORATE_TEST_NAMESPACE", "")

@@ -16,12 +16,12 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
+from cluster.backup.archive_detection import open_bundle
 from cluster.backup.restore import restore
-from cluster.backup.unpacking import open_bundle
-from cluster.consensus.regions import failover, lease, placement
+from cluster.consensus.regions import failover, lease, switchover_decisions
 from quorate import Client, QuorateError
 from quorate.cli import main
-from quorate.cli.cluster.regions import fail_over, switch_over
+from quorate.cli.cluster.region_failover import fail_over, switch_over
 from quorate.errors import Conflict
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port
@@ -95,7 +95,7 @@ async def site(
 ) -> AsyncIterator[Site]:
     monkeypatch.setattr(lease, "SILENCE_MIN_S", 0.2)
     monkeypatch.setattr(failover, "DOUBT_S", 1.2)
-    monkeypatch.setattr(placement, "STEADY_S", 0.1)
+    monkeypatch.setattr(switchover_decisions, "STEADY_S", 0.1)
     made = Site(tmp_path, capfd)
     yield made
     await made.client.close()

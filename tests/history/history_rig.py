@@ -6,10 +6,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cluster.history import FinishedJob, History
-from cluster.history.finished_batch import FinishedBatch, spec_bytes, spent_of
+from cluster.history.finished_job_conversion import FinishedBatch, spec_bytes, spent_of
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import Attempt, JobSpec
+from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 
 STATUSES = ("completed", "failed", "cancelled", "skipped")  # in the order of their bits

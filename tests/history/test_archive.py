@@ -10,11 +10,11 @@ import pytest
 from history_rig import job, lot
 
 from cluster.clock import ManualClock
-from cluster.history import FinishedJob, History, HistoryError, PastAttempt, archive
-from cluster.history import maintenance as upkeep
+from cluster.history import FinishedJob, History, HistoryError, PastAttempt, background_writer
+from cluster.history import pruning_and_merging as upkeep
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.finished_batch import FinishedBatch
-from cluster.history.store import Store
+from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.sqlite_store import Store
 from cluster.machine.queues import SomeQueues
 
 DAY_MS = 86_400_000
@@ -55,7 +55,7 @@ class FullDisk:
             write(store, rows, index_last, **more)
 
         monkeypatch.setattr(Store, "write", write_or_refuse)
-        monkeypatch.setattr(archive, "RETRY_SECONDS", 0.01)
+        monkeypatch.setattr(background_writer, "RETRY_SECONDS", 0.01)
 
     async def noticed(self) -> None:
         """Returns when a write failed and the next one was tried: rows are back in the buffer."""
@@ -292,7 +292,7 @@ async def test_beyond_its_bound_flushed_refuses_and_a_restart_with_replay_heals(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(archive, "BUFFER_ROWS_MAX", 3)
+    monkeypatch.setattr(background_writer, "BUFFER_ROWS_MAX", 3)
     history = History.open(path, 0)
     history.add(1, lot([job(1)]))
     await disk.noticed()
@@ -318,7 +318,7 @@ async def test_beyond_its_bound_flushed_refuses_and_a_restart_with_replay_heals(
 async def test_payload_bytes_are_bounded_too_while_the_disk_is_full(
     history: History, disk: FullDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(archive, "BUFFER_BYTES_MAX", 10_000)
+    monkeypatch.setattr(background_writer, "BUFFER_BYTES_MAX", 10_000)
     history.add(1, lot([job(1)]))
     await disk.noticed()
     history.add(2, lot([job(2, 2, payload=b"x" * 20_000)]))

@@ -13,7 +13,7 @@ from history_rig import ended, job
 
 from cluster.history import FinishedJob, PastAttempt
 from cluster.history.record_types import Query
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 
 JOBS = 300
 NOW_MS = 1_700_000_000_000

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.history.chunks import chunk
-from cluster.history.chunks.chunk import Chunk
-from cluster.history.chunks.columns import (
+from cluster.history.chunks import chunk_codec
+from cluster.history.chunks.chunk_codec import Chunk
+from cluster.history.chunks.column_encodings import (
     BytesColumn,
     Column,
     ConstantColumn,
@@ -102,39 +102,39 @@ def test_a_column_that_does_not_fit_is_noticed(column: Column) -> None:
 
 def test_whoever_reads_all_rows_asks_for_each_column_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of fifty million jobs in a backup each lookup counts."""
-    columns = {name: [name] * 500 for name in chunk.REQUIRED}
+    columns = {name: [name] * 500 for name in chunk_codec.REQUIRED}
     values = {**columns, "job_id": range(1, 501), "index": [7] * 500, "finished_ms": [NOW_MS] * 500}
-    rows = Chunk.decode(chunk.COLUMNS, chunk.encode(values, 500))
+    rows = Chunk.decode(chunk_codec.COLUMNS, chunk_codec.encode(values, 500))
     asked, column = list[str](), Chunk.column
     monkeypatch.setattr(
         Chunk, "column", lambda self, name: asked.append(name) or column(self, name)
     )
     assert [rows.row(at).job_id for at in range(500)] == [*range(1, 501)]
-    assert len(asked) == len(chunk.FIELDS)
+    assert len(asked) == len(chunk_codec.FIELDS)
 
 
 def test_a_chunk_of_a_release_with_other_fields_is_read() -> None:
     values = {"job_id": [1, 2], "index": [7], "status": ["completed"], "name": ["send"]}
-    encoded = chunk.encode(values, 2)
+    encoded = chunk_codec.encode(values, 2)
     count, fields = msgspec.msgpack.decode(encoded)
-    known = Chunk.decode(chunk.COLUMNS, encoded)
-    fields += [None] * (len(chunk.FIELDS) - len(fields))
+    known = Chunk.decode(chunk_codec.COLUMNS, encoded)
+    fields += [None] * (len(chunk_codec.FIELDS) - len(fields))
     for changed in ([*fields, [0, "new"]], fields[:5]):
-        other = Chunk.decode(chunk.COLUMNS, msgspec.msgpack.encode([count, changed]))
+        other = Chunk.decode(chunk_codec.COLUMNS, msgspec.msgpack.encode([count, changed]))
         assert [other.row(n) for n in (0, 1)] == [known.row(n) for n in (0, 1)]
     with pytest.raises(ValueError, match="status is missing"):
-        Chunk.decode(chunk.COLUMNS, msgspec.msgpack.encode([count, fields[:2]]))
+        Chunk.decode(chunk_codec.COLUMNS, msgspec.msgpack.encode([count, fields[:2]]))
 
 
 @pytest.mark.parametrize(
     ("data", "form"),
     [
-        (b"x" * 100, chunk.COLUMNS),  # too small
-        (b'{"user": 1}' * 1000, chunk.COLUMNS_COMPRESSED),
-        (bytes(n * n * 31 % 251 ^ n * 7919 >> 5 & 255 for n in range(5000)), chunk.COLUMNS),
+        (b"x" * 100, chunk_codec.COLUMNS),  # too small
+        (b'{"user": 1}' * 1000, chunk_codec.COLUMNS_COMPRESSED),
+        (bytes(n * n * 31 % 251 ^ n * 7919 >> 5 & 255 for n in range(5000)), chunk_codec.COLUMNS),
     ],
 )
 def test_only_what_shrinks_is_compressed(data: bytes, form: int) -> None:
-    stored_form, blob = chunk.compressed(data)
+    stored_form, blob = chunk_codec.compressed(data)
     assert stored_form == form
     assert len(blob) <= len(data)

@@ -10,15 +10,15 @@ from typing import Any, cast
 import pytest
 from history_rig import ended, job
 
-from cluster.backup.history_part import Past, read_history, write_history
+from cluster.backup.job_history_backup import Past, read_history, write_history
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History
 from cluster.history.chunks import merging
+from cluster.history.hourly_and_daily_totals import DAY_MS
 from cluster.history.record_types import HistoryDamagedError
-from cluster.history.store import Store
-from cluster.history.totals import DAY_MS
-from cluster.history.transfer import copying
-from cluster.history.transfer.copying import copies, decode_copy, take_copy
+from cluster.history.sqlite_store import Store
+from cluster.history.transfer import file_to_file_copy
+from cluster.history.transfer.file_to_file_copy import copies, decode_copy, take_copy
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def _rows(store: Store) -> list[FinishedJob | None]:
 def test_what_is_merged_meanwhile_comes_once(
     tmp_path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copying, "BYTES_MAX", 1)  # a chunk at a time
+    monkeypatch.setattr(file_to_file_copy, "BYTES_MAX", 1)  # a chunk at a time
     other, last, count = Store(tmp_path / "other.sqlite"), 0, 0
     for _ in range(20):
         found, pieces = copies(store, last, 99)

@@ -10,7 +10,7 @@ from history_rig import job, lot, tidy
 
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, PastEvent
-from cluster.history.totals import DAY_MS
+from cluster.history.hourly_and_daily_totals import DAY_MS
 
 NOW_MS = 1_700_000_000_000
 QUEUES = ("red.mail", "red.web", "blue.mail", "redder.mail", "mail", "red")

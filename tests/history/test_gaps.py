@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.history.store import WriteProgress
+from cluster.history.sqlite_store import WriteProgress
 from cluster.history.transfer.gap_tracker import MissingHistory
 from cluster.history.transfer.gaps import Gap, LogPlace, between, merged, subtract, within, without
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from history_rig import ended, job
 
-from cluster.history.chunks.chunk import Chunk
+from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.record_types import Query
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 
 
 class Counting(Store):

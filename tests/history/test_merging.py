@@ -14,12 +14,12 @@ from history_rig import ended, job, lot, tidy
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, PastAttempt
 from cluster.history.chunks import merging
-from cluster.history.chunks.chunk import Chunk
+from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import BAND_BITS, Inserts
 from cluster.history.chunks.merging import Merger
-from cluster.history.maintenance import Maintenance
+from cluster.history.pruning_and_merging import Maintenance
 from cluster.history.record_types import HistoryError, Query
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 from cluster.history.transfer import message_builder as cutting
 from cluster.history.transfer.transfer_message import PieceCodec
 

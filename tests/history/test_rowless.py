@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from cluster.history.chunks import chunk
-from cluster.history.finished_batch import FinishedBatch, PartitionedBatch
+from cluster.history.chunks import chunk_codec
+from cluster.history.finished_job_conversion import FinishedBatch, PartitionedBatch
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,
@@ -18,7 +18,7 @@ from cluster.machine.commands import (
     SubmitJobs,
 )
 from cluster.machine.effects import Ended as Lot
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 SLOTS = 400
@@ -65,7 +65,7 @@ def _done(chance: random.Random, worker_id: int, job_ids: list[int]) -> Complete
 
 def _encoded(ended: FinishedBatch, cut: int) -> list[bytes]:
     places = [(0, cut), (cut, len(ended)), (0, len(ended))]
-    return [chunk.encode(ended.values(start, stop), stop - start) for start, stop in places]
+    return [chunk_codec.encode(ended.values(start, stop), stop - start) for start, stop in places]
 
 
 @pytest.mark.parametrize("ends_in_order", [True, False])

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 
 from cluster.history import FinishedJob, PastAttempt
 from cluster.history import totals_writer as booking
-from cluster.history.archive import WriteBuffer
+from cluster.history.background_writer import WriteBuffer
 from cluster.history.chunks import inverted_index as postings
 from cluster.history.chunks.inserts import BAND_BITS
+from cluster.history.hourly_and_daily_totals import Totals
 from cluster.history.record_types import Query
-from cluster.history.store import Store
-from cluster.history.totals import Totals
-from cluster.machine.jobs.notes import Notes, Search
+from cluster.history.sqlite_store import Store
+from cluster.machine.jobs.description_and_metadata import Notes, Search
 from cluster.machine.queues import SomeQueues
 
 NAMES, QUEUES, TAGS, SCHEDULES = (

@@ -11,7 +11,7 @@ from history_rig import ended, job, lot
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, PastEvent
 from cluster.history.record_types import HistoryError
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 
 MINUTE_MS = 60_000
 

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from history_rig import ended, job
 
-from cluster.history.chunks import signatures
+from cluster.history.chunks import search_skip_hashes
 from cluster.history.chunks.merging import Merger
+from cluster.history.hourly_and_daily_totals import DAY_MS
 from cluster.history.record_types import Query
-from cluster.history.store import Store
-from cluster.history.totals import DAY_MS
-from cluster.machine.jobs.notes import Notes, Search
+from cluster.history.sqlite_store import Store
+from cluster.machine.jobs.description_and_metadata import Notes, Search
 from cluster.machine.queues import SomeQueues
 
 CHUNKS = 40
@@ -70,9 +70,9 @@ def test_signatures_go_with_their_chunks(store: Store) -> None:
 
 
 def test_a_chunk_of_too_many_kinds_has_none() -> None:
-    names = [f"task-{n}" for n in range(signatures.BYTES_MAX)]
+    names = [f"task-{n}" for n in range(search_skip_hashes.BYTES_MAX)]
     columns = ["completed"] * len(names), ["default"] * len(names), names, [()] * len(names)
-    assert signatures.of(*columns) is None
+    assert search_skip_hashes.of(*columns) is None
 
 
 @pytest.mark.parametrize(

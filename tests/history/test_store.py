@@ -12,7 +12,7 @@ from history_rig import ended, job, lot
 from cluster.history import History, HistoryError
 from cluster.history.chunks.inserts import BAND_BITS, CHUNK_BYTES_MAX
 from cluster.history.record_types import PastEvent, Query
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 from cluster.history.transfer.gaps import Gap
 
 BAND = 1 << BAND_BITS

@@ -9,13 +9,13 @@ from history_rig import ended, job
 from test_totals import NOW_MS
 
 from cluster.api.access.principals import ANYBODY
-from cluster.api.nodes.report import ReportQuery, _notes, _rows, _seen
-from cluster.history import FinishedJob, totals
+from cluster.api.nodes.finished_job_report import ReportQuery, _notes, _rows, _seen
+from cluster.history import FinishedJob, hourly_and_daily_totals
 from cluster.history.chunks.merging import Merger
-from cluster.history.store import Store
-from cluster.history.totals import DAY_MS, Key, Total
-from cluster.machine.workers.prices import rate_of
-from quorate.wire.report import By
+from cluster.history.hourly_and_daily_totals import DAY_MS, Key, Total
+from cluster.history.sqlite_store import Store
+from cluster.machine.workers.attempt_cost import rate_of
+from quorate.wire.finished_job_report import By
 
 TENANTS = ("red", "blue")
 
@@ -50,7 +50,7 @@ def test_all_sums_agree(tmp_path: Path) -> None:
         store.write(ended(rows[start : start + 50]), start + 50, durable=False)
     for _ in Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS).steps():
         pass
-    found = totals.read(store.db, DAY_MS, 0, "task")
+    found = hourly_and_daily_totals.read(store.db, DAY_MS, 0, "task")
 
     def asked(by: By, found: dict[Key, Total]) -> tuple[int, ...]:
         answer = _rows(found, ReportQuery(by=by), {*TENANTS})
@@ -64,7 +64,7 @@ def test_all_sums_agree(tmp_path: Path) -> None:
     exact = [sum(getattr(r, f) for r in priced) / 1e6 for f in ("paid", "wasted", "preemptible")]
     for micros, each in zip(sums[1:], exact, strict=True):
         assert abs(micros - each) <= len(found) / 2  # each task in its queue is rounded once
-    tagged = totals.read(store.db, DAY_MS, 0, "tag")
+    tagged = hourly_and_daily_totals.read(store.db, DAY_MS, 0, "tag")
     assert asked("tag", tagged)[0] == sum(len(row.tags) for row in priced)
     own = {"queues": frozenset({"red.*"}), "beginnings": ("red.",), "tenant": "red"}
     red = [row for row in rows if row.queue.startswith("red.")]

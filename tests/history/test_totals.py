@@ -10,15 +10,15 @@ from history_rig import ended, job, tidy
 from msgspec.structs import replace
 
 from cluster.clock import ManualClock
-from cluster.history import FinishedJob, History, PastAttempt, totals
+from cluster.history import FinishedJob, History, PastAttempt, hourly_and_daily_totals
 from cluster.history import totals_writer as booking
 from cluster.history.chunks import merging
 from cluster.history.chunks.merging import Merger
-from cluster.history.maintenance import HURRIED_REST, MERGE_REST, PRUNE_REST, Maintenance
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, Totals
+from cluster.history.pruning_and_merging import HURRIED_REST, MERGE_REST, PRUNE_REST, Maintenance
 from cluster.history.record_types import Query
-from cluster.history.retry_totals import DUE_STEP_MS, RetryTotals
-from cluster.history.store import Store
-from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total, Totals
+from cluster.history.retry_and_arrival_totals import DUE_STEP_MS, RetryTotals
+from cluster.history.sqlite_store import Store
 from cluster.machine.effects import UNDONE
 
 NOW_MS = 40 * DAY_MS
@@ -48,7 +48,7 @@ def _work(merger: Merger) -> None:
 
 
 def _sums(store: Store, kind: str = "task", span_ms: int = DAY_MS) -> dict[Key, Total]:
-    return totals.read(store.db, span_ms, 0, kind)
+    return hourly_and_daily_totals.read(store.db, span_ms, 0, kind)
 
 
 @pytest.mark.parametrize("is_replay", [False, True])
@@ -121,11 +121,11 @@ def test_sums_of_what_was_just_written_are_those_of_the_file(store: Store, seed:
 
 def test_what_no_sum_has_yet_is_known(tmp_path: Path, store: Store) -> None:
     merger = Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
-    assert totals.uncounted_ms(store.db) == 0
+    assert hourly_and_daily_totals.uncounted_ms(store.db) == 0
     store.write(ended(_rows(1, 50)), 50, durable=False)
-    assert totals.uncounted_ms(store.db) >= NOW_MS
+    assert hourly_and_daily_totals.uncounted_ms(store.db) >= NOW_MS
     _work(merger)
-    assert totals.uncounted_ms(store.db) == 0
+    assert hourly_and_daily_totals.uncounted_ms(store.db) == 0
 
 
 def test_who_asks_has_the_others_counted_sooner(tmp_path: Path, store: Store) -> None:
@@ -140,8 +140,8 @@ def test_who_asks_has_the_others_counted_sooner(tmp_path: Path, store: Store) ->
 
 
 def test_durations_are_known_to_a_tenth(store: Store) -> None:
-    total = Total(spread=totals.spread_of([10, 20, 1_000]), longest_ms=1_000)
-    total.add(Total(spread=totals.spread_of([10, 1_000]), longest_ms=1_000))
+    total = Total(spread=hourly_and_daily_totals.spread_of([10, 20, 1_000]), longest_ms=1_000)
+    total.add(Total(spread=hourly_and_daily_totals.spread_of([10, 1_000]), longest_ms=1_000))
     assert total.quantile_ms(0.5) == pytest.approx(20, rel=0.1)
     assert total.quantile_ms(1) == pytest.approx(1_000, rel=0.1)
     assert Total().quantile_ms(0.5) is None
@@ -154,8 +154,10 @@ def test_a_queue_and_a_name_that_never_met_are_not_searched_for(
     store.write(ended(_rows(1, 50)), 50, durable=False)
     _work(merger)
     wanted = Query(queue="mail", name="z")
-    assert totals.none_to(store.db, "mail", "a") == 0
-    assert totals.none_to(store.db, "mail", "z") == 1  # the whole file, which has one chunk
+    assert hourly_and_daily_totals.none_to(store.db, "mail", "a") == 0
+    assert (
+        hourly_and_daily_totals.none_to(store.db, "mail", "z") == 1
+    )  # the whole file, which has one chunk
     assert store.page(wanted, 100, 9) == ([], None)
     late = job(51, 51, "failed", name="z", queue="mail", finished_ms=NOW_MS)
     store.write(ended([late]), 51, durable=False)  # and is not counted yet
@@ -274,10 +276,10 @@ def test_sums_know_when_jobs_came_and_how_often_they_were_tried(
     ]  # fmt: skip
     store.write(ended(rows), 2, durable=False)
     _work(merger)
-    (hour,) = totals.stored(store.db, HOUR_MS, NOW_MS - 1, "task")
+    (hour,) = hourly_and_daily_totals.stored(store.db, HOUR_MS, NOW_MS - 1, "task")
     ((_, total),) = hour.sums()
     assert total.tries == RetryTotals(1, 1, 2_000, 5_000)
     assert total.busy_ms == 4_000
     assert total.due == {(NOW_MS - HOUR_MS) // DUE_STEP_MS: 1, NOW_MS // DUE_STEP_MS: 1}
-    (day,) = totals.stored(store.db, DAY_MS, NOW_MS - 1, "task")
+    (day,) = hourly_and_daily_totals.stored(store.db, DAY_MS, NOW_MS - 1, "task")
     assert [total.due for _, total in day.sums()] == [None]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec import Struct
 
 from cluster.machine.base.levels import HOLDS
-from cluster.machine.base.named import Delete, Name, NamedRows, Put, named_noun
-from cluster.plan import Count, Ms
+from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
+from cluster.schedule_plan import Count, Ms
 
 
 class Snippet(Struct, array_like=True, frozen=True, gc=False):

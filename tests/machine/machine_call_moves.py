@@ -8,8 +8,8 @@ from cluster.machine import commands as c
 from cluster.machine import levels
 from cluster.machine.durable.step_journal import AdvanceFunctions, Call, Function, Wait
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import JobKey, KeySet
-from cluster.machine.jobs.links.requests import Callback, LinkedGroup, Needs
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
+from cluster.machine.jobs.links.commands import Callback, LinkedGroup, Needs
 from cluster.machine.state import State
 
 

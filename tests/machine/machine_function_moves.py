@@ -28,7 +28,7 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.mailboxes.table import MAILBOX
 from cluster.machine.state import State

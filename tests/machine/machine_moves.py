@@ -29,9 +29,9 @@ from machine_workflow_moves import send_event, workflow
 
 from cluster.machine import cells, levels, splits
 from cluster.machine import commands as c
-from cluster.machine.access import keys as access
-from cluster.machine.access.keys import Key, Role
-from cluster.machine.access.payload_keys import SetPayloadKey
+from cluster.machine.access import api_keys as access
+from cluster.machine.access.api_keys import Key, Role
+from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.secrets import BindSecret, SetSecret
 from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn
 from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
@@ -49,27 +49,38 @@ from cluster.machine.audit import trail
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin, Signal
 from cluster.machine.cluster_commands import BeginFencedLife, BeginGeneration
-from cluster.machine.declarations import Declaration, DeleteDeclaration, PutDeclaration, row_name
 from cluster.machine.durable.step_journal import AdvanceFunctions
+from cluster.machine.event_rules import DeleteRule, PutRule, Rule
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
+from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.change_commands import CorrectCost
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
-from cluster.machine.jobs.keys.relays import counted_key
-from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyCommand, KeyJobs, KeySet
-from cluster.machine.jobs.links.requests import AssignNext, Callback, Dependency, LinkedGroup
-from cluster.machine.jobs.notes import NoteJobs, Notes
-from cluster.machine.jobs.resource_use import MeasureJobs
+from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes
+from cluster.machine.jobs.keys.limit_key_table import (
+    JobKey,
+    KeyColumns,
+    KeyCommand,
+    KeyJobs,
+    KeySet,
+)
+from cluster.machine.jobs.keys.outbox_deduplication import counted_key
+from cluster.machine.jobs.links.commands import AssignNext, Callback, Dependency, LinkedGroup
 from cluster.machine.levels import CORRECTIONS
-from cluster.machine.limits.breakers import SetBreaker
+from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import NO_RATE, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.rules import DeleteRule, PutRule, Rule
 from cluster.machine.state import State
-from cluster.machine.workers.placement import Wants
-from cluster.plan import Plan, Trigger
-from quorate.wire.parsing.releases import RELEASE
+from cluster.machine.task_declarations import (
+    Declaration,
+    DeleteDeclaration,
+    PutDeclaration,
+    row_name,
+)
+from cluster.machine.workers.job_requirements import Wants
+from cluster.schedule_plan import Plan, Trigger
+from quorate.wire.parsing.app_release_label import RELEASE
 
 BASE_MS = 1_000
 KEYS = ("", "a", "b", "c")

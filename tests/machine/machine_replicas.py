@@ -8,15 +8,15 @@ from typing import Any
 from machine_moves import batch_of
 from machine_values import Move
 
-from cluster.history.chunks import chunk
-from cluster.history.chunks.chunk import Chunk
-from cluster.history.finished_batch import FinishedBatch
+from cluster.history.chunks import chunk_codec
+from cluster.history.chunks.chunk_codec import Chunk
+from cluster.history.finished_job_conversion import FinishedBatch
 from cluster.history.record_types import FinishedJob
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.command_results import Result
 from cluster.machine.commands import decode_batch, encode_batch
 from cluster.machine.effects import Effects, Finished, ready_rows
-from cluster.machine.results import Result
 from cluster.machine.state import State
 
 Script = Sequence[tuple[int, Sequence[Move]]]
@@ -31,7 +31,9 @@ def written(finished: Sequence[Finished]) -> list[FinishedJob]:
     ended = FinishedBatch.of([(1, finished)])
     if not len(ended):
         return []
-    rows = Chunk.decode(*chunk.compressed(chunk.encode(ended.values(0, len(ended)), len(ended))))
+    rows = Chunk.decode(
+        *chunk_codec.compressed(chunk_codec.encode(ended.values(0, len(ended)), len(ended)))
+    )
     return [*map(rows.row, range(len(ended)))]
 
 

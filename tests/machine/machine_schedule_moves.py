@@ -9,9 +9,8 @@ from msgspec.structs import astuple
 
 from cluster.machine import commands as c
 from cluster.machine.base.levels import ISOLATION
-from cluster.machine.jobs.keys.table import JobKey, KeySet
-from cluster.machine.jobs.links.requests import Callback, DatedGroup, Needs, SubmitDated
-from cluster.machine.model import OVERLAPS
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
+from cluster.machine.jobs.links.commands import Callback, DatedGroup, Needs, SubmitDated
 from cluster.machine.schedules.commands import (
     CancelBackfill,
     FireDatedSchedule,
@@ -23,10 +22,11 @@ from cluster.machine.schedules.commands import (
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
+from cluster.machine.shared_value_types import OVERLAPS
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitDatedWorkflow
-from cluster.plan import Missed, Plan, Trigger
+from cluster.schedule_plan import Missed, Plan, Trigger
 from quorate.wire.logical_time import LogicalTime
 
 CALENDARS = ("de", "us")

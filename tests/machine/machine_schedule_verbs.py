@@ -7,10 +7,10 @@ from machine_story import Args, Story, show_event, verb
 from cluster.machine import calendars as machine_calendars
 from cluster.machine import commands as c
 from cluster.machine import views
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import JobSpec
-from cluster.plan import Missed, Plan, Trigger
+from cluster.machine.shared_value_types import JobSpec
+from cluster.schedule_plan import Missed, Plan, Trigger
 
 
 def _numbers(args: Args, name: str) -> list[int]:

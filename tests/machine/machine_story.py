@@ -14,11 +14,7 @@ from pathlib import Path
 
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.commands import Batch, Command, Unreadable, decode_batch, encode_batch
-from cluster.machine.effects import Effects, ready_rows
-from cluster.machine.jobs import lifecycle
-from cluster.machine.model import ScheduleEvent
-from cluster.machine.results import (
+from cluster.machine.command_results import (
     BackfillStarted,
     Delivered,
     Done,
@@ -33,7 +29,11 @@ from cluster.machine.results import (
     Settled,
     Submitted,
 )
+from cluster.machine.commands import Batch, Command, Unreadable, decode_batch, encode_batch
+from cluster.machine.effects import Effects, ready_rows
+from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.recent_history import LAUNCHES
+from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
 
 SEPARATOR = "----"

@@ -8,12 +8,12 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.command_results import Numbered, Undone
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import WorkerSpec
-from cluster.machine.results import Numbered, Undone
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.machine.undo.refusals import can_foresee, foreseen
+from cluster.machine.undo.unrestorable_reasons import can_foresee, foreseen
 
 
 def tell(state: State, *commands: c.Command, later_ms: int = 1) -> list[Any]:

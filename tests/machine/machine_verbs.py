@@ -9,13 +9,13 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import CorrectCost
-from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.requests import Callback, Dependency, LinkedGroup
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.limits.breakers import SetBreaker
+from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import NO_RATE, rate_of
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.workers.placement import PARTS, Wants
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.workers.job_requirements import PARTS, Wants
 
 ON_CONFLICT = {"return": 0, "reject": 1, "replace": 2}
 

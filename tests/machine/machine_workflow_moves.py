@@ -9,9 +9,9 @@ from machine_values import Move, pick, spec_of
 from cluster.machine import commands as c
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.events import MakeRoomForEvent, PublishEvent, SendEvent
-from cluster.machine.jobs.keys.table import JobKey, KeySet
-from cluster.machine.jobs.links.requests import Callback, Needs
-from cluster.machine.model import JobSpec
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
+from cluster.machine.jobs.links.commands import Callback, Needs
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (
     ITEM,
@@ -26,7 +26,7 @@ from cluster.machine.workflows.commands import (
     Wait,
     outcome_of,
 )
-from cluster.machine.workflows.conditions import Condition
+from cluster.machine.workflows.output_conditions import Condition
 
 ENDS: tuple[Any, ...] = ("success", "failure", "ended")
 

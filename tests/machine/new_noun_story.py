@@ -7,16 +7,16 @@ from typing import Any, cast
 
 import msgspec
 
-from cluster.actors.payloads.envelopes import Envelopes
-from cluster.actors.payloads.sealing import Sealer
+from cluster.actors.payloads.command_encryption import Sealer
+from cluster.actors.payloads.encryption_envelopes import Envelopes
 from cluster.api.errors import refusal
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.apply import apply
 from cluster.machine.audit.trail import Signed
+from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.levels import HIGHEST_LEVEL, HOLDS
-from cluster.machine.results import DONE, Rejected
 from cluster.machine.snippets import (  # type: ignore[import-not-found]
     DeleteSnippet,
     PutSnippet,

@@ -10,21 +10,21 @@ from msgspec.structs import replace
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.access import keys
-from cluster.machine.access.keys import KEPT_EXPIRED_MS, Key, Role
+from cluster.machine.access import api_keys
+from cluster.machine.access.api_keys import KEPT_EXPIRED_MS, Key, Role
 from cluster.machine.access.secrets import SetSecret
 from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn
 from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
 from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, SetAlert
+from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.events import SendEvent
 from cluster.machine.levels import HIGHEST_LEVEL, SHARING
-from cluster.machine.limits.breakers import SetBreaker
+from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate, SetLimit
 from cluster.machine.locks import AcquireLock, ReleaseLock, SizeLock
-from cluster.machine.model import JobSpec
 from cluster.machine.queues import SetControl
-from cluster.machine.results import DONE, Rejected
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import CancelWorkflow, StepPlan, SubmitWorkflow
 
@@ -42,7 +42,7 @@ def key(key_id: str, role: Role = "viewer", expires_ms: int = 0) -> Key:
 
 def opened(level: int = SHARING) -> State:
     state = State()
-    first = keys.OpenAccess(key("k1", "admin"), b"nodes")
+    first = api_keys.OpenAccess(key("k1", "admin"), b"nodes")
     assert tell(state, c.RaiseLevel(level), first) == [DONE, DONE]
     return state
 
@@ -50,28 +50,31 @@ def opened(level: int = SHARING) -> State:
 def test_access_is_opened_once_and_by_a_key_that_lasts() -> None:
     state = State()
     tell(state, c.RaiseLevel(SHARING))
-    assert tell(state, keys.AddKey(key("k1"))) == [Rejected.UNKNOWN_KEY]
-    passing = keys.OpenAccess(key("k1", "admin", expires_ms=99), b"nodes")
-    assert tell(state, passing, keys.EndGrace()) == [Rejected.LAST_ADMIN, Rejected.UNKNOWN_KEY]
+    assert tell(state, api_keys.AddKey(key("k1"))) == [Rejected.UNKNOWN_KEY]
+    passing = api_keys.OpenAccess(key("k1", "admin", expires_ms=99), b"nodes")
+    assert tell(state, passing, api_keys.EndGrace()) == [Rejected.LAST_ADMIN, Rejected.UNKNOWN_KEY]
     assert not state.tables.access.opening
     state = opened()
-    assert tell(state, keys.OpenAccess(key("k2", "admin"), b"other")) == [Rejected.CONFLICT]
+    assert tell(state, api_keys.OpenAccess(key("k2", "admin"), b"other")) == [Rejected.CONFLICT]
     assert len(state.tables.keys) == 1
 
 
 def test_the_last_key_that_can_make_others_stays() -> None:
     state = opened()
-    tell(state, keys.AddKey(key("k2", "admin", expires_ms=1 << 50)), keys.AddKey(key("k3")))
-    assert tell(state, keys.RevokeKey("k1"), keys.RevokeKey("k3"), keys.RevokeKey("k3")) == [
-        Rejected.LAST_ADMIN, DONE, Rejected.UNKNOWN_KEY
-    ]  # fmt: skip
-    assert tell(state, keys.AddKey(key("k4", "admin")), keys.RevokeKey("k1")) == [DONE, DONE]
+    tell(state, api_keys.AddKey(key("k2", "admin", expires_ms=1 << 50)), api_keys.AddKey(key("k3")))
+    assert tell(
+        state, api_keys.RevokeKey("k1"), api_keys.RevokeKey("k3"), api_keys.RevokeKey("k3")
+    ) == [Rejected.LAST_ADMIN, DONE, Rejected.UNKNOWN_KEY]
+    assert tell(state, api_keys.AddKey(key("k4", "admin")), api_keys.RevokeKey("k1")) == [
+        DONE,
+        DONE,
+    ]
 
 
 def test_a_rotated_key_keeps_its_rights_and_the_secret_before_for_a_while() -> None:
     state = opened()
     before = state.tables.keys.find("k1")
-    tell(state, keys.RotateKey("k1", b"n" * 32, 5_000))
+    tell(state, api_keys.RotateKey("k1", b"n" * 32, 5_000))
     after = snapshot.load([dump(state)]).tables.keys.find("k1")
     assert before is not None and after is not None
     assert (after.digest, after.old_digest, after.old_until_ms) == (b"n" * 32, before.digest, 5_000)
@@ -80,20 +83,20 @@ def test_a_rotated_key_keeps_its_rights_and_the_secret_before_for_a_while() -> N
 
 def test_the_grace_ends_at_once_and_is_not_begun_again() -> None:
     state = State()
-    tell(state, c.RaiseLevel(SHARING), keys.OpenAccess(key("k1", "admin"), b"nodes", 9_000))
-    assert tell(state, keys.EndGrace(), after_ms=50) == [DONE]
+    tell(state, c.RaiseLevel(SHARING), api_keys.OpenAccess(key("k1", "admin"), b"nodes", 9_000))
+    assert tell(state, api_keys.EndGrace(), after_ms=50) == [DONE]
     opening = state.tables.access.opening
     assert opening is not None and opening.grace_until_ms == state.now_ms
-    tell(state, keys.EndGrace(), after_ms=50)
+    tell(state, api_keys.EndGrace(), after_ms=50)
     assert state.tables.access.opening == opening
 
 
 def test_keys_that_expired_long_ago_make_room() -> None:
     state = opened()
-    tell(state, keys.AddKey(key("k2", expires_ms=10)), after_ms=20)
-    tell(state, keys.AddKey(key("k3")))
+    tell(state, api_keys.AddKey(key("k2", expires_ms=10)), after_ms=20)
+    tell(state, api_keys.AddKey(key("k3")))
     assert len(state.tables.keys) == 3
-    tell(state, keys.AddKey(key("k4")), after_ms=KEPT_EXPIRED_MS)
+    tell(state, api_keys.AddKey(key("k4")), after_ms=KEPT_EXPIRED_MS)
     assert state.tables.keys.find("k2") is None
 
 
@@ -101,7 +104,7 @@ def test_when_time_is_set_back_the_grace_is_as_long_as_it_was() -> None:
     state = State()
     tell(state, c.RaiseLevel(SHARING))
     right_ms = state.now_ms
-    first = keys.OpenAccess(key("k1", "admin"), b"nodes", right_ms + 3_600_000 + 500)
+    first = api_keys.OpenAccess(key("k1", "admin"), b"nodes", right_ms + 3_600_000 + 500)
     tell(state, first, after_ms=3_600_000)
     tell(state, c.SetTimeBack(right_ms, 0))
     opening = state.tables.access.opening
@@ -127,7 +130,7 @@ def test_a_tenant_that_is_deleted_leaves_nothing_of_its_name() -> None:
             SendEvent(name, b"1", 60_000),
             SetSecret(name, b"boxed"),
             SetQuotas(Tenant(name.removesuffix(".x"), 5)),
-            keys.AddKey(Key(name, b"d" * 32, "viewer", tenant=name.removesuffix(".x"))),
+            api_keys.AddKey(Key(name, b"d" * 32, "viewer", tenant=name.removesuffix(".x"))),
             SetSignOn(SignOn("people", "https://id", grants=(by_red, replace(by_red, tenant="")))),
         )
         assert not [each for each in outcomes if isinstance(each, Rejected)]

@@ -13,14 +13,14 @@ from machine_undo import begun, opened, tell, undo_all
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
+from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.effects import ready_rows
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.requests import Callback, Dependency, LinkedGroup
-from cluster.machine.jobs.storage import bulk
-from cluster.machine.jobs.storage.groups import MixedGroup
-from cluster.machine.model import JobSpec
-from cluster.machine.results import PerJob, Rejected
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
+from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage.submit_commands import MixedGroup
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
 
@@ -63,17 +63,17 @@ def test_many_at_a_time_are_as_one_by_one(
 ) -> None:
     _, ids = _submitted()
     wanted = [job_id for job_id in ids if with_running or job_id not in (2, 3)]
-    monkeypatch.setattr(bulk, "restore", lambda *_: [])  # it leaves other bytes
+    monkeypatch.setattr(bulk_fast_paths, "restore", lambda *_: [])  # it leaves other bytes
     together = _history(wanted, later_ms)
     _one_by_one(monkeypatch)
     assert together == _history(wanted, later_ms)
 
 
 def _one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "cancel", lambda *_: False)
-    monkeypatch.setattr(bulk, "cancel_rows", lambda *_: ())
-    monkeypatch.setattr(bulk, "restore", lambda *_: [])
-    monkeypatch.setattr(bulk, "restore_rows", lambda *_: False)
+    monkeypatch.setattr(bulk_fast_paths, "cancel", lambda *_: False)
+    monkeypatch.setattr(bulk_fast_paths, "cancel_rows", lambda *_: ())
+    monkeypatch.setattr(bulk_fast_paths, "restore", lambda *_: [])
+    monkeypatch.setattr(bulk_fast_paths, "restore_rows", lambda *_: False)
 
 
 class Story:

@@ -8,15 +8,15 @@ from machine_replicas import dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import Strictness, apply
-from cluster.machine.base import registry
+from cluster.machine.base import reducer_registry
+from cluster.machine.command_results import Rejected, Result
 from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Rejected, Result
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import QUEUES_IDLE_MAX, Job
-from cluster.plan import TIME_MS_MAX
+from cluster.schedule_plan import TIME_MS_MAX
 
 WORKER = c.RegisterWorker(WorkerSpec("host", 4, ("*",), ()))
 MAIL = JobSpec("mail")
@@ -32,7 +32,7 @@ def submit(count: int = 1, spec: JobSpec = MAIL, at_ms: int = 0) -> c.SubmitJobs
     return c.SubmitJobs([c.JobGroup(spec, [b"{}"] * count, at_ms)])
 
 
-def raising(error: type[BaseException]) -> registry.Reducer:
+def raising(error: type[BaseException]) -> reducer_registry.Reducer:
     def reducer(state: State, command: object, effects: Effects) -> Result:
         raise error("broken")
 
@@ -41,7 +41,7 @@ def raising(error: type[BaseException]) -> registry.Reducer:
 
 def test_a_bug_is_counted_and_hurts_no_neighbour(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Strictness, "raise_bugs", False)
-    monkeypatch.setitem(registry.REDUCERS, c.TriggerSchedule, raising(KeyError))
+    monkeypatch.setitem(reducer_registry.REDUCERS, c.TriggerSchedule, raising(KeyError))
     state = State()
     results, effects = tell(state, submit(), c.TriggerSchedule("s1"), submit())
     assert results[1] is Rejected.INTERNAL
@@ -67,7 +67,7 @@ def raising_fire(*_: object) -> None:
 def test_lack_of_memory_is_no_answer(monkeypatch: pytest.MonkeyPatch, strict: bool) -> None:
     """The other replicas have enough, so going on would make this one differ."""
     monkeypatch.setattr(Strictness, "raise_bugs", strict)
-    monkeypatch.setitem(registry.REDUCERS, c.TriggerSchedule, raising(MemoryError))
+    monkeypatch.setitem(reducer_registry.REDUCERS, c.TriggerSchedule, raising(MemoryError))
     with pytest.raises(MemoryError):
         apply(State(), c.Batch(1, 1_000, [c.TriggerSchedule("s1")]))
 

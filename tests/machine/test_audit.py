@@ -10,14 +10,14 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.access.keys import AddKey, Key
+from cluster.machine.access.api_keys import AddKey, Key
 from cluster.machine.audit import tenant_retention as shares
 from cluster.machine.audit import trail
 from cluster.machine.audit.tenant_retention import AuditShares, tenant_in
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
+from cluster.machine.command_results import DONE, PerJob, Rejected
 from cluster.machine.levels import BILLS, HOLDS, RELAYS, SHARING
-from cluster.machine.model import JobSpec
-from cluster.machine.results import DONE, PerJob, Rejected
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 

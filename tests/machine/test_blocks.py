@@ -23,7 +23,7 @@ from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage import blocks
 from cluster.machine.jobs.storage.blocks import Block, BlockEntry
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter
 from tests import nightly

@@ -14,7 +14,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.limits.breakers import Breaker
+from cluster.machine.limits.circuit_breakers import Breaker
 from cluster.machine.limits.table import Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Job

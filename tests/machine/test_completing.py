@@ -5,17 +5,17 @@ from __future__ import annotations
 import pytest
 from machine_replicas import dump
 
-from cluster.history.finished_batch import record_of
+from cluster.history.finished_job_conversion import record_of
 from cluster.history.record_types import FinishedJob
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
+from cluster.machine.command_results import Result
 from cluster.machine.effects import Finished
-from cluster.machine.jobs import assignments
-from cluster.machine.jobs.keys.table import KeyColumns
+from cluster.machine.jobs import assign_and_complete
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Result
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 IDS = [*range(1, 41)]  # 20 of each task; of those that come later, each has a key
@@ -66,5 +66,5 @@ def book(*commands: c.Command) -> tuple[list[Result], list[FinishedJob], bytes]:
 def test_columns_say_the_same_as_single_jobs(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     together = book(COMMANDS[name])
     assert together[1]
-    monkeypatch.setattr(assignments, "BULK_JOBS_MIN", 1_000)
+    monkeypatch.setattr(assign_and_complete, "BULK_JOBS_MIN", 1_000)
     assert together == book(COMMANDS[name])

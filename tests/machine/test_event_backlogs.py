@@ -10,15 +10,15 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import events, invariants, snapshot
-from cluster.machine.access.keys import AddKey, Key, OpenAccess
+from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.access.tenants import DropTenant
+from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.event_backlogs import Backlogs
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Close, Wait
 from cluster.machine.events import PublishEvent, SendEvent
 from cluster.machine.levels import BILLS, ISOLATION
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Delivered, DeliveredBefore, Rejected
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 DAY_MS = 86_400_000

@@ -13,11 +13,11 @@ from test_properties import EXAMPLES, hunt, scripts
 from chaos.sim.fast_paths import contents, counting, low_thresholds, outcome
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.command_results import Given
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
-from cluster.machine.jobs.links.requests import AssignNext
+from cluster.machine.jobs.links.commands import AssignNext
 from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Given
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, SubmitWorkflow

@@ -10,7 +10,7 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.durable.retrying_steps import KEEP, REPEAT
+from cluster.machine.command_results import PerJob, Rejected, Result
 from cluster.machine.durable.step_journal import (
     BROKEN,
     COMPLETED,
@@ -25,15 +25,15 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
+from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import Remade, RemakeJobs
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
 from cluster.machine.jobs.job_changes import version_of
-from cluster.machine.jobs.links.requests import Callback, LinkedGroup
+from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.levels import BILLS, HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import PerJob, Rejected, Result
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 CALLER = JobSpec("refund", priority=2, max_retries=0)

@@ -16,6 +16,7 @@ from machine_replicas import dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.command_results import NONE_REFUSED, PerJob, Rejected, Submitted
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable import table
 from cluster.machine.durable.step_journal import (
@@ -30,10 +31,9 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.events import SendEvent
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_suspect
-from cluster.machine.jobs.storage.groups import ON_CONFLICT_IN_STRICT_ORDER
+from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_IN_STRICT_ORDER
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import NONE_REFUSED, PerJob, Rejected, Submitted
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 

@@ -17,9 +17,9 @@ from machine_replicas import book
 
 from cluster.machine import cells, invariants, snapshot, splits
 from cluster.machine import commands as c
-from cluster.machine.access import keys
-from cluster.machine.access.keys import Key
-from cluster.machine.access.payload_keys import SetPayloadKey
+from cluster.machine.access import api_keys
+from cluster.machine.access.api_keys import Key
+from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.secrets import BindSecret, SetSecret
 from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn
 from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
@@ -36,8 +36,8 @@ from cluster.machine.alerts.table import (
 from cluster.machine.audit import trail
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin
 from cluster.machine.cluster_commands import BeginFencedLife, BeginGeneration
+from cluster.machine.command_results import Rejected
 from cluster.machine.commands import Command
-from cluster.machine.declarations import Declaration, DeleteDeclaration, PutDeclaration
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion
 from cluster.machine.durable.step_journal import (
     AdvanceFunctions,
@@ -51,14 +51,17 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
+from cluster.machine.event_rules import DeleteRule, PutRule, Rule
 from cluster.machine.events import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
+from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.change_commands import CorrectCost, HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
-from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyJobs, KeySet
-from cluster.machine.jobs.links.requests import (
+from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
+from cluster.machine.jobs.links.commands import (
     AssignNext,
     Callback,
     DatedGroup,
@@ -67,15 +70,10 @@ from cluster.machine.jobs.links.requests import (
     Needs,
     SubmitDated,
 )
-from cluster.machine.jobs.notes import NoteJobs, Notes
-from cluster.machine.jobs.resource_use import MeasureJobs
-from cluster.machine.limits.breakers import SetBreaker
+from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.mailboxes.noun import SendMessage
-from cluster.machine.model import Attempt, JobSpec, RetrySpec, WorkerSpec
-from cluster.machine.results import Rejected
-from cluster.machine.rules import DeleteRule, PutRule, Rule
 from cluster.machine.schedules.commands import (
     CancelBackfill,
     FireDatedSchedule,
@@ -87,7 +85,9 @@ from cluster.machine.schedules.commands import (
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
+from cluster.machine.shared_value_types import Attempt, JobSpec, RetrySpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.task_declarations import Declaration, DeleteDeclaration, PutDeclaration
 from cluster.machine.templates import (
     ActivateTemplate,
     DeleteTemplate,
@@ -96,7 +96,7 @@ from cluster.machine.templates import (
     TagTemplate,
 )
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.machine.workers.placement import Wants
+from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     Edge,
@@ -108,8 +108,8 @@ from cluster.machine.workflows.commands import (
     SubmitDatedWorkflow,
     SubmitWorkflow,
 )
-from cluster.machine.workflows.conditions import Condition
-from cluster.plan import Missed, Plan, Span, Trigger, Window
+from cluster.machine.workflows.output_conditions import Condition
+from cluster.schedule_plan import Missed, Plan, Span, Trigger, Window
 from quorate.wire.logical_time import LogicalTime
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -199,11 +199,11 @@ SAMPLES: list[Command] = [
     BeginGeneration(10**10, 10**6, 31_000_000, 1_800_000_000_000_000),
     c.SetTimeBack(1, 2),
     c.SetControl("queue", "mail", True, "why", 3),
-    keys.OpenAccess(KEY, b"nodes", 7),
-    keys.AddKey(KEY),
-    keys.RotateKey("k1", b"x" * 32, 7),
-    keys.RevokeKey("k1"),
-    keys.EndGrace(),
+    api_keys.OpenAccess(KEY, b"nodes", 7),
+    api_keys.AddKey(KEY),
+    api_keys.RotateKey("k1", b"x" * 32, 7),
+    api_keys.RevokeKey("k1"),
+    api_keys.EndGrace(),
     SetQuotas(Tenant("red", 1, 2, 3, 4)),
     SetSecret("red.stripe", b"box"),
     BindSecret("red.stripe", ("charge",), b"box"),

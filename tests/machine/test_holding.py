@@ -8,13 +8,13 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.requests import Callback, LinkedGroup
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.levels import HIGHEST_LEVEL, HOLDS
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.placement import Wants
+from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     Edge,
@@ -22,7 +22,7 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitWorkflow,
 )
-from cluster.plan import Plan, Trigger
+from cluster.schedule_plan import Plan, Trigger
 
 SPEC = JobSpec("write")
 LOCKED = c.SubmitLinked([LinkedGroup(SPEC, [b""], locks=("db",))])

@@ -10,15 +10,15 @@ from typing import Any, get_args, get_origin
 import msgspec
 from machine_replicas import book, dump
 
-from cluster.backup.restored_state import detach
-from cluster.history.finished_batch import finished_of, record_of
+from cluster.backup.restored_state_cleanup import detach
+from cluster.history.finished_job_conversion import finished_of, record_of
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.levels import REPAIRS
-from cluster.machine.model import JobSpec, WorkerSpec, changed_spec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec, changed_spec
 from cluster.machine.state import State
-from cluster.plan import Plan, Trigger
+from cluster.schedule_plan import Plan, Trigger
 
 
 def other_than(default: Any, kind: Any) -> Any:

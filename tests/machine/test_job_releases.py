@@ -7,15 +7,15 @@ import pytest
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
+from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Record, Save, Wait
 from cluster.machine.jobs.commands import ExpireOfRelease
-from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import PerJob, Rejected
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.placement import release_of, with_release
-from quorate.wire.parsing.releases import RELEASE
+from cluster.machine.workers.job_requirements import release_of, with_release
+from quorate.wire.parsing.app_release_label import RELEASE
 
 KEY = JobKey("customer", "a")
 

@@ -16,17 +16,17 @@ from test_properties import scripts
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.command_results import NONE_REFUSED, Settled
 from cluster.machine.commands import encode_batch
-from cluster.machine.jobs import assignments, lifecycle
-from cluster.machine.jobs.storage import blocks, bulk, slices
+from cluster.machine.jobs import assign_and_complete, lifecycle
+from cluster.machine.jobs.storage import blocks, bulk_fast_paths, slices
 from cluster.machine.jobs.storage.paged_dict import PAGE_BITS
 from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import NONE_REFUSED, Settled
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.prices import PRICE
+from cluster.machine.workers.attempt_cost import PRICE
 
 EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", "150"))
 NEVER = 1 << 40
@@ -61,8 +61,8 @@ def test_any_commands_do_the_same_to_jobs_that_nobody_looked_at(
     monkeypatch: pytest.MonkeyPatch, script: Script
 ) -> None:
     monkeypatch.setattr(blocks, "BLOCK_JOBS_MIN", 1)
-    monkeypatch.setattr(assignments, "BULK_JOBS_MIN", 1)
-    monkeypatch.setattr(bulk, "BULK_JOBS_MIN", 1)
+    monkeypatch.setattr(assign_and_complete, "BULK_JOBS_MIN", 1)
+    monkeypatch.setattr(bulk_fast_paths, "BULK_JOBS_MIN", 1)
     state, model = State(), State()
     tell = _both(monkeypatch, 1, state, model)
     for step, moves in script:

@@ -7,9 +7,15 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.jobs.keys.table import JobKey, KeyColumns, KeyCommand, KeyJobs, KeySet
+from cluster.machine.jobs.keys.limit_key_table import (
+    JobKey,
+    KeyColumns,
+    KeyCommand,
+    KeyJobs,
+    KeySet,
+)
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 VALUES = {"api": ["x", "y"] * 6, "customer": [f"c{n % 5}" for n in range(12)]}

@@ -16,10 +16,11 @@ from machine_replicas import dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import ChangeJob
-from cluster.machine.jobs.links.requests import Dependency, LinkedGroup
-from cluster.machine.jobs.storage.groups import (
+from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
+from cluster.machine.jobs.storage.submit_commands import (
     FOLLOWING,
     ON_CONFLICT_AFTER,
     ON_CONFLICT_IN_ORDER,
@@ -27,8 +28,7 @@ from cluster.machine.jobs.storage.groups import (
     ON_CONFLICT_REPLACE,
 )
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Rejected, Submitted
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 LIVES = int(os.environ.get("FOLLOWING_LIVES", "40"))

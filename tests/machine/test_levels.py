@@ -14,10 +14,10 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import levels, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.command_results import DONE, Given, Rejected
 from cluster.machine.levels import BASE_LEVEL, COMMAND_LEVELS, HIGHEST_LEVEL, MANY, Support
 from cluster.machine.limits.table import Subject
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import DONE, Given, Rejected
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 # The fields of everything that the first release which is still read wrote into its log.

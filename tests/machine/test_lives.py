@@ -8,10 +8,19 @@ from typing import Any
 import pytest
 from machine_replicas import book, dump
 
-from cluster.backup.restored_state import detach
+from cluster.backup.restored_state_cleanup import detach
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.cluster_commands import BeginFencedLife
+from cluster.machine.command_results import (
+    DONE,
+    PerJob,
+    Registered,
+    Rejected,
+    Settled,
+    Submitted,
+    Versioned,
+)
 from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.step_journal import (
     MISSED,
@@ -23,20 +32,11 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.incarnation.numbers import CLOCK_MAX_MS, PLACES, opening
-from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.incarnation.restored_counters import CLOCK_MAX_MS, PLACES, opening
+from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.levels import BILLS, ISOLATION, MANY, RELAYS, REPAIRS
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import (
-    DONE,
-    PerJob,
-    Registered,
-    Rejected,
-    Settled,
-    Submitted,
-    Versioned,
-)
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 WORKER = WorkerSpec("w", 9, ("*",), ("work",))

@@ -11,13 +11,13 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.commands import Command
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
-from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.levels import CORRECTIONS, LINES
 from cluster.machine.locks import SizeLock
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.placement import Wants
+from cluster.machine.workers.job_requirements import Wants
 from tests import nightly
 
 MARS = KeySet((), Wants(requires=(("zone", "mars"),)))

@@ -7,11 +7,11 @@ from machine_undo import begun, tell
 
 from cluster.machine import commands as c
 from cluster.machine import snapshot
+from cluster.machine.command_results import Rejected
 from cluster.machine.levels import ISOLATION
 from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.mailboxes.table import ENDED_KEPT_MS
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Rejected
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 SUBMIT = c.SubmitJobs([c.JobGroup(JobSpec("chat"), [b"{}"] * 3)])

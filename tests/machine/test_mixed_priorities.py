@@ -5,14 +5,14 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
+from cluster.machine.command_results import Submitted
 from cluster.machine.commands import MixedGroup, SubmitJobs, SubmitMixed
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Submitted
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 NOW_MS = 1_000

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from cluster.machine import invariants
 from cluster.machine.apply import apply
+from cluster.machine.command_results import Rejected, Result, Scheduled
 from cluster.machine.commands import (
     Batch,
     Command,
@@ -19,11 +20,10 @@ from cluster.machine.commands import (
 )
 from cluster.machine.effects import Effects
 from cluster.machine.levels import BASE_LEVEL, HIGHEST_LEVEL
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Rejected, Result, Scheduled
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
-from cluster.plan import Missed, Plan, Trigger
+from cluster.schedule_plan import Missed, Plan, Trigger
 
 PLAN = Plan((Trigger(every_ms=1_000),))
 OTHER = Plan((Trigger(every_ms=2_000),))

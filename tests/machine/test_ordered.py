@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.base import ordered
-from cluster.machine.base.ordered import Ordered, Search, names_after
+from cluster.machine.base import sorted_dict
+from cluster.machine.base.sorted_dict import Ordered, Search, names_after
 from tests import nightly
 
 
@@ -24,8 +24,8 @@ def run(search: Search[Any], between: Any = lambda: None) -> Any:
 @pytest.mark.parametrize("seed", nightly.first(4, range(20)))
 def test_pages_are_those_of_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """While others change the tables, also between the steps of a search."""
-    monkeypatch.setattr(ordered, "PORTION", 5)
-    monkeypatch.setattr(ordered, "PENDING_MIN", 10)
+    monkeypatch.setattr(sorted_dict, "PORTION", 5)
+    monkeypatch.setattr(sorted_dict, "PENDING_MIN", 10)
     rng = random.Random(seed)
     tables = [Ordered[str, int](), Ordered[str, int]()]
 
@@ -69,7 +69,7 @@ def test_a_page_costs_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_changes_are_not_noted_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     table = Ordered[str, int]()
     run(names_after([table], "", 2))
-    for n in range(3 * ordered.PENDING_MIN):
+    for n in range(3 * sorted_dict.PENDING_MIN):
         table[str(n)] = n
         del table[str(n)]
     assert table._pending is None

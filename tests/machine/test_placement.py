@@ -15,7 +15,7 @@ from cluster.machine import invariants
 from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.state import State
-from cluster.machine.workers.placement import Wants, amount_of, has, suits
+from cluster.machine.workers.job_requirements import Wants, amount_of, has, suits
 
 SEEDS = int(os.environ.get("LIMIT_SEEDS", "16"))
 NAMES = {

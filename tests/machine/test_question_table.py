@@ -11,6 +11,7 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.audit.trail import Signed
+from cluster.machine.command_results import DONE, PerJob, Rejected
 from cluster.machine.durable import questions as table
 from cluster.machine.durable import table as functions
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
@@ -26,8 +27,7 @@ from cluster.machine.durable.step_journal import (
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import RELAYS
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import DONE, PerJob, Rejected
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 ASKED = Question("ok?", b'{"type":"boolean"}', "ops", "it is dear", "x" * 32, 5_000)

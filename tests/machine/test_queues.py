@@ -9,10 +9,10 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, queues, snapshot
 from cluster.machine.access.tenant_task_names import named
+from cluster.machine.command_results import DONE, NONE_REFUSED, Given, Rejected, Settled
 from cluster.machine.levels import HOLDS, REPAIRS
-from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import Control
-from cluster.machine.results import DONE, NONE_REFUSED, Given, Rejected, Settled
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 WORKER = WorkerSpec("w", 99, ("*",), ("mail", "report"))

@@ -28,7 +28,7 @@ from cluster.machine.events import SendEvent
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import ChangeJob
 from cluster.machine.levels import RELAYS
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 

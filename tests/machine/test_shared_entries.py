@@ -15,17 +15,17 @@ from machine_replicas import book
 from machine_values import NUMBER_MAX, Move
 from msgspec.structs import astuple, replace
 
-from cluster.history import totals
-from cluster.history.entry_rows import Lot, rows_of_entry
-from cluster.history.finished_batch import FinishedBatch
+from cluster.history import hourly_and_daily_totals
+from cluster.history.effects_to_rows import Lot, rows_of_entry
+from cluster.history.finished_job_conversion import FinishedBatch
 from cluster.history.record_types import Query
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.requests import AssignNext, LinkedGroup
+from cluster.machine.jobs.links.commands import AssignNext, LinkedGroup
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
 
@@ -68,7 +68,7 @@ class Node:
         past = {i: store.find(i) for i, view in jobs.items() if view is None}
         listed, _ = store.page(Query(), state.next_job_id, 10_000)
         counts = Counter[tuple[str, str]]()
-        for step in totals.Totals(store.db, store.chunk).steps():
+        for step in hourly_and_daily_totals.Totals(store.db, store.chunk).steps():
             for (_, key), total in step[2].items() if step else ():
                 counts[key.kind, key.status] += total.jobs
         return {

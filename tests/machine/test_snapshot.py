@@ -20,9 +20,9 @@ from cluster.machine.apply import apply
 from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
 from cluster.machine.audit.tenant_retention import AuditShares
 from cluster.machine.audit.trail import Entry
-from cluster.machine.base.snapshot_records import RECORD_BYTES_TARGET
+from cluster.machine.base.snapshot_record_splitting import RECORD_BYTES_TARGET
 from cluster.machine.commands import encode_batch
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.snapshot.format import FORMAT, SECTIONS, JobColumns
 from cluster.machine.splits import Split, Splits
 from cluster.machine.state import State

@@ -9,12 +9,12 @@ from machine_replicas import dump
 from cluster.machine import apply, invariants, snapshot, views
 from cluster.machine import commands as c
 from cluster.machine.effects import Finished
-from cluster.machine.jobs.resource_use import MeasureJobs
+from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.levels import BILLS, HIGHEST_LEVEL, HOLDS
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.machine.workers.prices import Spent, Use, rate_of
+from cluster.machine.workers.attempt_cost import Spent, Use, rate_of
 from quorate.wire.parsing.prices import micros_of, price_text
 
 HOUR_MS = 3_600_000

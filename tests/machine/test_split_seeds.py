@@ -20,17 +20,22 @@ from machine_values import NUMBER_MAX, Move
 
 from cluster.machine import cells, invariants, snapshot
 from cluster.machine import commands as c
-from cluster.machine.access.keys import AddKey, Key, OpenAccess
+from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.apply import apply
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import KINDS, Effects
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec
-from cluster.machine.results import DONE, Rejected, Result
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.splits import BeginSplit, CancelSplit, DropMoved, EndSplit, SplitOff, splits
-from cluster.machine.splitting.crossings import find_crossings
+from cluster.machine.splitting.cross_tenant_references import find_crossings
 from cluster.machine.splitting.reducers import found_cell
-from cluster.machine.splitting.removal import KEPT, REMOVED, keep_only_tenants, remove_tenants
+from cluster.machine.splitting.tenant_removal import (
+    KEPT,
+    REMOVED,
+    keep_only_tenants,
+    remove_tenants,
+)
 from cluster.machine.state import State
 
 MOVED, STAYING = "red", "blue"

@@ -14,20 +14,20 @@ from machine_replicas import live
 from machine_undo import begun, opened, tell, undo_all
 from machine_values import NUMBER_MAX, Move
 
-from cluster.history.finished_batch import record_of
+from cluster.history.finished_job_conversion import record_of
 from cluster.machine import commands as c
 from cluster.machine import views
+from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import TRIED
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.requests import Callback, Dependency, LinkedGroup
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Rejected
+from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.undo.log import BYTES_MAX, KEPT_MS, Undo
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
-from cluster.plan import Plan, Trigger
+from cluster.schedule_plan import Plan, Trigger
 
 FOLLOWING = ("callbacks", "workflows")
 SPEC = JobSpec("write", priority=3)

@@ -8,10 +8,10 @@ from machine_undo import begun, opened, tell, undo_all
 
 from cluster.machine import commands as c
 from cluster.machine.access.tenants import DropTenant
-from cluster.machine.jobs.links.requests import Callback, LinkedGroup
+from cluster.machine.command_results import Rejected
+from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.levels import BILLS
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Rejected
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 GREEN, OTHERS = JobSpec("work", "green.mail"), JobSpec("work", "greenhouse.mail")

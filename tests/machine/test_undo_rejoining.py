@@ -6,6 +6,7 @@ import pytest
 from machine_undo import begun, opened, tell, undo_all
 
 from cluster.machine import commands as c
+from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import (
     SLEPT,
     AdvanceFunctions,
@@ -17,11 +18,10 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.requests import Callback, LinkedGroup
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Rejected
+from cluster.machine.jobs.links.commands import Callback, LinkedGroup
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.machine.undo.refusals import foreseen
+from cluster.machine.undo.unrestorable_reasons import foreseen
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from cluster.machine.workflows.table import RUNNING, Workflow
 

@@ -7,16 +7,16 @@ from machine_replicas import book
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
-from cluster.machine.jobs.links import linking
-from cluster.machine.jobs.links.requests import Dependency, LinkedGroup
+from cluster.machine.jobs.links import dependencies_and_callbacks
+from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 
 def test_one_request_raises_the_nearest_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two jobs at the end of one chain: together they have the bound of one command."""
-    monkeypatch.setattr(linking, "HURRIED_MAX", 3)
+    monkeypatch.setattr(dependencies_and_callbacks, "HURRIED_MAX", 3)
     state = State()
 
     def submit(*chain: tuple[int, int]) -> None:

@@ -14,12 +14,12 @@ from test_properties import scripts
 from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.apply import apply
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import listing as dead_listing
 from cluster.machine.jobs.storage import blocks, listing
-from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import SomeQueues
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter
 

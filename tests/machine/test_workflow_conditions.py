@@ -13,7 +13,7 @@ from test_workflows import raised, run, tell
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (
     ITEM,
@@ -23,7 +23,7 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
     Wait,
 )
-from cluster.machine.workflows.conditions import Condition, unmet
+from cluster.machine.workflows.output_conditions import Condition, unmet
 from cluster.machine.workflows.table import Workflow
 
 OUTPUT = {"n": 3, "x": 2.5, "name": "ann", "ok": True, "a/b": {"~": [0, {"c": None}]}, "list": [1]}

@@ -13,14 +13,14 @@ from test_workflows import raised, random_plans, tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.effects import Effects
 from cluster.machine.events import SendEvent
 from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import CORRECTIONS
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows import events, running
+from cluster.machine.workflows import advancing, event_delivery
 from cluster.machine.workflows import step_readiness as judging
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
@@ -36,7 +36,7 @@ from cluster.machine.workflows.step_readiness import Verdict
 from cluster.machine.workflows.table import Workflow
 from tests import nightly
 
-advance = running.advance
+advance = advancing.advance
 
 
 def look_at_all(
@@ -92,8 +92,8 @@ def test_a_step_that_ends_concerns_those_that_wait_for_it(
     for _ in range(60):
         tell(state, *commands)
         with monkeypatch.context() as patch:
-            patch.setattr(running, "advance", look_at_all)
-            patch.setattr(events, "advance", look_at_all)
+            patch.setattr(advancing, "advance", look_at_all)
+            patch.setattr(event_delivery, "advance", look_at_all)
             tell(twin, *commands)
         assert dump(state) == dump(twin)
         commands = move(state, rng)
@@ -113,7 +113,7 @@ def test_a_long_chain_is_not_looked_through_at_each_step(monkeypatch: pytest.Mon
         for n in range(steps)
     ]
     tell(state, SubmitWorkflow("flow", tuple(chain)))
-    monkeypatch.setattr(running, "judge_with_nesting", judge)
+    monkeypatch.setattr(advancing, "judge_with_nesting", judge)
     while live := list(state.tables.jobs):
         tell(state, c.AssignJobs(1, live), c.CompleteJobs(1, live, [1]))
     assert looked_at == [plan.id for plan in chain[1:]]

@@ -8,11 +8,11 @@ from test_workflows import tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.command_results import Submitted
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.requests import Callback
+from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.levels import HOLDS
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Submitted
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, PauseWorkflow, StepPlan, SubmitWorkflow, Wait
 

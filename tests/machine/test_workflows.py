@@ -10,12 +10,12 @@ from machine_replicas import book
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import JobKey, KeySet
-from cluster.machine.jobs.links.requests import Callback, Needs
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
+from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows import running, table
+from cluster.machine.workflows import advancing, table
 from cluster.machine.workflows.commands import (
     ITEM,
     CancelWorkflow,
@@ -76,8 +76,8 @@ def test_thousands_of_items_are_a_few_blocks_at_a_time() -> None:
     each = StepPlan("each", JobSpec("each"), (b"", b""), (ITEM,), items=items)
     last = StepPlan("last", JobSpec("last"), (b"1",), (), (Edge(0, "ended"),))
     tell(state, SubmitWorkflow("flow", (each, last)))
-    assert len(state.tables.jobs) == running.OPEN_MAX
-    assert len(state.tables.jobs.blocks) == running.OPEN_MAX // running.CREATED_AT_ONCE
+    assert len(state.tables.jobs) == advancing.OPEN_MAX
+    assert len(state.tables.jobs.blocks) == advancing.OPEN_MAX // advancing.CREATED_AT_ONCE
     done = 0
     while len(state.tables.jobs) > 1 or not done:
         ids = list(state.tables.jobs)[:1_000]

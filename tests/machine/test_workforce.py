@@ -8,7 +8,7 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.invariants import check
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec import json
 
 from cluster.api.workflows.intake import plans_of
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.workflows.commands import StepPlan
 from cluster.settings import Settings
 from quorate.wire.workflows import WorkflowRequest

@@ -19,7 +19,7 @@ from cluster.machine.commands import (
     encode_batch,
 )
 from cluster.machine.levels import RELAYS
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from tests.backup.backup_rig import write_backup
 

@@ -14,20 +14,20 @@ from cluster.insight.replay.bisect import SUSPECTS
 from cluster.machine.access.tenant_task_names import named
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.commands import CancelJobs
-from cluster.machine.jobs.keys.table import KeyColumns
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.limits.table import NO_RATE, SetLimit, rate_of
-from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import SetControl
 from cluster.machine.schedules.commands import PutSchedule, TriggerSchedule
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.templates import StoreTemplate
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
-from cluster.plan import Plan, Trigger
+from cluster.schedule_plan import Plan, Trigger
 from quorate.cli import main as command_line
-from quorate.cli.incidents import show_bisect
+from quorate.cli.bisect_and_incident import show_bisect
 from quorate.clients.client import Client
 from quorate.testing import local_node
-from quorate.wire.parsing.releases import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE
 
 STORY = [
     (0, limited("bob", 50)),

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from past_rig import START_MS, submitted
 
-from cluster.insight.replay.conditions import ConditionError, parse_condition
+from cluster.insight.replay.condition_language import ConditionError, parse_condition
 from cluster.machine.apply import apply
 from cluster.machine.commands import AssignJobs, Batch, FailJobs, JobFailure, RegisterWorker
 from cluster.machine.levels import RELAYS
-from cluster.machine.model import WorkerSpec
 from cluster.machine.queues import EVERY, SetControl
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 
 

@@ -11,10 +11,10 @@ import pytest
 from past_rig import START_MS, keep, limited, signed, submitted
 
 from cluster.insight.replay.__main__ import main
-from cluster.insight.replay.masking import Masks
+from cluster.insight.replay.anonymize_log import Masks
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.model import JobSpec
 from cluster.machine.queues import SetControl
+from cluster.machine.shared_value_types import JobSpec
 from quorate.cli import main as quorate
 from quorate.testing import check_incident
 

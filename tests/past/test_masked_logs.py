@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.insight.replay.incident import MaskedState
-from cluster.insight.replay.masking import Masks
+from cluster.insight.replay.anonymize_log import Masks
+from cluster.insight.replay.incident_file import MaskedState
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch, encode_batch

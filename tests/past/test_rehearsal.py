@@ -21,20 +21,20 @@ from cluster.insight.replay.__main__ import main
 from cluster.insight.replay.recorded_log import open_record
 from cluster.insight.replay.rehearsal import rehearse
 from cluster.machine.apply import Strictness
-from cluster.machine.base.registry import REDUCERS
+from cluster.machine.base.reducer_registry import REDUCERS
+from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import SetLimit, SubmitJobs
 from cluster.machine.effects import Effects
 from cluster.machine.limits.table import set_limit
-from cluster.machine.results import Rejected, Result
 from cluster.machine.state import State
 from quorate.cli import main as quorate
 from quorate.cli import rehearsal
-from quorate.cli.log_streaming import follow
+from quorate.cli.rehearsal_log_streaming import follow
 from quorate.clients.client import Client
 from quorate.clients.resources.backups import Backups
 from quorate.errors import Conflict
 from quorate.testing import local_node
-from quorate.wire.log_archive import MAGIC, record
+from quorate.wire.archived_log_format import MAGIC, record
 from tests.backup.backup_rig import write_backup
 
 STORY = [(0, limited("bob", 50)), (60, submitted(30)), (120, limited("ann", 5))]

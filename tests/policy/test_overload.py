@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from cluster.policy.overload import LEFT_S, REACHED_S, Overload
+from cluster.policy.load_shedding import LEFT_S, REACHED_S, Overload
 
 
 def stages(overload: Overload, waits: list[float], start_s: float = 0.0) -> list[int]:

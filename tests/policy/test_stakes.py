@@ -6,7 +6,7 @@ from math import inf
 
 import pytest
 
-from cluster.policy.dispatch.preemption import (
+from cluster.policy.dispatch.spot_worker_preference import (
     PATIENCE_MS_MAX,
     SHORT_S,
     Stake,

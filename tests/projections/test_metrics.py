@@ -6,7 +6,7 @@ import asyncio
 
 from cluster.machine.effects import Finished, new_effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, QueueRow, SpecRow
 from cluster.projections.metrics import BUCKETS_MS, QUEUES_SHOWN_MAX, HistogramMs, Metrics

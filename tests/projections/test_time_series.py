@@ -3,7 +3,7 @@
 import pytest
 
 from cluster.machine.effects import new_effects
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.projections.time_series import MINUTES, STEPS, Point, Ring, TimeSeries
 

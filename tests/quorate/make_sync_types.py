@@ -14,7 +14,7 @@ from types import MappingProxyType
 
 ROOT = Path(__file__).parents[2]
 TARGET = ROOT / "quorate/clients/sync_types.pyi"
-CALLS = ROOT / "quorate/application/durable/calls.py"
+CALLS = ROOT / "quorate/application/durable/context_methods.py"
 PLAIN_CALLS = CALLS.with_name("plain_calls.pyi")
 BUILT_IN = {"str", "int", "float", "bool", "bytes", "dict", "list", "tuple", "type", "object"}
 REPLACED = {"AsyncIterator": "Iterator", "Handle": "SyncHandle", "Run": "SyncRun"}

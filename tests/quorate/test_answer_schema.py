@@ -14,7 +14,7 @@ import pytest
 from msgspec import Meta
 
 from quorate.application.durable.questions import _schema_of
-from quorate.wire.answer_schema import Misfit, misfit, unknown_part
+from quorate.wire.question_answer_validation import Misfit, misfit, unknown_part
 
 
 class Way(enum.Enum):

@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from quorate.contrib.engines.containers.spec import ContainerPayload
-from quorate.contrib.engines.dask.spec import DaskPayload
-from quorate.contrib.engines.kubernetes.spec import KubernetesPayload
-from quorate.contrib.engines.ray.spec import RayPayload
+from quorate.contrib.engines.containers.task_payload import ContainerPayload
+from quorate.contrib.engines.dask.task_payload import DaskPayload
+from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload
+from quorate.contrib.engines.ray.task_payload import RayPayload
 from quorate.executors.command import CommandPayload
 from quorate.executors.http import HttpPayload
 from quorate.executors.simulate import SimulatePayload

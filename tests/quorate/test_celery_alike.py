@@ -15,8 +15,8 @@ from typing import Any, ClassVar
 
 import pytest
 
-from cluster.plan import Plan, Trigger
 from cluster.policy import timing
+from cluster.schedule_plan import Plan, Trigger
 
 Show = Callable[[Any], None]
 

@@ -112,7 +112,7 @@ async def test_an_interrupt_while_the_command_is_loaded_is_quiet() -> None:
 async def test_what_verifies_and_restores_ends_quietly() -> None:
     run = "runpy.run_module('quorate.cli.processes.module_runner', run_name='__main__')"
     call = f"sys.argv.append('cluster.backup'); {run}"
-    assert await interrupted("cluster.backup.bundle", call) == (b"", b"", 130)
+    assert await interrupted("cluster.backup.tar_format", call) == (b"", b"", 130)
 
 
 def test_who_waits_for_it_lets_it_clean_up(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from quorate.clients.batching import Submitter
 from quorate.clients.connection.per_loop_storage import PerLoop
 from quorate.clients.transport import Response, Transport, _Failure
 from quorate.clients.wait_for_many import BLOCKING_MAX
-from quorate.testing.simulation.loop import run_virtual
+from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 THREADS = 8
 
@@ -167,7 +167,9 @@ def test_who_has_waited_for_a_job_is_as_patient_with_an_outage_as_others(
     retry_seconds: float | None, away_seconds: float, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Other tests may have left this process looking like a web server, which is less patient.
-    monkeypatch.setattr("quorate.clients.connection.retry_time.serves_web", lambda: False)
+    monkeypatch.setattr(
+        "quorate.clients.connection.default_retry_duration.serves_web", lambda: False
+    )
     short, long = Outage(retry_seconds, away_seconds, status), Outage(retry_seconds, 35, status)
     assert run_virtual(short.request("GET", "/v1/jobs/1", answer_seconds=30)).status == 200
     assert run_virtual(seconds_of(long, answer_seconds=30)) <= 19 + long.patience_seconds

@@ -8,9 +8,9 @@ import pytest
 
 from quorate import Scheduler
 from quorate.application import declaration_sync as declared
-from quorate.cli.processes.reload import Sources
+from quorate.cli.processes.source_change_detection import Sources
 from quorate.testing import local_node
-from quorate.worker.built_in_tasks import queues_of
+from quorate.worker.built_in_task_queues import queues_of
 
 
 def release(url: str, *names: str, name: str = "shop:app") -> Scheduler:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.consensus.log.folder import IDENTITY_FILE
+from cluster.consensus.log.data_folder_lock import IDENTITY_FILE
 from cluster.consensus.members.identity import encode_identity, new_identity
 from quorate import Client
 from quorate.cli.options import UsageError

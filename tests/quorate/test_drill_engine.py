@@ -12,9 +12,9 @@ from quorate.contrib.drill import cleanup as cleaning
 from quorate.contrib.drill.base import Script
 from quorate.contrib.drill.criteria import holds
 from quorate.contrib.drill.drill_context import Options, Scene
-from quorate.contrib.drill.marker_job import TAG, announce, end_all, standing
 from quorate.contrib.drill.report import ABORTED, FAIL, PASS, Report
 from quorate.contrib.drill.runner import run
+from quorate.contrib.drill.running_drill_marker import TAG, announce, end_all, standing
 from quorate.contrib.drill.step import DrillError, Step
 from quorate.testing import local_node
 

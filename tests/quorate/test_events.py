@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from quorate import Context, NotFound, Scheduler, Worker
-from quorate.clients.resources.events import _Deduplicator
+from quorate.clients.resources.job_event_stream import _Deduplicator
 from quorate.testing import local_node
-from quorate.wire.parsing.appended_text import added
+from quorate.wire.parsing.log_tail_diff import added
 
 
 async def test_lines_and_progress_come_while_the_job_runs() -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from quorate import Context, RetryLater, Scheduler, Worker
 from quorate.application.attempts.checkpoints import CheckpointTooLarge
-from quorate.application.attempts.failures import retry_after_ms
+from quorate.application.attempts.exception_reports import retry_after_ms
 from quorate.clients.durations import Duration
 from quorate.errors import PayloadInvalid
 from quorate.testing import ContextStub, local_node

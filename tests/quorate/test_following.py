@@ -13,7 +13,7 @@ import pytest
 from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Client, Unavailable
-from quorate.worker.outage_log import OutageLog
+from quorate.worker.connection_failure_logging import OutageLog
 
 
 @pytest.fixture
@@ -162,7 +162,7 @@ def test_a_worker_says_again_and_again_that_it_finds_nobody(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = 1_000.0
-    monkeypatch.setattr("quorate.worker.outage_log.time.monotonic", lambda: now)
+    monkeypatch.setattr("quorate.worker.connection_failure_logging.time.monotonic", lambda: now)
     caplog.set_level(logging.INFO, "quorate.worker")
     trouble = OutageLog()
     said = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from quorate.wire.parsing.appended_text import added_since, place
+from quorate.wire.parsing.log_tail_diff import added_since, place
 
 
 def test_what_was_added_is_found_by_a_place_of_few_characters() -> None:

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from quorate.application.attempts.failures import retry_after_ms
+from quorate.application.attempts.exception_reports import retry_after_ms
 from quorate.errors import PayloadInvalid
 from quorate.executors import Tools
 from quorate.executors.http import Http, HttpFailed, HttpRefused

@@ -19,15 +19,15 @@ from urllib.request import urlopen
 import pytest
 from msgspec import Raw
 
-from cluster.api.workers import frames
+from cluster.api.workers import frame_codec
 from quorate import Client, Context, JobRequest, Scheduler, Worker
-from quorate.application import observers as watchers
+from quorate.application import telemetry_observers as watchers
 from quorate.clients.texts.log_masking import hide_in, hide_in_records
-from quorate.clients.texts.masking import Mask
+from quorate.clients.texts.secret_masking import Mask
 from quorate.integrations.logging import JobFields, job_fields
 from quorate.testing import ContextStub, eager, local_node, run_task
 from quorate.wire.frames.from_node import Assignment, Like
-from quorate.wire.parsing.payload_trace import split_origin, with_origin
+from quorate.wire.parsing.trace_context_in_payload import split_origin, with_origin
 
 HERE = Path(__file__).parent
 PARENT = "00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-01"
@@ -271,5 +271,5 @@ def test_workers_that_do_not_ask_get_payloads_as_they_were_given() -> None:
     told = with_origin(b"null", PARENT)
     group = Like("t", "q", 0, 0, [1, 2], [1, 1], [told, b"7"])
     row = Assignment(3, 1, "t", "q", told)
-    (plain,), (alone,) = frames.without_origins([group], [row])
+    (plain,), (alone,) = frame_codec.without_origins([group], [row])
     assert (plain.payloads, alone.payload) == ([b"null", b"7"], b"null")

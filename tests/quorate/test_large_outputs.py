@@ -38,7 +38,7 @@ from quorate.clients.payloads import decoder_for
 from quorate.clients.resources.workflows import ItemCounts
 from quorate.clients.sync import SyncClient
 from quorate.testing import local_node
-from quorate.worker.output_store import StoreOutage
+from quorate.worker.large_output_store import StoreOutage
 
 MIB = 1 << 20
 
@@ -254,8 +254,8 @@ async def test_what_the_cluster_looks_into_stays_there_and_what_it_refuses_does_
 async def test_a_store_that_is_down_puts_jobs_off_and_a_file_that_is_gone_fails_them(
     url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.worker.output_store.AGAIN_SECONDS", 0.01)
-    monkeypatch.setattr("quorate.worker.output_store.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("quorate.worker.large_output_store.AGAIN_SECONDS", 0.01)
+    monkeypatch.setattr("quorate.worker.large_output_store.LOOK_SECONDS", 0.01)
     app = Scheduler(url, retry_seconds=10, large_outputs="flaky://outputs")
     told: list[str] = []
 
@@ -296,7 +296,7 @@ async def test_a_store_that_is_down_puts_jobs_off_and_a_file_that_is_gone_fails_
 async def test_many_jobs_wait_for_a_store_of_which_one_asks_whether_it_is_back(
     url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("quorate.worker.output_store.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("quorate.worker.large_output_store.LOOK_SECONDS", 0.01)
     caplog.set_level(logging.INFO, "quorate.worker")
     app = Scheduler(url, retry_seconds=10, large_outputs="flaky://outputs")
     ran: list[int] = []
@@ -323,7 +323,7 @@ async def test_many_jobs_wait_for_a_store_of_which_one_asks_whether_it_is_back(
 async def test_a_job_that_is_soon_out_of_time_is_put_off_when_the_store_is_down(
     flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.worker.output_store.HOLD_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.worker.large_output_store.HOLD_SECONDS", 0.0)
     outage, outputs = StoreOutage(), LargeOutputs("flaky://outputs")
     flaky.fail(1, ConnectionError("no route"))
     with pytest.raises(RetryLater, match="no route"):

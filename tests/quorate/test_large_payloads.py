@@ -25,8 +25,8 @@ from quorate import (
 from quorate.cli import main
 from quorate.node import Node, Settings
 from quorate.testing import free_port
-from quorate.worker import store_garbage_collection as store_sweep
-from quorate.worker.store_garbage_collection import StoreSweeper, SweepResult
+from quorate.worker import large_file_garbage_collection as store_sweep
+from quorate.worker.large_file_garbage_collection import StoreSweeper, SweepResult
 
 MIB = 1 << 20
 LONG = "é" * MIB

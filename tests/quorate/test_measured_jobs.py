@@ -12,7 +12,7 @@ from typing import Literal
 import pytest
 
 from quorate import Batch, Client, Scheduler, Worker
-from quorate.executors import cpu_time as measuring
+from quorate.executors import cpu_and_memory_metering as measuring
 from quorate.testing import local_node
 
 app = Scheduler()

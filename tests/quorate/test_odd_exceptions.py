@@ -9,7 +9,11 @@ import pytest
 from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate import Scheduler
-from quorate.application.attempts.failures import EXCEPTIONS_MAX, RECORD_CHARS_MAX, short_traceback
+from quorate.application.attempts.exception_reports import (
+    EXCEPTIONS_MAX,
+    RECORD_CHARS_MAX,
+    short_traceback,
+)
 from quorate.application.context import LOG_BYTES_MAX
 
 

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from quorate.wire.temp_folders import OwnFolder
+from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 HOLDS = """
 import sys

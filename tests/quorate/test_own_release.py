@@ -7,11 +7,11 @@ import logging
 import pytest
 
 from quorate import Scheduler
-from quorate.clients import releases
+from quorate.clients import app_release
 from quorate.clients.requests import JobRequest
 from quorate.clients.schedule_options import schedule_fields
 from quorate.errors import TaskDefinitionError
-from quorate.wire.parsing.releases import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE
 from quorate.worker import Worker
 
 app = Scheduler("http://127.0.0.1:1")
@@ -31,7 +31,7 @@ def refund(who: str) -> None: ...
 
 @pytest.fixture(autouse=True)
 def release(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in releases.VARIABLES:
+    for name in app_release.VARIABLES:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("QUORATE_RELEASE", "4f2c")
 

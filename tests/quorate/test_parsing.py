@@ -6,7 +6,7 @@ import pytest
 
 from quorate.clients.durations import to_rfc3339, to_seconds
 from quorate.wire.parsing.booleans import parse_switch
-from quorate.wire.parsing.env_values import bare
+from quorate.wire.parsing.env_value_cleanup import bare
 from quorate.wire.parsing.sizes import parse_size
 from quorate.wire.parsing.text_encodings import decode_text
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cluster.api.route_table import TABLE
-from cluster.insight.forecast.forecasts import TIME_S
+from cluster.insight.forecast.forked_forecast_runner import TIME_S
 from quorate.cli import main
 from quorate.clients.client import Client
 from quorate.clients.resources.base import MANY_SECONDS

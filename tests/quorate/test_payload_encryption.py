@@ -12,7 +12,7 @@ import pytest
 from aiohttp import ClientSession
 from left_on_disk import pieces
 
-from cluster.actors.dispatch import delivery
+from cluster.actors.dispatch import assignment_delivery
 from cluster.actors.maintenance import backup_scheduler
 from cluster.history import History
 from quorate import Client, Context, JobFailed, Scheduler, Worker
@@ -169,7 +169,7 @@ def _request(number: int) -> Any:
 async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(delivery, "KEY_WAIT_MS", 100)
+    monkeypatch.setattr(assignment_delivery, "KEY_WAIT_MS", 100)
     file = tmp_path / "keys"
     node = {"data": tmp_path / "data", "listen": f"127.0.0.1:{free_port()}"}
     file.write_text(SECOND)

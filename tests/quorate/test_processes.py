@@ -21,7 +21,7 @@ from quorate.application.context import Context
 from quorate.errors import TaskDefinitionError
 from quorate.executors import Tools, executors_for
 from quorate.executors import process_messages as wire
-from quorate.executors.pool_process import PROGRAM
+from quorate.executors.pool_process_handle import PROGRAM
 from quorate.executors.process_child import Process
 from quorate.executors.process_function import ProcessFunction
 

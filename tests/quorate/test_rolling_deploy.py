@@ -10,7 +10,7 @@ import pytest
 from quorate import Scheduler
 from quorate.cli import main
 from quorate.testing import local_node
-from quorate.wire.parsing.releases import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE
 from quorate.worker import Worker
 
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from quorate import Batch, Context, Scheduler, current
 from quorate.executors import Tools, executors_for
 from quorate.wire.frames.from_node import Assignment, Like
-from quorate.worker import job_tasks
+from quorate.worker import job_asyncio_tasks
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
 
@@ -57,7 +57,7 @@ def done(*outputs: object) -> list[Any]:
 async def test_jobs_that_do_not_wait_share_a_task(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(job_tasks, "SLICE_SECONDS", 60.0)
+    monkeypatch.setattr(job_asyncio_tasks, "SLICE_SECONDS", 60.0)
     tasks = set()
 
     @app.task()
@@ -174,7 +174,7 @@ async def test_timeouts_and_task_groups_work_in_a_shared_task(app: Scheduler) ->
 async def test_others_get_their_turn_between_slices(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(job_tasks, "SLICE_SECONDS", -1.0)
+    monkeypatch.setattr(job_asyncio_tasks, "SLICE_SECONDS", -1.0)
     turns: list[object] = []
 
     @app.task()

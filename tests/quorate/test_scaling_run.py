@@ -20,7 +20,7 @@ from quorate.cli.cluster.scaling import COLUMNS
 from quorate.cli.options import UsageError
 from quorate.cli.output import print_rows
 from quorate.errors import Conflict, NotFound
-from quorate.wire.parsing.worker_minimums import parse_minimums
+from quorate.wire.parsing.pool_minimum_schedule import parse_minimums
 from quorate.wire.scaling import PoolView, ReleasedView
 
 SCRIPT = Path(__file__).parents[2] / "config" / "kubernetes" / "scale.sh"

@@ -21,8 +21,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec import Raw
 
-from cluster.actors.payloads.envelopes import TEXT, Envelopes
-from cluster.machine.jobs.ending.outcomes import as_data
+from cluster.actors.payloads.encryption_envelopes import TEXT, Envelopes
+from cluster.machine.jobs.ending.outcome_encoding import as_data
 from cluster.machine.levels import ISOLATION
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker
 from quorate.cli.options import UsageError
@@ -30,8 +30,8 @@ from quorate.cli.secret_option import with_explicit_references, with_secrets
 from quorate.errors import NotFound, PayloadInvalid, ValidationError
 from quorate.outbox import Relay, table_sql
 from quorate.testing import local_node
-from quorate.wire.parsing import secret_markers as markers
-from quorate.wire.parsing import secret_references as references
+from quorate.wire.parsing import secret_references_in_requests as markers
+from quorate.wire.parsing import stored_secret_references as references
 from quorate.worker import secrets as worker_secrets
 
 VALUE = "sk_live_0123456789"
@@ -127,7 +127,10 @@ def seal_without_quoting(monkeypatch: pytest.MonkeyPatch) -> None:
         return text and self._box(TEXT, json.dumps(text)[1:-1].encode()).decode()
 
     monkeypatch.setattr(Envelopes, "text", text)
-    for module in ("cluster.actors.payloads.sealing", "cluster.api.workflows.events"):
+    for module in (
+        "cluster.actors.payloads.command_encryption",
+        "cluster.api.workflows.send_event_route",
+    ):
         monkeypatch.setattr(f"{module}.quoted", lambda text: text)
 
 

@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 from quorate import Scheduler, current
 from quorate.executors import Tools, executors_for
 from quorate.wire.frames.from_node import Assignment, Like
-from quorate.worker import job_tasks
-from quorate.worker.output_store import ASKED_BYTES_MIN
+from quorate.worker import job_asyncio_tasks
+from quorate.worker.large_output_store import ASKED_BYTES_MIN
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
 
@@ -221,7 +221,7 @@ jobs = st.lists(st.one_of(st.just("nothing"), st.sampled_from(sorted(DEEDS))), m
 def test_jobs_that_came_together_end_like_lone_ones(
     deeds: list[str], typed: bool, slice_seconds: float
 ) -> None:
-    with patch.object(job_tasks, "SLICE_SECONDS", slice_seconds):
+    with patch.object(job_asyncio_tasks, "SLICE_SECONDS", slice_seconds):
         together = asyncio.run(Trial().run(deeds, together=True, typed=typed))
         alone = asyncio.run(Trial().run(deeds, together=False, typed=typed))
     for in_batch, by_itself in zip(together[0], alone[0], strict=True):

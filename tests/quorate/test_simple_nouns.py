@@ -162,7 +162,10 @@ def _is_choice(hint: object) -> bool:
 
 
 def test_type_checkers_find_the_names_that_a_module_gives_to_types() -> None:
-    assert make_sync_types.Source("quorate.wire.report").home["By"] == "quorate.wire.report"
+    assert (
+        make_sync_types.Source("quorate.wire.finished_job_report").home["By"]
+        == "quorate.wire.finished_job_report"
+    )
 
 
 def test_type_checkers_see_the_fields_of_a_request() -> None:

@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 from quorate import Batch, PayloadInvalid, Scheduler, Task
-from quorate.application.observers import WATCHERS, Watcher
+from quorate.application.telemetry_observers import WATCHERS, Watcher
 from quorate.clients.requests import HomogeneousBatch, JobRequest
 from quorate.clients.transport import Response
 

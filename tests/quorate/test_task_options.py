@@ -13,8 +13,8 @@ from quorate.clients.resources.queues import TaskNames
 from quorate.errors import QuorateError
 from quorate.testing import local_node
 from quorate.wire.parsing.job_fields import TaskOptions
-from quorate.worker import declarations
-from quorate.worker.declarations import Declarer, options_of
+from quorate.worker import task_declarations
+from quorate.worker.task_declarations import Declarer, options_of
 
 
 def release_with(**options: Any) -> Scheduler:
@@ -80,7 +80,7 @@ def test_functions_and_releases_are_not_declared(monkeypatch: pytest.MonkeyPatch
 async def test_a_worker_declares_after_an_upgrade_and_fills_gaps_after_a_restore(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(declarations, "UPGRADE_PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr(task_declarations, "UPGRADE_PAUSE_SECONDS", 0.001)
     declare, refusals, calls = TaskNames.declare, ["feature_level"], asyncio.Queue[bool]()
 
     async def after_upgrade(self: TaskNames, tasks: Any, **more: Any) -> Any:

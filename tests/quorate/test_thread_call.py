@@ -9,7 +9,7 @@ from threading import Event
 
 import pytest
 
-from quorate.application.durable.thread_call import ThreadCall, ThreadStopped
+from quorate.application.durable.interruptible_thread_call import ThreadCall, ThreadStopped
 
 PROFILED = """
 import cProfile

@@ -9,7 +9,7 @@ import pytest
 
 from quorate import Client, ResultTimeout, RetryLater, Scheduler, Unavailable, Worker
 from quorate.application.context import CURRENT, Context
-from quorate.clients.connection import retry_time as patience
+from quorate.clients.connection import default_retry_duration as patience
 from quorate.testing import local_node
 
 

@@ -10,19 +10,19 @@ from fake_cluster import FakeCluster, StartWorker, pack, unpack
 
 from quorate import QuorateError, Scheduler, Worker, WorkerRefused
 from quorate.wire.frames import from_node
-from quorate.worker import frames
+from quorate.worker import frame_decoding
 from quorate.worker.report_queue import FRAME_BYTES_MAX, ReportQueue
 
 
 def test_frames_of_a_later_release_are_read() -> None:
-    assert frames.decode(pack(["weather", 1, {}])) is None
-    assert frames.decode(pack(["ack", 3, [], "new field"])) == from_node.Ack(3)
-    assert frames.decode(pack(["jobs", [[1, 2, "a"]]])) == from_node.Jobs(
+    assert frame_decoding.decode(pack(["weather", 1, {}])) is None
+    assert frame_decoding.decode(pack(["ack", 3, [], "new field"])) == from_node.Ack(3)
+    assert frame_decoding.decode(pack(["jobs", [[1, 2, "a"]]])) == from_node.Jobs(
         [from_node.Assignment(1, 2, "a")]
     )
     for bad in (pack(["jobs", 3]), pack(3), b"\xc1", b""):
         with pytest.raises(msgspec.MsgspecError):
-            frames.decode(bad)
+            frame_decoding.decode(bad)
 
 
 async def test_results_gather_and_stay_held_until_acknowledged() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cluster.history import maintenance as upkeep
+from cluster.history import pruning_and_merging as upkeep
 from quorate import Scheduler, Worker
 from quorate.testing import local_node
 from quorate.worker import resource_labels as resources

@@ -15,7 +15,7 @@ from quorate import Client, Worker
 from quorate.cli import main
 from quorate.clients.transport import Transport
 from quorate.errors import ValidationError
-from quorate.executors import cpu_time
+from quorate.executors import cpu_and_memory_metering
 from quorate.testing import local_node
 
 HUNGRY = """
@@ -31,13 +31,13 @@ sys.stdin.read()
     not any(Path("/proc/self/task").glob("*/children")), reason="/proc does not list children"
 )
 def test_a_running_grandchild_counts() -> None:
-    cpu_s, memory = cpu_time._tree_usage()
+    cpu_s, memory = cpu_and_memory_metering._tree_usage()
     command = ["sh", "-c", '"$0" -S -c "$1"; true', sys.executable, HUNGRY]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None and child.stdout.readline()
-        busy_s, full = cpu_time._tree_usage()
+        busy_s, full = cpu_and_memory_metering._tree_usage()
     assert memory and full and full - memory > 80_000_000
-    assert cpu_time._tree_usage()[0] >= busy_s > cpu_s + 0.15
+    assert cpu_and_memory_metering._tree_usage()[0] >= busy_s > cpu_s + 0.15
 
 
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
@@ -47,7 +47,7 @@ async def test_usage_reaches_the_api_the_metrics_and_the_command_line(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr(cpu_time.UsageMeter, "read", lambda self: (1.5, 250_000_000))
+    monkeypatch.setattr(cpu_and_memory_metering.UsageMeter, "read", lambda self: (1.5, 250_000_000))
     async with (
         local_node(tmp_path, worker_ttl_seconds=3) as url,
         Client(url) as client,
@@ -79,7 +79,7 @@ async def test_a_polling_worker_repeats_its_heartbeat_for_a_node_that_refuses_us
         return await request(self, method, path, *rest, **more)
 
     monkeypatch.setattr(Transport, "request", as_before)
-    monkeypatch.setattr(cpu_time, "USAGE_SECONDS", 0)
+    monkeypatch.setattr(cpu_and_memory_metering, "USAGE_SECONDS", 0)
     async with (
         local_node(tmp_path, worker_ttl_seconds=3) as url,
         Worker(nodes=url, protocol="poll"),

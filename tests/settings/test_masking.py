@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from cluster.backup import BackupError
-from cluster.backup.store import Store
+from cluster.backup.object_store import Store
 from cluster.main import LogLines
 from cluster.settings import Settings, SettingsError, without_credentials
-from quorate.clients.texts.masking import masked
+from quorate.clients.texts.secret_masking import masked
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from cluster.settings import HIDDEN, Settings, SettingsError, is_loopback, parse_address
-from cluster.settings.layers import CONFIG_VARIABLE, is_secret, variable_of
+from cluster.settings.file_env_and_flags import CONFIG_VARIABLE, is_secret, variable_of
 from quorate.cli.command_line import build_parser
 
 CONFIG = Path(__file__).parents[2] / "config"

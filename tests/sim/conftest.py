@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorate.testing.simulation.process_patches import undisturbed
+from quorate.testing.simulation.global_patches import undisturbed
 
 
 @pytest.fixture(autouse=True)

@@ -11,23 +11,23 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.actors.dispatch.assigned_jobs import Assigned
-from cluster.actors.dispatch.delivery import Delivery
+from cluster.actors.dispatch.assignment_delivery import Delivery
+from cluster.actors.dispatch.assignment_encoding import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
-from cluster.actors.dispatch.immediate import ImmediateDispatch
-from cluster.actors.dispatch.queues.ready import Lane, ReadyQueues
+from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
+from cluster.actors.dispatch.queues.ready_queues import Lane, ReadyQueues
 from cluster.actors.schedules import prompt_launcher, scheduler
-from cluster.actors.schedules.planner import Planner
+from cluster.actors.schedules.occurrence_queries import Planner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
-from cluster.machine.base.registry import REDUCERS
+from cluster.machine.base.reducer_registry import REDUCERS
+from cluster.machine.command_results import Given, Result
 from cluster.machine.commands import CompleteJobs, FireSchedule
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.keys import unique
-from cluster.machine.results import Given, Result
-from cluster.machine.schedules import launching, occurrences, overlap
+from cluster.machine.jobs.keys import unique_and_idempotency_keys
+from cluster.machine.schedules import fire_and_replan, launching, overlap
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 
@@ -63,7 +63,7 @@ def no_attempt_fence(patch: pytest.MonkeyPatch) -> None:
 
 def ignore_request_keys(patch: pytest.MonkeyPatch) -> None:
     """A repeated submission creates its jobs again."""
-    patch.setattr(unique, "find_request", lambda state, command: None)
+    patch.setattr(unique_and_idempotency_keys, "find_request", lambda state, command: None)
 
 
 def forget_what_was_taken(patch: pytest.MonkeyPatch) -> None:
@@ -191,7 +191,7 @@ def launch_the_oldest_only(patch: pytest.MonkeyPatch) -> None:
 
 def forget_what_is_late(patch: pytest.MonkeyPatch) -> None:
     """Nothing waits for its turn after an outage."""
-    patch.setattr(occurrences, "add_late", lambda *_: None)
+    patch.setattr(fire_and_replan, "add_late", lambda *_: None)
 
 
 def let_runs_overlap(patch: pytest.MonkeyPatch) -> None:

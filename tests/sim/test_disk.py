@@ -9,7 +9,13 @@ from random import Random
 import pytest
 
 from chaos.sim.disk import Everything, MemoryStorage, Nothing, PowerCut, Whims
-from cluster.consensus.log.storage import Open, is_full, make_folders, sync_path, write_file
+from cluster.consensus.log.file_system_interface import (
+    Open,
+    is_full,
+    make_folders,
+    sync_path,
+    write_file,
+)
 
 FOLDER = Path("/node/data")
 FILE = FOLDER / "f"

@@ -10,7 +10,7 @@ import pytest
 from chaos.sim import fast_paths
 from chaos.sim.raft import world as raft
 from chaos.sim.world import run_seed
-from cluster.machine.jobs.storage import bulk
+from cluster.machine.jobs.storage import bulk_fast_paths
 
 MINUTES = 0.2
 RUNS: list[tuple[int, dict[str, Any]]] = [
@@ -42,6 +42,8 @@ def test_raft_keeps_its_promises_without_its_fast_path() -> None:
 
 
 def test_a_fast_path_with_another_outcome_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    cancel = bulk.cancel
-    monkeypatch.setattr(bulk, "cancel", lambda s, ids, _, effects: cancel(s, ids, "?", effects))
+    cancel = bulk_fast_paths.cancel
+    monkeypatch.setattr(
+        bulk_fast_paths, "cancel", lambda s, ids, _, effects: cancel(s, ids, "?", effects)
+    )
     assert "another outcome" in run_seed(1, MINUTES, regrets=True).failures[0]

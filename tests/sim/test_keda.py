@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from chaos.sim.keda import SYNC_S, Keda
-from quorate.testing.simulation.loop import VirtualLoop, close
+from quorate.testing.simulation.virtual_time_loop import VirtualLoop, close
 
 
 def sizes(*values: tuple[float, float | None]) -> list[tuple[float, int]]:

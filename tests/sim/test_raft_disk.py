@@ -7,9 +7,9 @@ from pathlib import Path
 from chaos.sim.disk import MemoryStorage
 from chaos.sim.raft.durable_log import DurableLog, needed_bytes
 from cluster.consensus.log import records
+from cluster.consensus.log.file_system_interface import make_folders, sync_path
 from cluster.consensus.log.recovery import Recovered, read_journal
 from cluster.consensus.log.segments import Batch, SegmentFiles
-from cluster.consensus.log.storage import make_folders, sync_path
 
 FOLDER = Path("/n1/journal")
 CLUSTER = b"c" * 16

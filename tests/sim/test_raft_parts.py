@@ -13,7 +13,7 @@ from chaos.sim.raft.clients import step
 from chaos.sim.raft.loop import BEING, NodeLoop
 from chaos.sim.raft.network import End, Fabric
 from cluster.consensus.network.mesh import Connected, Disconnected, Received
-from cluster.consensus.network.wire import HigherTerm
+from cluster.consensus.network.message_format import HigherTerm
 
 
 class Someone:

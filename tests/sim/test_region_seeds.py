@@ -6,7 +6,7 @@ import pytest
 
 from chaos.sim.raft.regions import run_seed
 from cluster import raft_state
-from cluster.consensus.regions import founding, lease
+from cluster.consensus.regions import lease, new_generation_election
 from cluster.machine.commands import RaiseLevel
 
 
@@ -23,7 +23,12 @@ MUTANTS = {
     "the leader ignores the lease's end": (lease.Lease, "enforce", lambda self: None, "R1"),
     "the standby does not wait": (lease.Lease, "wait_s", lambda self: 0.0, "R1"),
     "no numbers are skipped": (raft_state, "after_failover", lambda *_: RaiseLevel(12), "R2"),
-    "the cut is reported too late": (founding.Founding, "inherits", lambda *_: True, "R3"),
+    "the cut is reported too late": (
+        new_generation_election.Founding,
+        "inherits",
+        lambda *_: True,
+        "R3",
+    ),
 }
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.sim.rollout import NEW
 from chaos.sim.world import run_seed
-from cluster.actors.dispatch import immediate
+from cluster.actors.dispatch import immediate_dispatch
 from cluster.actors.proposals.proposer import Proposer
 from cluster.raft_state import MemberLevels, RaftState
 
@@ -36,7 +36,7 @@ def test_nodes_of_two_releases_serve_one_cluster() -> None:
 
 def propose_without_asking(patch: pytest.MonkeyPatch) -> None:
     """A new leader uses what its release can do, whoever follows."""
-    patch.setattr(immediate, "RUNS_LEVEL", 0)
+    patch.setattr(immediate_dispatch, "RUNS_LEVEL", 0)
     patch.setattr(Proposer, "_require_level", lambda self, commands: None)
     patch.setattr("chaos.sim.rollout.Rollout.proposed", lambda *_: None)
 

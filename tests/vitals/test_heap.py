@@ -14,7 +14,7 @@ from chaos.live.processes import ROOT
 PROGRAM = """
 import sys, threading
 from pathlib import Path
-from cluster.vitals.heap import share_one_heap
+from cluster.vitals.malloc_tuning import share_one_heap
 
 if sys.argv[1] == "shared":
     share_one_heap()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.vitals import Vitals, descriptors, heap, memory
+from cluster.vitals import Vitals, file_descriptors, malloc_tuning, memory
 from cluster.vitals.memory import Bound, bound_of, rss_bytes, used_bytes
 from cluster.vitals.vitals import Level
 
@@ -75,7 +75,7 @@ def test_without_a_limit_there_is_none(tmp_path: Path, files: dict[str, str]) ->
 def test_what_the_heap_keeps_is_not_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     vitals = Vitals(memory_limit_mb=100)
     for rss, free, used in ((50, 30, 50), (95, 30, 65), (95, 30, 65), (70, 30, 70)):
-        monkeypatch.setattr(heap, "free_bytes", lambda free=free: free << 20)
+        monkeypatch.setattr(malloc_tuning, "free_bytes", lambda free=free: free << 20)
         monkeypatch.setattr(memory, "used_bytes", lambda bound, rss=rss: rss << 20)
         vitals.check()
         assert vitals.memory.used == used << 20
@@ -83,9 +83,9 @@ def test_what_the_heap_keeps_is_not_in_use(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_the_heap_tells_what_is_free() -> None:
     pieces = [bytes(10_000) for _ in range(2_000)]
-    before = heap.free_bytes()
+    before = malloc_tuning.free_bytes()
     del pieces[::2]
-    assert heap.free_bytes() > before + 5_000_000 or not before
+    assert malloc_tuning.free_bytes() > before + 5_000_000 or not before
 
 
 def levels(caplog: pytest.LogCaptureFixture, level: Level, *used: int) -> list[str]:
@@ -132,9 +132,9 @@ def few_files(monkeypatch: pytest.MonkeyPatch) -> dict[str, tuple[int, int]]:
 
 
 def test_the_soft_limit_becomes_the_hard_one(few_files: dict[str, tuple[int, int]]) -> None:
-    descriptors.raise_limit()
+    file_descriptors.raise_limit()
     assert few_files["now"] == (4_096, 4_096)
-    assert descriptors.limit() == 4_096
+    assert file_descriptors.limit() == 4_096
 
 
 def test_a_limit_that_cannot_be_raised_stays(
@@ -146,7 +146,7 @@ def test_a_limit_that_cannot_be_raised_stays(
         raise ValueError("not allowed to raise maximum limit")
 
     monkeypatch.setattr(resource, "setrlimit", refuse)
-    descriptors.raise_limit()
+    file_descriptors.raise_limit()
     assert few_files["now"] == (1_024, 4_096)
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
@@ -154,13 +154,13 @@ def test_a_limit_that_cannot_be_raised_stays(
 def test_too_few_files_for_what_is_expected_is_said_with_the_fix(
     few_files: dict[str, tuple[int, int]],
 ) -> None:
-    assert descriptors.shortage(800) is None
-    line = descriptors.shortage(3_000)
+    assert file_descriptors.shortage(800) is None
+    line = file_descriptors.shortage(3_000)
     assert line is not None and "\n" not in line
     assert "1024 files" in line and "connections_expected" in line and "3128" in line
 
 
 def test_what_is_open_is_counted(tmp_path: Path) -> None:
-    before = descriptors.count()
+    before = file_descriptors.count()
     with (tmp_path / "x").open("w"), (tmp_path / "y").open("w"):
-        assert descriptors.count() == before + 2
+        assert file_descriptors.count() == before + 2

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster.vitals import loopwatch
-from cluster.vitals import throttling as pace
-from cluster.vitals.loopwatch import CHORES_S, LoopWatch
+from cluster.vitals import cpu_thread_throttling as pace
+from cluster.vitals import event_loop_watchdog
+from cluster.vitals.event_loop_watchdog import CHORES_S, LoopWatch
 
 WARN_MS = 500
 WARN_S = WARN_MS / 1000
@@ -85,7 +85,7 @@ def test_a_stall_is_one_line_with_the_stack_and_one_count(caplog: pytest.LogCapt
     (line,) = [record.getMessage() for record in caplog.records]
     assert line.startswith("the event loop has stood still for 0.50 s (")
     assert "s of it on the CPU): " in line
-    assert "cluster/vitals/loopwatch.py:" in line and " < " in line
+    assert "cluster/vitals/event_loop_watchdog.py:" in line and " < " in line
     assert "\n" not in line
     watched.wake()
     watched.wake()  # the next stall is another one
@@ -123,7 +123,7 @@ def test_a_loop_that_is_stuck_for_good_is_given_up_once() -> None:
     for _ in range(5):
         watched.wake()
     (why,) = watched.stuck
-    assert "has stood still for 3.00 s" in why and "loopwatch.py" in why
+    assert "has stood still for 3.00 s" in why and "event_loop_watchdog.py" in why
 
 
 def test_time_that_the_machine_took_from_all_does_not_count_towards_giving_up() -> None:
@@ -206,7 +206,7 @@ def test_the_load_follows_the_time_on_the_cpu(
     monkeypatch: pytest.MonkeyPatch, share: float, load: float
 ) -> None:
     cpu_s = [0.0]
-    monkeypatch.setattr(loopwatch, "time", SimpleNamespace(thread_time=lambda: cpu_s[0]))
+    monkeypatch.setattr(event_loop_watchdog, "time", SimpleNamespace(thread_time=lambda: cpu_s[0]))
     watched = Watched()
     for each in [1.0] * 100 + [share] * 100:
         watched.now_s += 0.05

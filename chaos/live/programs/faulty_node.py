@@ -20,8 +20,8 @@ from pathlib import Path
 import cluster.node
 from chaos.live.programs.mutants import MUTANT_VARIABLE, MUTANTS
 from cluster.clock import SystemClock
-from cluster.consensus.host import RealHost
-from cluster.consensus.log.storage import FileStorage
+from cluster.consensus.io_interfaces import RealHost
+from cluster.consensus.log.file_system_interface import FileStorage
 from cluster.main import main
 from cluster.settings import Settings
 

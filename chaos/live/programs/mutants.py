@@ -9,14 +9,14 @@ from collections.abc import Callable
 
 import msgspec
 
-from cluster.actors.dispatch.queues.ready import Lane
+from cluster.actors.dispatch.queues.ready_queues import Lane
 from cluster.actors.proposals.leadership_proof import LeadershipProof
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.machine.base.registry import REDUCERS, Reducer
+from cluster.machine.base.reducer_registry import REDUCERS, Reducer
+from cluster.machine.command_results import Result
 from cluster.machine.commands import CompleteJobs, CompleteMany, SubmitJobs
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.storage.spans import Span
-from cluster.machine.results import Result
+from cluster.machine.jobs.storage.waiting_job_ranges import Span
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry
 

@@ -21,9 +21,9 @@ from cluster.api.schedules.render import schedule_answer
 from cluster.backup.__main__ import main
 from cluster.consensus import read_copy
 from cluster.history.record_types import Query
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 from cluster.machine import calendars, snapshot, views
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, TypeVar
 from chaos.sim.raft.durable_log import DurableLog
 from chaos.sim.raft.network import End, Fabric
 from cluster.consensus.counters import Counters
-from cluster.consensus.host import OnDurable
-from cluster.consensus.interface import ConsensusConfig, SnapshotError
-from cluster.consensus.log.disk import GroupCommit, is_small
-from cluster.consensus.log.folder import JOURNAL_FOLDER
+from cluster.consensus.io_interfaces import OnDurable
+from cluster.consensus.log.data_folder_lock import JOURNAL_FOLDER
+from cluster.consensus.log.disk_writer_thread import GroupCommit, is_small
 from cluster.consensus.log.segments import Batch, SegmentFiles
-from cluster.consensus.snapshots.child import BackgroundWork
+from cluster.consensus.public_types import ConsensusConfig, SnapshotError
+from cluster.consensus.snapshots.forked_child import BackgroundWork
 from cluster.consensus.snapshots.receive import Arrived
 
 if TYPE_CHECKING:

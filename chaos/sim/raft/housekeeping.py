@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cluster.consensus import Role
-from cluster.consensus.network.wire import Append, Message, SnapshotChunk
-from cluster.consensus.probe import Mark, Probe
+from cluster.consensus.inspection_for_tests import Mark, Probe
+from cluster.consensus.network.message_format import Append, Message, SnapshotChunk
 from cluster.consensus.snapshots.file import NAME, SnapshotFileError, validate
 
 if TYPE_CHECKING:

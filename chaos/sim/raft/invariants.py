@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.raft.promises import Promises
 from cluster.consensus import Role
-from cluster.consensus.members.members import config_of
-from cluster.consensus.network.wire import (
+from cluster.consensus.inspection_for_tests import Mark, Probe
+from cluster.consensus.members.member_list import config_of
+from cluster.consensus.network.message_format import (
     AppendReply,
     Message,
     PreVote,
@@ -34,7 +35,6 @@ from cluster.consensus.network.wire import (
     RequestVote,
     VoteReply,
 )
-from cluster.consensus.probe import Mark, Probe
 
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life

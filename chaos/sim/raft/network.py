@@ -13,9 +13,9 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Protocol
 
-from cluster.consensus.members.refusals import TOLD
+from cluster.consensus.members.refused_connection_messages import TOLD
 from cluster.consensus.network.mesh import Connected, Disconnected, Event, Received, Refused
-from cluster.consensus.network.wire import (
+from cluster.consensus.network.message_format import (
     EMPTY,
     PROTOCOL,
     Blob,

@@ -19,8 +19,8 @@ from chaos.sim.raft.durable_log import needed_bytes
 from chaos.sim.raft.host import NOBODY, Pace, SimHost
 from chaos.sim.raft.loop import BEING
 from cluster.consensus import Consensus, ConsensusConfig, ConsensusStartError
-from cluster.consensus.probe import Probe
-from cluster.machine.base.steps import Steps
+from cluster.consensus.inspection_for_tests import Probe
+from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from cluster.raft_state import RaftState

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from cluster.consensus import Role
-from cluster.consensus.members.members import MemberList
-from cluster.consensus.network.wire import (
+from cluster.consensus.members.member_list import MemberList
+from cluster.consensus.network.message_format import (
     Append,
     AppendReply,
     HigherTerm,
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from chaos.sim.raft.invariants import Shadow
     from chaos.sim.raft.node import Life
     from chaos.sim.raft.world import World
-    from cluster.consensus.probe import Probe
+    from cluster.consensus.inspection_for_tests import Probe
 
 REST_S = 0.25  # a little less than the shortest election timeout
 NEARLY_ENTRIES = 300  # who lacks no more than so many entries may vote

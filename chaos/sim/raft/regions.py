@@ -28,12 +28,12 @@ from chaos.sim.raft.loop import NodeLoop
 from chaos.sim.raft.node import Life, Machine
 from chaos.sim.raft.world import Report, Shape, World, live_in
 from cluster.consensus import ConsensusError, MembershipError, ProposalOutcome, Role
-from cluster.consensus.members.generations import NO_LAYOUT, Layout, generation_of
-from cluster.consensus.network.wire import Message
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout, generation_of
+from cluster.consensus.network.message_format import Message
+from cluster.machine.command_results import Locked
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.levels import ISOLATION
 from cluster.machine.locks import AcquireLock
-from cluster.machine.results import Locked
 
 REGIONS = {"eu": ("n1:1", "n2:1", "n3:1"), "us": ("n4:1", "n5:1", "n6:1")}
 SHAPE = Shape(members=3, spares=3, settings=(("heartbeat_ms", 75), ("append_entries_max", 1024)))

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from cluster.consensus import MembershipError
-from cluster.consensus.network.wire import AppendReply, Message, VoteReply
+from cluster.consensus.network.message_format import AppendReply, Message, VoteReply
 
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life, Machine

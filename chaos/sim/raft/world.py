@@ -26,7 +26,7 @@ from chaos.sim.raft.network import Fabric
 from chaos.sim.raft.node import Life, Machine, config_of
 from chaos.sim.raft.repair import Repair
 from chaos.sim.raft.scripts import Scripts
-from cluster.consensus.network.wire import Message
+from cluster.consensus.network.message_format import Message
 from cluster.consensus.pysyncobj_patches import surround
 from quorate.testing.simulation.loop import StuckError
 

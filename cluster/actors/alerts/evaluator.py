@@ -15,26 +15,33 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.incident_commands import PlannedTransition, escalation_of, moves
-from cluster.actors.alerts.measurements import Measures, note_step_ms
-from cluster.actors.alerts.rules import EACH, WATCHES, is_about, is_for_each, is_reached, next_move
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.alerts.incident_rules import (
+    EACH,
+    WATCHES,
+    is_about,
+    is_for_each,
+    is_reached,
+    next_move,
+)
+from cluster.actors.alerts.watched_values import Measures, note_step_ms
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.alerts.table import Alert, Incident, NoteSuccess, escalations, responses
-from cluster.machine.base.tenant_quotas import prefix_owner
+from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.checkins import HearCheckin, checkins
 from cluster.machine.levels import ISOLATION
 from cluster.machine.queues import MESSAGES
-from cluster.policy.checkin_times import expected_ms
-from cluster.projections.outcomes import Outcomes
+from cluster.policy.next_expected_checkin import expected_ms
+from cluster.projections.outcome_counts_for_alerts import Outcomes
 from cluster.raft_state import RaftState
 
 if TYPE_CHECKING:
-    from cluster.actors.alerts.baselines import Baselines
-    from cluster.history.archive import History
+    from cluster.actors.alerts.anomaly_baselines import Baselines
+    from cluster.history.background_writer import History
 
 AT_ONCE = 500
 
@@ -166,7 +173,7 @@ class AlertWatch(Actor):
             measures.due_ms = await asyncio.to_thread(self._ready.oldest())
         watches = (WATCHES[alert.watch] for alert in alerts if alert.watch in WATCHES)
         if self._history is not None and any(each.needs_baseline for each in watches):
-            from cluster.actors.alerts.baselines import Baselines
+            from cluster.actors.alerts.anomaly_baselines import Baselines
 
             self._baselines = self._baselines or Baselines(self._history)
             measures.baselines = await self._baselines.get(now_ms)

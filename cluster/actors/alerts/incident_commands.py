@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from cluster.actors.alerts.measurements import NOTIFY, QUEUE
+from cluster.actors.alerts.watched_values import NOTIFY, QUEUE
 from cluster.machine.alerts.table import (
     AcknowledgeIncident,
     Alert,
@@ -22,9 +22,9 @@ from cluster.machine.alerts.table import (
     Move,
     MoveIncident,
 )
-from cluster.machine.jobs.storage.groups import JobGroup
+from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.levels import HOLDS
-from cluster.machine.model import PRIORITY_MIN, JobSpec, RetrySpec
+from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec, RetrySpec
 from cluster.machine.state import State
 
 MESSAGE = JobSpec(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from cluster.actors.alerts.messages import iso
-from cluster.actors.payloads.data_keys import DataKeys
+from cluster.actors.alerts.notification_formats import iso
+from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.machine.durable.questions import Question
 
 EVENT = "question"  # The `event` in the payload of a question's notification job.

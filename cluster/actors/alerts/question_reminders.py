@@ -15,10 +15,10 @@ from cluster.actors.actor import Actor
 from cluster.actors.alerts.incident_commands import MESSAGE
 from cluster.actors.alerts.question_messages import EVENT
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.clock import Clock
 from cluster.machine.durable.questions import Question, TellQuestion, questions
-from cluster.machine.jobs.storage.groups import JobGroup
+from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.queues import MESSAGES
 from cluster.raft_state import RaftState
 

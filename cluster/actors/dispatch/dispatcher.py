@@ -13,26 +13,26 @@ from itertools import chain
 from typing import Any
 
 from cluster.actors.actor import Actor
-from cluster.actors.dispatch.affinity import Affinity
-from cluster.actors.dispatch.delivery import RETRY_S, Delivery
+from cluster.actors.dispatch.assignment_delivery import RETRY_S, Delivery
 from cluster.actors.dispatch.job_distribution import LIMITED_AT_ONCE, share_out
 from cluster.actors.dispatch.placement import Placement
-from cluster.actors.dispatch.quarantine import Quarantine
-from cluster.actors.dispatch.queues.headroom import Headroom
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.poison_job_quarantine import Quarantine
+from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.sticky_routing import Affinity
 from cluster.actors.dispatch.worker_capacity import Share
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
+from cluster.machine.command_results import Result, Settled
 from cluster.machine.commands import AssignJobs, AssignMany, Command
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.spans import ids_of, rows_of
+from cluster.machine.jobs.storage.waiting_job_ranges import ids_of, rows_of
 from cluster.machine.levels import COMMAND_LEVELS
-from cluster.machine.results import Result, Settled
 from cluster.machine.tables import Job, JobEntry
-from cluster.policy.overload import HELD_FROM
+from cluster.policy.load_shedding import HELD_FROM
 from cluster.raft_state import RaftState
 
 LEVEL = COMMAND_LEVELS[AssignMany]

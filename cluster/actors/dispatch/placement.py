@@ -15,8 +15,8 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from itertools import count, islice
 from operator import itemgetter
 
-from cluster.actors.dispatch.affinity import sticky_value
-from cluster.actors.dispatch.parked_lanes import ParkedLanes, Resting
+from cluster.actors.dispatch.lanes_awaiting_workers import ParkedLanes, Resting
+from cluster.actors.dispatch.large_job_reservations import ReservedWorkers
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lane_heaps import (
     ALL,
@@ -27,13 +27,13 @@ from cluster.actors.dispatch.queues.lane_heaps import (
     room_of,
 )
 from cluster.actors.dispatch.queues.lanes import HeadKey
-from cluster.actors.dispatch.queues.ready import ReadyQueues
-from cluster.actors.dispatch.reserved_workers import ReservedWorkers
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.sticky_routing import sticky_value
 from cluster.actors.dispatch.worker_capacity import Share
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.tables import Job, Tables
-from cluster.machine.workers.placement import (
+from cluster.machine.workers.job_requirements import (
     Amounts,
     Bookings,
     Labels,
@@ -43,9 +43,9 @@ from cluster.machine.workers.placement import (
     pleases,
     suits,
 )
-from cluster.plan import COUNT_MAX
 from cluster.policy.dispatch.hash_ring import WHOLE, Ring
 from cluster.raft_state import RaftState
+from cluster.schedule_plan import COUNT_MAX
 
 LANES_AT_ONCE = 2_000  # Lanes that one pass sorts by their first jobs.
 LOOKS_AT_ONCE = 5_000  # The work budget of one pass, in worker checks.

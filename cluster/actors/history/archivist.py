@@ -15,13 +15,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from cluster.history import History, HistoryError, PastEvent
-from cluster.history.entry_rows import rows_of_entry
+from cluster.history.effects_to_rows import rows_of_entry
 from cluster.history.schedule_runs import SEQ_BITS
 from cluster.machine import views
 from cluster.machine.cells import own_cell
 from cluster.machine.effects import Effects
-from cluster.machine.model import ScheduleEvent
 from cluster.machine.schedules.recent_history import LAUNCHES
+from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.splits import splits
 from cluster.machine.state import State
 from cluster.raft_state import RaftState

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from cluster.actors.maintenance.backup_scheduler import BackupScheduler
-    from cluster.backup.source import Source
+    from cluster.backup.node_interface import Source
     from cluster.clock import Clock
     from cluster.raft_state import RaftState
     from cluster.settings import Settings

@@ -7,9 +7,9 @@ import logging
 
 from cluster.actors.daemon_threads import apart
 from cluster.backup import BackupError
-from cluster.backup.destinations import Places, noted, require_place
+from cluster.backup.known_destinations_file import Places, noted, require_place
 from cluster.backup.writable_check import require_folder
-from cluster.consensus.log.folder import IDENTITY_FILE
+from cluster.consensus.log.data_folder_lock import IDENTITY_FILE
 from cluster.settings import Settings
 
 log = logging.getLogger("quorate.keeper")
@@ -21,14 +21,15 @@ async def require_places(settings: Settings) -> None:
     """Raise BackupError if a newly configured backup folder is unwritable or its bucket is missing.
 
     An unreachable store causes only a warning. Destinations that this node has used before are not
-    checked (see `cluster.backup.destinations`). The backup scheduler reports their problems.
+    checked (see `cluster.backup.known_destinations_file`). The backup scheduler reports their
+    problems.
     """
     folder, store = settings.backup_folder, settings.backup_store
     before = noted(settings.data)
     is_first = before is None and not (settings.data / IDENTITY_FILE).exists()
     if folder is None or not (is_first or before not in (None, Places.of(folder, store))):
         return
-    from cluster.backup.store import reason
+    from cluster.backup.object_store import reason
 
     try:
         async with asyncio.timeout(ANSWER_S):

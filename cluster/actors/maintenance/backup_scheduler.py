@@ -21,17 +21,23 @@ from cluster.actors.actor import Actor
 from cluster.actors.daemon_threads import apart
 from cluster.actors.ongoing_problems import OngoingProblems
 from cluster.backup import BackupError
-from cluster.backup.folder import BackupFolder
+from cluster.backup.folder_ownership import (
+    FolderOwner,
+    MarkedFolder,
+    decode_life,
+    encode_life,
+    refusal,
+)
 from cluster.backup.history_coverage import Stretches
+from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import KeptLog, last_kept
-from cluster.backup.ownership import FolderOwner, MarkedFolder, decode_life, encode_life, refusal
-from cluster.backup.source import Source
-from cluster.backup.store import Copies, Store, reason
-from cluster.backup.take import take, write_file
+from cluster.backup.node_interface import Source
+from cluster.backup.object_store import Copies, Store, reason
+from cluster.backup.take_backup import take, write_file
 from cluster.backup.writable_check import describe_with_fix
 from cluster.clock import Clock
 from cluster.consensus import ReadError
-from cluster.consensus.members.generations import generation_of
+from cluster.consensus.members.regions_and_generations import generation_of
 from cluster.consensus_settings import backup_name
 from cluster.history.transfer.gaps import between, without
 from cluster.machine.state import State
@@ -494,8 +500,9 @@ class _Found(NamedTuple):
 
 
 class Claim:
-    """Checks that one backup destination belongs to this cluster (see `cluster.backup.ownership`).
-    Write or delete there only right after `look` has returned True.
+    """Checks that one backup destination belongs to this cluster (see
+    `cluster.backup.folder_ownership`). Write or delete there only right after `look` has returned
+    True.
 
     The destination's contents are compared with the entries that this node has applied. The node
     may be lagging, so before it refuses a destination, it catches up as for a linearizable read.

@@ -15,8 +15,8 @@ from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
-from cluster.machine.base.tenant_quotas import prefix_owner
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.commands import PurgeDead
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle

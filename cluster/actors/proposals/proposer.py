@@ -16,17 +16,23 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from cluster.actors.payloads.sealing import Sealer
+from cluster.actors.payloads.command_encryption import Sealer
 from cluster.actors.proposals.audit_context import SIGNER, signed
 from cluster.actors.proposals.commit_delay import DELAY_S, CommitDelay
-from cluster.actors.proposals.request_marks import REQUEST_MARK
-from cluster.actors.services import DiskFull, LevelTooLow, NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.proposals.idempotency_keys import REQUEST_MARK
+from cluster.actors.services_for_api import (
+    DiskFull,
+    LevelTooLow,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+)
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
+from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Command
-from cluster.machine.field_levels import level_needed
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.results import Rejected, Result
-from cluster.policy.overload import STAGES, Overload
+from cluster.machine.required_feature_level import level_needed
+from cluster.policy.load_shedding import STAGES, Overload
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.proposer")

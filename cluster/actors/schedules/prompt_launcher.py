@@ -7,10 +7,10 @@ module, because a schedule whose launch fails stays due.
 
 from __future__ import annotations
 
-from cluster.actors.dispatch.immediate import ImmediateDispatch
+from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.proposals.proposer import Part, Proposer
 from cluster.actors.schedules.scheduler import command_of, decision_of
-from cluster.actors.services import NotLeader, Overloaded
+from cluster.actors.services_for_api import NotLeader, Overloaded
 from cluster.clock import Clock
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing.catchup import COUNTED_MAX, Decision

@@ -16,16 +16,16 @@ from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine import views
+from cluster.machine.command_results import Result
 from cluster.machine.commands import ReplanSchedule, SetReleases
 from cluster.machine.effects import Effects
-from cluster.machine.results import Result
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import RELEASES, Calendars, Occurrence, TimingError, search
-from cluster.policy.timing.version_basis import Basis, Change
+from cluster.policy.timing.replan_detection import Basis, Change
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.replanner")

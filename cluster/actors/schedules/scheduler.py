@@ -21,22 +21,22 @@ from typing import Any, NamedTuple
 
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.base.levels import ISOLATION
+from cluster.machine.command_results import Result
 from cluster.machine.commands import FireSchedule
 from cluster.machine.effects import Effects
-from cluster.machine.results import Result
 from cluster.machine.schedules.commands import FireDatedSchedule
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
-from cluster.plan import Missed
 from cluster.policy.timing import interval_start
 from cluster.policy.timing.catchup import COUNTED_MAX, Decision, decide
 from cluster.raft_state import RaftState
+from cluster.schedule_plan import Missed
 
 log = logging.getLogger("quorate.scheduler")
 

@@ -12,16 +12,16 @@ from typing import Any, NamedTuple
 
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.time.clock_watch import ClockWatch
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.time.clock_skew_monitor import ClockWatch
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
+from cluster.machine.command_results import DONE
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.levels import REPAIRS
-from cluster.machine.results import DONE
-from cluster.machine.time.setback import judge
-from cluster.machine.time.shift import Shift
-from cluster.machine.time.time_jumps import across
+from cluster.machine.time.forward_jumps import across
+from cluster.machine.time.state_timestamp_correction import judge
+from cluster.machine.time.timestamp_shift import Shift
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.resources.clock")

@@ -13,7 +13,7 @@ import msgspec
 
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import Attempt
+from cluster.machine.shared_value_types import Attempt
 from quorate.wire.parsing.trace_ids import JOB, span_id, trace_id
 
 INTERNAL, CONSUMER = 1, 5  # kinds of spans

@@ -14,17 +14,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import NamedTuple
 
-from cluster.actors.workers.live_output import Awaited, LiveJobOutput
+from cluster.actors.workers.deadlock_resource_holders import WaitingTakers
+from cluster.actors.workers.live_progress_and_logs import Awaited, LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.actors.workers.waiting_holders import WaitingTakers
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import KeyRow
+from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.table import Workflow
 from cluster.policy.dispatch import Taken, taken
-from cluster.projections.job_facts import facts_of
+from cluster.projections.job_gate_facts import facts_of
 
 LENT_MAX = 1_000  # The most slots of waiting jobs that a worker lends to other jobs.
 LOOKED_AT_MAX = 20_000  # The search gives up on a larger wait-for graph.

@@ -14,7 +14,7 @@ from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import Slices
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
@@ -23,7 +23,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.overlap import STOP_GRACE_MS
 from cluster.machine.tables import Job
-from cluster.machine.time.wheel import OVERDUE_GRACE_MS
+from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.detector")

@@ -10,14 +10,14 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
-from cluster.actors.dispatch.assigned_jobs import Assigned
-from cluster.actors.services import NotLeader
+from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.services_for_api import NotLeader
 from cluster.actors.time_slicing import Slices
 from cluster.actors.workers.registry import Attempts, WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.actors.workers.stopping_attempts import asked_to_stop
 from cluster.clock import Clock
-from cluster.machine.model import WorkerSpec
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.raft_state import RaftState
 from quorate.wire.frames.from_node import Assignment
 

@@ -18,14 +18,21 @@ from typing import TYPE_CHECKING
 from cluster.actors.dispatch.worker_capacity import Capacity
 from cluster.actors.proposals.leadership_proof import LeadershipProof
 from cluster.actors.proposals.proposer import FutureCaller, Proposer
-from cluster.actors.services import AttemptError, NotLeader, OutcomeUnknown, Overloaded, Sink
-from cluster.actors.workers.completions import Completions, Report
-from cluster.actors.workers.failure_policy import FailurePolicy
-from cluster.actors.workers.live_output import LiveJobOutput
+from cluster.actors.services_for_api import (
+    AttemptError,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    Sink,
+)
+from cluster.actors.workers.completion_merging import Completions, Report
+from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
+from cluster.actors.workers.retry_decisions import FailurePolicy
 from cluster.actors.workers.session import NO_USAGE, Session, Usage
 from cluster.actors.workers.stopping_attempts import asked_to_stop, held_by
 from cluster.clock import Clock
 from cluster.consensus import ReadError
+from cluster.machine.command_results import Registered, Rejected, Result, Settled
 from cluster.machine.commands import (
     Command,
     DrainWorker,
@@ -37,10 +44,9 @@ from cluster.machine.commands import (
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.model import WorkerSpec
-from cluster.machine.results import Registered, Rejected, Result, Settled
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.tables import Job
-from cluster.projections.prometheus import gauge
+from cluster.projections.lazy_prometheus_client import gauge
 from cluster.raft_state import RaftState
 
 if TYPE_CHECKING:

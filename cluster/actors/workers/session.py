@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cluster.actors.services import Sink
+from cluster.actors.services_for_api import Sink
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.worker_capacity import Pool

@@ -6,16 +6,16 @@ from typing import Annotated
 
 from msgspec import Meta, Raw, Struct
 
-from cluster.actors.payloads.data_keys import NO_TENANT
-from cluster.actors.services import Services
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import OPERATE_TENANT
+from cluster.api.access.role_permissions import OPERATE_TENANT
 from cluster.api.access.tenant_audit import own_page, signed_page, without_prefix
+from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup import cursor_of, place_in
-from cluster.api.models import PageQuery
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Routes
+from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.audit.trail import Entry

@@ -12,11 +12,11 @@ from collections.abc import Collection, Mapping
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple, Self
 
-from cluster.actors.services import Services
-from cluster.api.access.rights import ROLES, Need, Right
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import ROLES, Need, Right
 from cluster.machine import cells, views
-from cluster.machine.access.keys import Key
-from cluster.machine.access.roles import Role
+from cluster.machine.access.api_keys import Key
+from cluster.machine.access.role_types import Role
 from cluster.machine.queues import SomeQueues
 
 if TYPE_CHECKING:

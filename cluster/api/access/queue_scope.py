@@ -1,6 +1,6 @@
 """Confines a queue-scoped key to its own queues, as if no other queues existed.
 
-A route's `Need` in `rights` decides whether such a key may use the route at all.
+A route's `Need` in `role_permissions` decides whether such a key may use the route at all.
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.errors import ProblemError
 from cluster.machine import views
 from cluster.machine.commands import JobGroup

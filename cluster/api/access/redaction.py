@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 
 from cluster.api.access.principals import WHO
-from cluster.api.http.numbers import decode_any_numbers
+from cluster.api.http.large_json_numbers import decode_any_numbers
 from quorate.wire.template_parameters import VALUE
 
 HIDDEN_FIELDS = frozenset(("payload", "payloads", "output", "outputs"))

@@ -1,8 +1,8 @@
 """/v1/secrets: values that jobs refer to by name, and that only their workers get.
 
 A worker asks for the secrets of a job when the job starts, and `granted_names` decides which it
-gets. `quorate.wire.parsing.secret_references` explains how a payload tells references from users'
-text.
+gets. `quorate.wire.parsing.stored_secret_references` explains how a payload tells references from
+users' text.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Raw, Struct
 
-from cluster.actors.services import Services
-from cluster.api.access.decryption import plain
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO, prefix_of
-from cluster.api.access.rights import ADMIN_TENANT, FINISH
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.role_permissions import ADMIN_TENANT, FINISH
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
-from cluster.api.http.origins import scheme_of
+from cluster.api.http.cross_site_protection import scheme_of
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup import parse_job_id
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.submission import propose
+from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.pagination import in_slices
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Query, Routes
-from cluster.encryption import CannotEncrypt, Encryption
+from cluster.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.secrets import (
@@ -39,13 +39,13 @@ from cluster.machine.access.secrets import (
     tasks_of,
 )
 from cluster.machine.base.levels import ISOLATION
+from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Rejected
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from quorate.wire.base import Items
-from quorate.wire.parsing import secret_markers as markers
-from quorate.wire.parsing.secret_references import (
+from quorate.wire.parsing import secret_references_in_requests as markers
+from quorate.wire.parsing.stored_secret_references import (
     SECRET_BYTES_MAX,
     SECRET_CHARACTERS_MIN,
     explicit_in,

@@ -18,25 +18,25 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.actors.services import Services
-from cluster.api.access.issuers import Issuers, granted, refused, require_private
-from cluster.api.access.keys import new_key_answer, require_on
+from cluster.actors.services_for_api import Services
+from cluster.api.access.api_keys import new_key_answer, require_on
+from cluster.api.access.oidc_token_verification import Issuers, granted, refused, require_private
 from cluster.api.access.principals import new_key_id, new_secret, prefix_of, signature_of
-from cluster.api.access.rights import ADMIN, OPEN, SEES_PAYLOADS
+from cluster.api.access.role_permissions import ADMIN, OPEN, SEES_PAYLOADS
 from cluster.api.access.secrets import secret_value
-from cluster.api.access.tenants import require_tenant
+from cluster.api.access.tenant_name_prefixes import require_tenant
+from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal
-from cluster.api.http.origins import scheme_of
+from cluster.api.http.cross_site_protection import scheme_of
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.submission import propose
-from cluster.api.routing import Call, Query, Routes
+from cluster.api.jobs.proposal_helpers import propose
 from cluster.machine.access import views
-from cluster.machine.access.keys import AddKey, Key
+from cluster.machine.access.api_keys import AddKey, Key
 from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn, SignOnName
-from cluster.machine.results import Rejected
+from cluster.machine.command_results import Rejected
 from quorate.wire import sign_on as wire
-from quorate.wire.keys import FurtherKey, LoginRequest
+from quorate.wire.api_keys import FurtherKey, LoginRequest
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 
 COOKIE, COOKIE_SECONDS = "quorate_sign_on", 600

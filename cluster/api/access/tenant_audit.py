@@ -16,14 +16,14 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO, prefix_of
-from cluster.api.access.tenants import shown
+from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.jobs.lookup import cursor_of, place_in
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.access.keys import Keys
+from cluster.machine.access.api_keys import Keys
 from cluster.machine.audit.tenant_retention import tenant_in
 from cluster.machine.audit.trail import NULL, Entry
 from cluster.machine.nouns import NOUNS

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from cluster.actors.alerts.messages import library_key
-from cluster.api.hooks.bodies import data_of, repaired_text
+from cluster.actors.alerts.notification_formats import library_key
+from cluster.api.hooks.webhook_body_parsing import data_of, repaired_text
 
 OLD_SECONDS = 300  # The tolerated age of a signature. Senders sign each retry again.
 Headers = Mapping[str, str]  # Header names are case-insensitive.

@@ -14,34 +14,14 @@ from typing import Any
 
 from aiohttp import web
 
-from cluster.actors.payloads.envelopes import MARK, literal
-from cluster.actors.services import Services
+from cluster.actors.payloads.encryption_envelopes import MARK, literal
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import OPEN, OPERATE_TENANT, READ_TENANT
+from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.secrets import secret_value
-from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import ADDRESSES_MAX, require_below_count_limit
-from cluster.api.errors import ProblemError, refusal
-from cluster.api.hooks.bodies import decompressed, repaired_text
-from cluster.api.hooks.provider_signatures import (
-    Delivery,
-    Received,
-    Refused,
-    body_id,
-    documented_headers,
-    read,
-)
-from cluster.api.hooks.stored_jobs import Options, decrypted, read_stored, shown_job, stored_form
-from cluster.api.hooks.triggered_jobs import definition_of, request_of, start, starter
-from cluster.api.http.codec import encode_json
-from cluster.api.jobs.defaults import with_defaults
-from cluster.api.jobs.intake import group_alone
-from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.notes import extras_of
-from cluster.api.jobs.submission import RequestKey, ids_of, propose
-from cluster.api.pagination import NamesQuery, named_row, page_of_rows
-from cluster.api.render import time_field
-from cluster.api.routing import (
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import (
     BODY_BYTES_MAX,
     KEPT,
     SERVICES,
@@ -51,12 +31,38 @@ from cluster.api.routing import (
     Routes,
     respond,
 )
+from cluster.api.errors import ProblemError, refusal
+from cluster.api.hooks.provider_signatures import (
+    Delivery,
+    Received,
+    Refused,
+    body_id,
+    documented_headers,
+    read,
+)
+from cluster.api.hooks.stored_job_definitions import (
+    Options,
+    decrypted,
+    read_stored,
+    shown_job,
+    stored_form,
+)
+from cluster.api.hooks.triggered_jobs import definition_of, request_of, start, starter
+from cluster.api.hooks.webhook_body_parsing import decompressed, repaired_text
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.declared_task_defaults import with_defaults
+from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.jobs.intake import group_alone
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.proposal_helpers import RequestKey, ids_of, propose
+from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine import views
+from cluster.machine.command_results import Rejected
 from cluster.machine.commands import RetryJobs
 from cluster.machine.hooks import SECRET_CHARACTERS_MAX, DeleteHook, Hook, PutHook, hooks
 from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import ISOLATION
-from cluster.machine.results import Rejected
 from quorate.wire.base import Page
 from quorate.wire.hooks import HookDelivery, HookRequest, HookView
 from quorate.wire.parsing.job_fields import AddressName

@@ -9,24 +9,24 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, Raw
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal, prefix_of
-from cluster.api.access.rights import ROLES
+from cluster.api.access.role_permissions import ROLES
 from cluster.api.errors import ProblemError, require_rules
-from cluster.api.hooks.bodies import lenient_json
-from cluster.api.http.codec import encode_json
+from cluster.api.hooks.webhook_body_parsing import lenient_json
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.jobs.description_and_metadata import extras_of
 from cluster.api.jobs.intake import group_alone
-from cluster.api.jobs.key_and_note_commands import Said
+from cluster.api.jobs.key_and_metadata_commands import Said
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.notes import extras_of
-from cluster.api.jobs.submission import RequestKey, earlier_result_if_full, submit
+from cluster.api.jobs.proposal_helpers import RequestKey, earlier_result_if_full, submit
+from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup
-from cluster.machine.results import Submitted
-from cluster.machine.workflows.conditions import value_at
+from cluster.machine.workflows.output_conditions import value_at
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, LABEL_CHARACTERS_MAX, TAGS_MAX
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
-from quorate.wire.parsing.secret_references import quoted
+from quorate.wire.parsing.stored_secret_references import quoted
 from quorate.wire.triggered_jobs import StartedRequest
 
 FIELDS = StartedRequest.__struct_fields__

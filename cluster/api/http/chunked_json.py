@@ -13,7 +13,7 @@ from collections.abc import Callable
 import msgspec
 
 from cluster.api.errors import ProblemError
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.yielding_generators import Steps
 
 PIECE_BYTES = 256 << 10
 

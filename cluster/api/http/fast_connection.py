@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol, cast
 
-from cluster.api.http.connection import KEEP_ALIVE_S, SILENT_S
+from cluster.api.http.connection_timeouts import KEEP_ALIVE_S, SILENT_S
 from cluster.api.http.minimal_http import (
     HEAD_BYTES_MAX,
     HEAD_END,

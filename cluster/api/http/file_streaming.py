@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 from aiohttp import web
 
-from cluster.backup.bundle import Extent
+from cluster.backup.tar_format import Extent
 
 SLICE_BYTES = 16 << 20
 SILENCE_S = 60.0  # timeout for a client that reads nothing

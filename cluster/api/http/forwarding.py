@@ -18,14 +18,20 @@ from aiohttp.typedefs import Handler
 from multidict import CIMultiDict
 from yarl import URL
 
-from cluster.actors.services import NotLeader, Services
+from cluster.actors.services_for_api import NotLeader, Services
+from cluster.api.endpoint_framework import (
+    DROPPED_BYTES_HEADER,
+    SERVICES,
+    Endpoint,
+    ReadQuery,
+    Served,
+)
 from cluster.api.errors import ProblemError, no_leader, outcome_unknown
 from cluster.api.http.client_disconnect import ClientLeftError, while_connected
 from cluster.api.http.consistency import LEVELS, confirm
-from cluster.api.http.relay import ASKED, relay
 from cluster.api.http.tls import peer_context
+from cluster.api.http.worker_websocket_relay import ASKED, relay
 from cluster.api.jobs.peer_lookup import SAFE_METHODS, NotInLocalHistoryError, answer_from_peers
-from cluster.api.routing import DROPPED_BYTES_HEADER, SERVICES, Endpoint, ReadQuery, Served
 from cluster.history import HistoryError
 
 LEADER_WAIT_SECONDS = 1.0

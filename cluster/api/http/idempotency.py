@@ -17,13 +17,13 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from cluster.actors.proposals.request_marks import REQUEST_MARK, RequestMark
-from cluster.actors.services import Services
+from cluster.actors.proposals.idempotency_keys import REQUEST_MARK, RequestMark
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.errors import KINDS, ProblemError, problem_of, refusal
+from cluster.machine.command_results import Rejected
 from cluster.machine.commands import SubmitJobs
-from cluster.machine.jobs.keys.unique import find_request
-from cluster.machine.results import Rejected
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX
 from quorate.wire.parsing.name_validation import is_printable
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from cluster.settings.layers import did_you_mean
+from cluster.settings.file_env_and_flags import did_you_mean
 
 PARTS_MAX = 6  # the most fields of an object that a hint lists
 WORD_CHARACTERS_MAX = 32  # Longer names resemble no field and are slow to compare.

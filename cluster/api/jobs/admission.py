@@ -8,18 +8,18 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 
 from cluster.actors.proposals.quota_reservations import Quota
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import queue_problem
-from cluster.api.access.tenants import shown
-from cluster.api.access.usage import jobs_quota
+from cluster.api.access.quota_enforcement import jobs_quota
+from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.errors import ProblemError
 from cluster.machine import views
-from cluster.machine.base.steps import Steps, at_once
+from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.commands import JobGroup
 from cluster.settings import Settings
 from cluster.vitals.vitals import LAST_SHARE
-from quorate.wire.overload import STAGE_MAX
+from quorate.wire.load_shedding import STAGE_MAX
 
 QUEUE_JOBS_MAX = Settings().queue_jobs_max  # the default value of the setting
 QUEUES_AT_ONCE = 64  # Queues checked between yields. A batch may name thousands.

@@ -20,20 +20,20 @@ from msgspec import UNSET, Raw, Struct, UnsetType
 from msgspec.structs import astuple
 
 from cluster.actors.proposals.quota_reservations import Quota
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
 from cluster.api.http.minimal_http import Head
 from cluster.api.jobs.admission import quotas_of
-from cluster.api.jobs.defaults import follows_from_declarations
+from cluster.api.jobs.declared_task_defaults import follows_from_declarations
 from cluster.api.jobs.fast_path import fill_defaults, read_fast_submission
 from cluster.machine.commands import JobGroup
-from cluster.machine.declarations import Declarations
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.task_declarations import Declarations
 from quorate.wire.parsing.job_fields import RetryRequest, Traceparent
 from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES, is_too_deep
-from quorate.wire.parsing.payload_flags import ABSENT, NULL
-from quorate.wire.parsing.payload_trace import with_origin
-from quorate.wire.parsing.secret_references import EXPLICIT
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL
+from quorate.wire.parsing.stored_secret_references import EXPLICIT
+from quorate.wire.parsing.trace_context_in_payload import with_origin
 
 PLANS_MAX = 1_024
 OPTIONS_BYTES_MAX = 2_048  # Of a request without its payload. With PLANS_MAX, it bounds the memory.

@@ -9,26 +9,27 @@ from contextlib import contextmanager
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cluster.actors.payloads.data_keys import NO_TENANT
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import Quota
-from cluster.actors.services import Services
-from cluster.api.access.decryption import plain
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO, prefix_of
 from cluster.api.access.queue_scope import apart
-from cluster.api.access.tenants import shown
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.errors import ProblemError, refusal, require_rules
-from cluster.api.http.codec import BodyDecoder
+from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
-from cluster.api.jobs.defaults import with_defaults
+from cluster.api.jobs.declared_task_defaults import with_defaults
+from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.intake import callback_of, group_alone
 from cluster.api.jobs.job_dependencies import LOOKS_MAX, with_known_jobs
+from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup import find_job, parse_job_id
-from cluster.api.jobs.notes import notes_of
-from cluster.api.jobs.placement import keys_of
-from cluster.api.jobs.secret_quoting import with_data_quoted
-from cluster.api.jobs.submission import propose
-from cluster.api.jobs.unique_keys import scope_keys_to_tasks
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.secret_reference_escaping import with_data_quoted
+from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
 from cluster.machine import views
+from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.durable.step_journal import (
     BROKEN,
     ENDED,
@@ -38,9 +39,8 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.ending.outcomes import JobEnd, as_json, encode_outcome
-from cluster.machine.jobs.notes import read_notes
-from cluster.machine.results import PerJob, Rejected
+from cluster.machine.jobs.description_and_metadata import read_notes
+from cluster.machine.jobs.ending.outcome_encoding import JobEnd, as_json, encode_outcome
 from quorate.wire import durable as wire
 from quorate.wire.parsing.job_fields import METADATA_MAX
 

@@ -10,27 +10,31 @@ from typing import TYPE_CHECKING, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.actors.proposals.submissions import may_gather
-from cluster.actors.services import Services
+from cluster.actors.proposals.submission_merging import may_gather
+from cluster.actors.services_for_api import Services
 from cluster.api.access.queue_scope import request_key_of
+from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import LONE, Head
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
-from cluster.api.jobs.defaults import given_options, has_declarations, spec_with_defaults
+from cluster.api.jobs.declared_task_defaults import (
+    given_options,
+    has_declarations,
+    spec_with_defaults,
+)
+from cluster.api.jobs.description_and_metadata import Noted, extras_of
 from cluster.api.jobs.intake import decode_job, group_alone, group_jobs
-from cluster.api.jobs.key_and_note_commands import Said, note_jobs, require_notes
+from cluster.api.jobs.key_and_metadata_commands import Said, note_jobs, require_notes
+from cluster.api.jobs.keys_and_worker_requirements import needs_something
 from cluster.api.jobs.many.batch_body import decode_batch
-from cluster.api.jobs.notes import Noted, extras_of
-from cluster.api.jobs.placement import needs_something
-from cluster.api.jobs.submission import fingerprint_of
-from cluster.api.routing import BODY_BYTES_MAX
-from cluster.machine.base.steps import at_once, at_once_if_short
+from cluster.api.jobs.proposal_helpers import fingerprint_of
+from cluster.machine.base.yielding_generators import at_once, at_once_if_short
+from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.notes import NoteJobs
-from cluster.machine.results import Rejected, Submitted
+from cluster.machine.jobs.description_and_metadata import NoteJobs
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.secret_references import EXPLICIT
+from quorate.wire.parsing.stored_secret_references import EXPLICIT
 
 if TYPE_CHECKING:
     Submitting = asyncio.Future[Submitted | Rejected]
@@ -65,7 +69,7 @@ def read_fast_submission(
     a unique key or keys."""
     if len(body) > settings.request_max_bytes:
         return None
-    if body.find(EXPLICIT) >= 0 or 0 in body[:4]:  # see `http.secret_markers`
+    if body.find(EXPLICIT) >= 0 or 0 in body[:4]:  # see `http.explicit_secret_references`
         return None
     read = _lone if head.path == LONE else _batch
     groups, requests, extras = read(body, now_ms, settings)

@@ -12,12 +12,19 @@ from datetime import datetime
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from cluster.api.access.creators import creator_tag
+from cluster.api.access.creator_tag import creator_tag
 from cluster.api.access.queue_scope import require_queue
-from cluster.api.access.tenants import own
+from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.errors import ProblemError, require_rules
-from cluster.api.http.codec import BodyDecoder, encode_json
-from cluster.api.jobs.locks_and_keys import locks_of, needs_of
+from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
+from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.jobs.keys_and_worker_requirements import (
+    are_labels,
+    is_keyed,
+    only_keys,
+    without_keys,
+)
+from cluster.api.jobs.lock_and_key_parsing import locks_of, needs_of
 from cluster.api.jobs.lookup import parse_job_id
 from cluster.api.jobs.many.homogeneous_batch import (
     CompactBatch,
@@ -26,13 +33,6 @@ from cluster.api.jobs.many.homogeneous_batch import (
     take_homogeneous,
 )
 from cluster.api.jobs.name_validation import check_label, refuse
-from cluster.api.jobs.notes import extras_of
-from cluster.api.jobs.placement import (
-    are_labels,
-    is_keyed,
-    only_keys,
-    without_keys,
-)
 from cluster.machine.commands import (
     FOLLOWING,
     ON_CONFLICT_AFTER,
@@ -44,10 +44,10 @@ from cluster.machine.commands import (
     JobGroup,
     MixedGroup,
 )
-from cluster.machine.jobs.links.requests import Callback, DatedGroup, Dependency, LinkedGroup
-from cluster.machine.jobs.storage.groups import ON_CONFLICT_CACHE
-from cluster.machine.model import JobSpec, RetrySpec
-from cluster.machine.time.shift import unnamed
+from cluster.machine.jobs.links.commands import Callback, DatedGroup, Dependency, LinkedGroup
+from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE
+from cluster.machine.shared_value_types import JobSpec, RetrySpec
+from cluster.machine.time.timestamp_shift import unnamed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 from quorate.wire.logical_time import LogicalTime
@@ -60,9 +60,9 @@ from quorate.wire.parsing.job_fields import (
     RetryRequest,
 )
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, SHALLOW_BYTES, is_too_deep
-from quorate.wire.parsing.payload_flags import ABSENT, NULL, given
-from quorate.wire.parsing.payload_trace import with_origin
-from quorate.wire.parsing.secret_references import respelled
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL, given
+from quorate.wire.parsing.stored_secret_references import respelled
+from quorate.wire.parsing.trace_context_in_payload import with_origin
 from quorate.wire.schedules import ScheduleRequest
 
 # Advice for a payload that is too large. Clients can offload only job and workflow payloads.

@@ -8,18 +8,21 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from cluster.actors.payloads.data_keys import tenant_of
-from cluster.actors.services import Services
-from cluster.api.access.creators import with_current_creator
-from cluster.api.access.decryption import plain
+from cluster.actors.payloads.tenant_key_cache import tenant_of
+from cluster.actors.services_for_api import Services
+from cluster.api.access.creator_tag import with_current_creator
 from cluster.api.access.queue_scope import only_own, require_queue
-from cluster.api.access.rights import CONTENTS, READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
-from cluster.api.access.tenants import own
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.endpoint_framework import Also, Call, Empty, Query, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
+from cluster.api.job_rendering import output_json, timeline
 from cluster.api.jobs.admission import room_for_jobs
-from cluster.api.jobs.defaults import with_defaults
+from cluster.api.jobs.declared_task_defaults import with_defaults
+from cluster.api.jobs.description_and_metadata import extras_of, extras_of_clone, search_of
 from cluster.api.jobs.intake import (
     check_payload,
     group_alone,
@@ -27,6 +30,7 @@ from cluster.api.jobs.intake import (
     payload_of,
     priority_of,
 )
+from cluster.api.jobs.keys_and_worker_requirements import asked_release
 from cluster.api.jobs.lookup import (
     answer,
     answer_of,
@@ -40,11 +44,8 @@ from cluster.api.jobs.lookup import (
     require_seen,
 )
 from cluster.api.jobs.name_validation import check_label, refuse
-from cluster.api.jobs.notes import extras_of, extras_of_clone, search_of
 from cluster.api.jobs.peer_lookup import AppliedButNotLocalError, NotInLocalHistoryError
-from cluster.api.jobs.placement import asked_release
-from cluster.api.jobs.saved_steps import add_waits, function_of, records_before_step, steps_for
-from cluster.api.jobs.submission import (
+from cluster.api.jobs.proposal_helpers import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
     NO_ROOM,
@@ -56,30 +57,34 @@ from cluster.api.jobs.submission import (
     submit,
     unique_conflict,
 )
-from cluster.api.jobs.unique_keys import holders
-from cluster.api.models import JobsQuery, WaitQuery
-from cluster.api.render import output_json, timeline
-from cluster.api.routing import Also, Call, Empty, Query, Routes, respond
+from cluster.api.jobs.step_journal_queries import (
+    add_waits,
+    function_of,
+    records_before_step,
+    steps_for,
+)
+from cluster.api.jobs.unique_key_scoping import holders
 from cluster.api.schedules import resource
-from cluster.api.undo.undo_records import ASKED, UNDO, open_undo_if_requested
+from cluster.api.shared_query_types import JobsQuery, WaitQuery
+from cluster.api.undo.record_creation import ASKED, UNDO, open_undo_if_requested
 from cluster.history import HistoryError
 from cluster.machine import views
 from cluster.machine.base.levels import ISOLATION
+from cluster.machine.command_results import PerJob, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobChanges, JobGroup, RetryJobs
-from cluster.machine.durable.retrying_steps import KEEP, REPEAT
+from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
-from cluster.machine.jobs.links.requests import DatedGroup, LinkedGroup
+from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.levels import RELAYS
-from cluster.machine.model import changed_spec
-from cluster.machine.results import PerJob, Rejected, Submitted
+from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.views import JobFilter, JobView
 from quorate.wire import jobs as wire
 from quorate.wire.base import Page
 from quorate.wire.durable import ONLY_DEAD_FROM_STEP
 from quorate.wire.jobs import JobChangesRequest, JobRequest, JobRetryRequest, RepeatRequest
 from quorate.wire.logical_time import LogicalTime
-from quorate.wire.parsing.secret_references import has_text_reference, respelled
+from quorate.wire.parsing.stored_secret_references import has_text_reference, respelled
 from quorate.wire.schedules import ScheduleView
 
 routes = Routes("jobs")

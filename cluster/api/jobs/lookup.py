@@ -14,23 +14,23 @@ from typing import TypeVar
 
 import msgspec
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import only_own
-from cluster.api.access.tenants import own
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.endpoint_framework import HISTORY_HEADER
 from cluster.api.errors import ProblemError
-from cluster.api.http.codec import encode_json
-from cluster.api.jobs.notes import search_of
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.job_rendering import job_answer
+from cluster.api.jobs.description_and_metadata import search_of
 from cluster.api.jobs.peer_lookup import NotInLocalHistoryError
-from cluster.api.render import job_answer
-from cluster.api.routing import HISTORY_HEADER
 from cluster.history import FinishedJob
-from cluster.history.finished_batch import read_needs, spent_of
+from cluster.history.finished_job_conversion import read_needs, spent_of
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import Attempt, JobSpec
+from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.machine.views import JobFilter, JobView, Kinds
 from quorate.wire import jobs as wire
 from quorate.wire.bulk_operations import JobFilterRequest

@@ -13,45 +13,45 @@ from msgspec import Meta, Raw
 from msgspec.structs import asdict, replace
 
 from cluster.actors.proposals.quota_reservations import Quota
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import apart, require_queue
-from cluster.api.access.rights import CONTENTS, READ_QUEUE, SUBMIT_JOBS
-from cluster.api.access.tenants import own
+from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE, SUBMIT_JOBS
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
-from cluster.api.jobs.defaults import with_defaults
+from cluster.api.jobs.declared_task_defaults import with_defaults
+from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.intake import group_alone, payload_of
 from cluster.api.jobs.job_dependencies import with_known_jobs
+from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup import cursor_of, find_job, job_id_of, parse_job_id, place_in
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.notes import notes_of
-from cluster.api.jobs.placement import keys_of
-from cluster.api.jobs.submission import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
-from cluster.api.jobs.unique_keys import holders, scope_keys_to_tasks
-from cluster.api.models import PageQuery, WaitQuery
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Query, ReadQuery, Routes, respond
+from cluster.api.jobs.proposal_helpers import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
+from cluster.api.jobs.unique_key_scoping import holders, scope_keys_to_tasks
+from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.machine import views
-from cluster.machine.base.tenant_quotas import full_text
+from cluster.machine.base.tenant_table_shares import full_text
+from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, SubmitJobs
-from cluster.machine.jobs.keys.unique import find_request
-from cluster.machine.jobs.links.requests import LinkedGroup
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
+from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.levels import ISOLATION
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.delivery import is_receive, state_signal
 from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.mailboxes.sending import recipient
 from cluster.machine.mailboxes.table import MAILBOX, Mailbox, Message, Published
-from cluster.machine.results import Rejected, Result, Submitted
 from quorate.wire import mailboxes as wire
 from quorate.wire.base import WAIT_SECONDS_MAX, Page
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.payload_flags import ABSENT, NULL
-from quorate.wire.parsing.secret_references import quoted
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL
+from quorate.wire.parsing.stored_secret_references import quoted
 
 routes = Routes("mailboxes", places={"name": wire.Name})
 

@@ -6,27 +6,27 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from cluster.api.access.rights import SUBMIT_QUEUE
-from cluster.api.access.tenants import shown
+from cluster.api.access.role_permissions import SUBMIT_QUEUE
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.endpoint_framework import Call, Header, Query, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.admission import admit, room_for_jobs
+from cluster.api.jobs.description_and_metadata import text_of
 from cluster.api.jobs.intake import due_ms
 from cluster.api.jobs.job_routes import retry_command
+from cluster.api.jobs.keys_and_worker_requirements import asked_release, job_keys_of, wants_of
 from cluster.api.jobs.lookup import answer, find_job, parse_job_id
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.notes import text_of
-from cluster.api.jobs.placement import asked_release, job_keys_of, wants_of
-from cluster.api.routing import Call, Header, Query, Routes, respond
-from cluster.machine.durable.retrying_steps import has_begun
+from cluster.machine.command_results import Rejected
+from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.jobs import wait_reasons
 from cluster.machine.jobs.change_commands import ChangeJob
-from cluster.machine.jobs.keys.table import KeySet
-from cluster.machine.jobs.notes import read_notes
+from cluster.machine.jobs.description_and_metadata import read_notes
+from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.levels import RELAYS, SHARING
-from cluster.machine.results import Rejected
 from cluster.machine.views import JobView
-from cluster.machine.workers.placement import Wants, release_of, with_release
-from cluster.plan import COUNT_MAX
+from cluster.machine.workers.job_requirements import Wants, release_of, with_release
+from cluster.schedule_plan import COUNT_MAX
 from quorate.wire import jobs as wire
 from quorate.wire.jobs import JobPatchRequest, JobRequest
 

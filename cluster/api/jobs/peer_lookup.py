@@ -16,10 +16,10 @@ import msgspec
 from aiohttp import web
 from yarl import URL
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import KEY_HEADERS
 from cluster.api.errors import ProblemError, outcome_unknown
-from cluster.api.http.codec import encode_json
+from cluster.api.http.request_body_decoding import encode_json
 from cluster.consensus import PeerStatus
 from cluster.consensus_settings import api_url
 from cluster.history.transfer.gaps import without

@@ -14,30 +14,30 @@ import msgspec
 from msgspec import Meta, Raw
 from msgspec.structs import replace
 
-from cluster.actors.payloads.data_keys import NO_TENANT
-from cluster.actors.payloads.envelopes import GONE
+from cluster.actors.payloads.encryption_envelopes import GONE
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.decryption import plain
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import OPEN, OPERATE_QUEUE
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.role_permissions import OPEN, OPERATE_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal
+from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.lookup import cursor_of, job_id_of, place_in
-from cluster.api.models import PageQuery
-from cluster.api.render import time_field, time_text
-from cluster.api.routing import Call, Query, ReadQuery, Routes
+from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.alerts.channels import channels
+from cluster.machine.command_results import Rejected
 from cluster.machine.durable.questions import ANSWERED, AnswerQuestion, Question, questions
-from cluster.machine.results import Rejected
 from quorate.wire import questions as wire
-from quorate.wire.answer_schema import misfit, unknown_part
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label
 from quorate.wire.parsing.nesting_depth import is_too_deep
+from quorate.wire.question_answer_validation import misfit, unknown_part
 
 SECRET_BYTES = 16  # sent as hex, so that no program cuts punctuation off the end of the link
 LOOKED_AT = 500  # questions scanned at a time when filtering by channel

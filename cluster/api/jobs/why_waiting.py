@@ -9,33 +9,33 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from typing import Literal
 
-from cluster.actors.services import Services
-from cluster.api.access.decryption import plain_text
+from cluster.actors.services_for_api import Services
 from cluster.api.access.error_redaction import shown_error
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import READ_QUEUE
-from cluster.api.access.tenants import shown, shown_task
+from cluster.api.access.response_decryption import plain_text
+from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import shown, shown_task
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.job_rendering import time_field, time_text, worker_text
 from cluster.api.jobs.lookup import find_job, parse_job_id
-from cluster.api.jobs.saved_steps import NO_ROOM, has_left_for_room, waits_of
-from cluster.api.render import time_field, time_text, worker_text
-from cluster.api.routing import Call, Query, Routes
+from cluster.api.jobs.step_journal_queries import NO_ROOM, has_left_for_room, waits_of
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import own_task
 from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.admission import Demand
-from cluster.machine.limits.breakers import breaker_of
+from cluster.machine.jobs.assignment_limit_checks import Demand
+from cluster.machine.limits.circuit_breakers import breaker_of
 from cluster.machine.limits.table import Subject, rate_text
 from cluster.machine.locks import Lock
 from cluster.machine.queues import EVERY
 from cluster.machine.views import JobView
 from cluster.machine.workers import table
-from cluster.machine.workers.placement import PARTS, Wants, amount_text, release_of
+from cluster.machine.workers.job_requirements import PARTS, Wants, amount_text, release_of
 from cluster.machine.workers.requirement_checks import NO_RELEASE
 from cluster.policy.dispatch import shut
-from cluster.policy.overload import HELD_FROM
-from cluster.projections.job_facts import facts_of
+from cluster.policy.load_shedding import HELD_FROM
+from cluster.projections.job_gate_facts import facts_of
 from quorate.wire.jobs import Obstacle, StartEstimate, Why
-from quorate.wire.parsing.releases import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE
 from quorate.wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 
 routes = Routes("jobs")

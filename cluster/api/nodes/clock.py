@@ -3,14 +3,14 @@ back a cluster time that ran ahead."""
 
 from __future__ import annotations
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time.peer_clocks import ClockAnswer
-from cluster.api.access.rights import ADMIN, OPEN, READ, Need
+from cluster.api.access.role_permissions import ADMIN, OPEN, READ, Need
+from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.http.consistency import prove
+from cluster.api.job_rendering import time_field
 from cluster.api.nodes.cluster import ClusterQuery
-from cluster.api.nodes.peer_clock import READING_PATH
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Query, Routes
+from cluster.api.nodes.peer_clock_client import READING_PATH
 from quorate.wire.clock import ClockCorrectionRequest, ClockCorrectionView, ClockView, PeerClockView
 
 routes = Routes("cluster")

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from cluster.actors.maintenance.upgrader import UpgradeRefused
-from cluster.actors.services import Services
-from cluster.api.access.rights import ADMIN, READ_QUEUE, Need
+from cluster.actors.maintenance.feature_level_upgrader import UpgradeRefused
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import ADMIN, READ_QUEUE, Need
+from cluster.api.endpoint_framework import Call, Consistency, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.nodes.health import warnings_of
 from cluster.api.nodes.members import generation, members_of, regions_view
 from cluster.api.nodes.readiness import failing
-from cluster.api.routing import Call, Consistency, Query, ReadQuery, Routes
 from cluster.consensus import TransferError
 from cluster.machine import views
 from quorate.wire.cluster import (

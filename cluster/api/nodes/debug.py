@@ -14,14 +14,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from cluster.actors.services import Services
-from cluster.api.access.rights import OPERATE
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import OPERATE
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.job_rendering import time_field
 from cluster.api.nodes.health import warnings_of
 from cluster.api.nodes.readiness import checks_of
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Query, Routes
 from cluster.settings import Settings
-from cluster.vitals.stacks import task_stacks, thread_stacks
+from cluster.vitals.stack_dumps import task_stacks, thread_stacks
 from quorate.wire.health import DebugAnswer, DebugFile
 from quorate.wire.package_versions import release_of
 

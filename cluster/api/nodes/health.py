@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from cluster.actors.services import Services
-from cluster.api.access.access_warning import access_warnings
+from cluster.actors.services_for_api import Services
+from cluster.api.access.no_auth_warning import access_warnings
 from cluster.api.access.principals import STRANGER, WHO
-from cluster.api.access.rights import OPEN
+from cluster.api.access.role_permissions import OPEN
 from cluster.api.access.secrets import secret_warnings
 from cluster.api.channels import channel_warnings
+from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.nodes.readiness import checks_of, failing
-from cluster.api.routing import Call, Query, Routes
 from quorate.wire.health import HealthAnswer
 
 routes = Routes("health")

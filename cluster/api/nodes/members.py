@@ -14,18 +14,18 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from cluster.actors.history.removal_check import Risk
-from cluster.actors.services import NotLeader, Services
-from cluster.api.access.rights import READ_QUEUE, Need
+from cluster.actors.history.member_removal_check import Risk
+from cluster.actors.services_for_api import NotLeader, Services
+from cluster.api.access.role_permissions import READ_QUEUE, Need
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.forwarding import HANDED_OVER
-from cluster.api.nodes.member_changes import MEMBER_CHANGES
-from cluster.api.routing import Call, Query, ReadQuery, Routes, respond
+from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.consensus import ConsensusStartError, MembershipError, TransferError
-from cluster.consensus.members.generations import Founding, generation_of
-from cluster.consensus.observe import regions_of
-from cluster.consensus.regions.regions import Regions
+from cluster.consensus.members.regions_and_generations import Founding, generation_of
+from cluster.consensus.read_only_views import regions_of
+from cluster.consensus.regions.region_coordinator import Regions
 from quorate.wire.base import WAIT_SECONDS_MAX
 from quorate.wire.cluster import (
     FailoverView,

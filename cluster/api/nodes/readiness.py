@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from cluster.actors.maintenance.leader_watch import reached
-from cluster.actors.services import Services
+from cluster.actors.maintenance.missing_leader_logging import reached
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import STRANGER, WHO
 from cluster.machine import views
 

@@ -7,13 +7,13 @@ from contextlib import suppress
 
 from aiohttp import web
 
-from cluster.actors.services import Services
-from cluster.api.access.rights import READ
-from cluster.api.http.codec import encode_json
-from cluster.api.routing import Call, Query, Routes
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import READ
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.http.request_body_decoding import encode_json
 from cluster.consensus import ReadError
 from cluster.machine import views
-from cluster.projections.prometheus import content_type
+from cluster.projections.lazy_prometheus_client import content_type
 from quorate.wire.stats import QueueCounts, StatsAnswer
 
 routes = Routes("stats")

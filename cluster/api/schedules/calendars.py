@@ -15,19 +15,19 @@ import msgspec
 from aiohttp import web
 
 from cluster.actors.proposals.audit_context import replacing
-from cluster.actors.services import Services
-from cluster.api.access.rights import OPERATE, READ
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import OPERATE, READ
+from cluster.api.endpoint_framework import Also, Call, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_rules
-from cluster.api.http.codec import encode_json
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.job_rendering import time_field
 from cluster.api.pagination import NamesQuery, page_by_name
-from cluster.api.render import time_field
-from cluster.api.routing import Also, Call, Query, ReadQuery, Routes, respond
-from cluster.api.schedules import holiday_import
-from cluster.api.schedules.days import Named, date_of, named_days, number_of, text_of
+from cluster.api.schedules import public_holidays
+from cluster.api.schedules.date_conversion import Named, date_of, named_days, number_of, text_of
 from cluster.machine import calendars
 from cluster.machine.calendars import CalendarRow
+from cluster.machine.command_results import Rejected
 from cluster.machine.commands import DeleteCalendar, PutCalendar
-from cluster.machine.results import Rejected
 from quorate.wire import calendars as wire
 from quorate.wire.base import Page
 
@@ -160,10 +160,10 @@ async def import_calendar(call: Call[wire.ImportRequest, Query]) -> wire.Calenda
     """The dates are looked up once and stored, so upgrading the `holidays` package does not change
     them."""
     request = call.body
-    found = await asyncio.to_thread(holiday_import.holidays_of, request)
+    found = await asyncio.to_thread(public_holidays.holidays_of, request)
     record = wire.ImportRecord(
         sorted(set(request.years)),
-        f"holidays {holiday_import.release()}",
+        f"holidays {public_holidays.release()}",
         request.country,
         request.subdivision,
         request.exchange,

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.schedules.run_index import RunRecord
+from cluster.machine.schedules.runs_by_occurrence import RunRecord
 from quorate.wire.logical_time import local_time
 
 HOUR_MS = 3_600_000

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.intake import INSTANT_MS_END, instant_ms, ms
 from cluster.api.jobs.name_validation import refuse
-from cluster.plan import Plan, Span, Trigger, Window
 from cluster.policy.timing import TimingError
+from cluster.schedule_plan import Plan, Span, Trigger, Window
 from quorate.wire import schedules as wire
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.cron.hours import DAY_S, is_time_of_day, time_of_day_s
+from quorate.wire.parsing.cron.window_times_of_day import DAY_S, is_time_of_day, time_of_day_s
 from quorate.wire.parsing.schedule_fields import (
     BlackoutRequest,
     DstRequest,

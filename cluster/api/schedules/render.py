@@ -10,11 +10,11 @@ import msgspec
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.access.redaction import HIDDEN_CHANGES, hidden
-from cluster.api.access.tenants import shown
-from cluster.api.http.codec import encode_json
-from cluster.api.http.numbers import decode_any_numbers
-from cluster.api.render import NULL, retry_answer, seconds_or_none, time_field, time_text
-from cluster.api.schedules.follow_up_jobs import (
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.http.large_json_numbers import decode_any_numbers
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.job_rendering import NULL, retry_answer, seconds_or_none, time_field, time_text
+from cluster.api.schedules.follow_ups_and_requirements import (
     NEEDS_NOTHING,
     callback_answer,
     keep_runs_of,
@@ -25,11 +25,11 @@ from cluster.api.schedules.follow_up_jobs import (
 from cluster.api.schedules.intake import WEEKDAYS, is_drawn
 from cluster.clock import Clock
 from cluster.machine.commands import PutSchedule
-from cluster.machine.jobs.creator_tags import split_tags
+from cluster.machine.jobs.creator_tag import split_tags
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.views import ScheduleView
-from cluster.plan import Missed, Plan, Span, Trigger, Window
-from cluster.policy.timing.explain import explain
+from cluster.policy.timing.plan_in_english import explain
+from cluster.schedule_plan import Missed, Plan, Span, Trigger, Window
 from quorate.wire import schedules as wire
 
 RUNNING_SHOWN_MAX = 100

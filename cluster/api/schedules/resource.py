@@ -11,29 +11,20 @@ from aiohttp import web
 from msgspec import Raw
 
 from cluster.actors.proposals.audit_context import replacing
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Also, Call, Empty, Header, Query, Routes, respond
 from cluster.api.errors import refusal
-from cluster.api.http.codec import BodyDecoder
 from cluster.api.http.idempotency import REPLAYED
-from cluster.api.jobs.defaults import declared_since
+from cluster.api.http.request_body_decoding import BodyDecoder
+from cluster.api.jobs.declared_task_defaults import declared_since
 from cluster.api.jobs.lookup import beginning, fitting_answers
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.submission import IDEMPOTENCY_KEY, RequestKey, propose, request_key
-from cluster.api.routing import Also, Call, Empty, Header, Query, Routes, respond
-from cluster.api.schedules.follow_up_jobs import opened
-from cluster.api.schedules.intake import needs_final_id, plan_of, schedule_request
-from cluster.api.schedules.queries import SchedulesQuery
-from cluster.api.schedules.render import (
-    changed_answer,
-    resumed_answer,
-    schedule_answer,
-    whole_definition,
-)
-from cluster.api.schedules.storing import (
+from cluster.api.jobs.proposal_helpers import IDEMPOTENCY_KEY, RequestKey, propose, request_key
+from cluster.api.schedules.create_and_update import (
     ETAG,
     IF_MATCH,
     Stored,
@@ -52,10 +43,19 @@ from cluster.api.schedules.storing import (
     version_asked,
     whole,
 )
-from cluster.api.undo.undo_records import UNDO, open_undo
+from cluster.api.schedules.follow_ups_and_requirements import opened
+from cluster.api.schedules.intake import needs_final_id, plan_of, schedule_request
+from cluster.api.schedules.query_parameters import SchedulesQuery
+from cluster.api.schedules.render import (
+    changed_answer,
+    resumed_answer,
+    schedule_answer,
+    whole_definition,
+)
+from cluster.api.undo.record_creation import UNDO, open_undo
 from cluster.machine import views
+from cluster.machine.command_results import Rejected
 from cluster.machine.commands import DeleteSchedule, PauseSchedule
-from cluster.machine.results import Rejected
 from cluster.machine.views import ScheduleView
 from quorate.wire import schedules as wire
 from quorate.wire.base import Page

@@ -10,21 +10,21 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.actors.services import Services
-from cluster.api.access.rights import READ_QUEUE
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.intake import instant_ms
 from cluster.api.jobs.lookup import answer, decode_cursor, encode_cursor, finished_view, fitting
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Routes
-from cluster.api.schedules.queries import RunsQuery, TimelineQuery
-from cluster.api.schedules.storing import unknown_schedule
+from cluster.api.schedules.create_and_update import unknown_schedule
+from cluster.api.schedules.query_parameters import RunsQuery, TimelineQuery
 from cluster.history import PastEvent
 from cluster.machine import views
-from cluster.machine.model import ScheduleEvent
 from cluster.machine.schedules.recent_history import LAUNCHES, OMISSIONS
+from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.views import JobView
-from cluster.plan import TIME_MS_MAX
+from cluster.schedule_plan import TIME_MS_MAX
 from quorate.wire import schedules as wire
 
 routes = Routes("schedules")

@@ -1,7 +1,7 @@
 """Builds the workflow that a schedule starts, from a definition or from a workflow template.
 
 The steps are validated and stored with the schedule, so that the state machine can start a run by
-itself. When a template or a task's declaration changes, `inherited_options` builds them again.
+itself. When a template or a task's declaration changes, `inherited_task_options` builds them again.
 """
 
 from __future__ import annotations
@@ -15,29 +15,34 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from cluster.actors.payloads.data_keys import tenant_of
-from cluster.actors.services import Services
+from cluster.actors.payloads.tenant_key_cache import tenant_of
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.errors import ProblemError
-from cluster.api.http.codec import encode_json, escape
-from cluster.api.jobs.defaults import FOLLOW_UPS, OPTIONS, find_declaration, with_defaults
+from cluster.api.http.request_body_decoding import encode_json, escape
+from cluster.api.jobs.declared_task_defaults import (
+    FOLLOW_UPS,
+    OPTIONS,
+    find_declaration,
+    with_defaults,
+)
 from cluster.api.jobs.intake import check_payload, ms, spec_of
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.templates import content as template_content
-from cluster.api.templates.finding import find, version_of
+from cluster.api.templates import validation_and_filling as template_content
+from cluster.api.templates.lookup import find, version_of
 from cluster.api.workflows.intake import plans_of
 from cluster.api.workflows.resource import require_supported_features
-from cluster.machine.jobs.creator_tags import split_tags
-from cluster.machine.model import JobSpec
+from cluster.machine.jobs.creator_tag import split_tags
 from cluster.machine.schedules.commands import ScheduledWorkflow
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.views import ScheduleView
-from cluster.machine.workers.pools import have_served
+from cluster.machine.workers.remembered_pools import have_served
 from cluster.machine.workflows.commands import StepPlan
 from quorate.wire.logical_time import NAMES, PLACEHOLDER, SAMPLE_TIME, placeholder
 from quorate.wire.parsing.job_fields import CallbackRequest, RetryRequest
-from quorate.wire.parsing.secret_references import respelled
+from quorate.wire.parsing.stored_secret_references import respelled
 from quorate.wire.schedules import ScheduleRequest
 from quorate.wire.template_parameters import Parameter, Unfit
 from quorate.wire.templates import TemplateContent, kind_of

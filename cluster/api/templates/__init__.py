@@ -1,6 +1,7 @@
 """/v1/templates: versioned, parameterized definitions of jobs, schedules and workflows.
 
-A template has numbered versions, of which at most one is active. `content` validates a version and
-fills in its parameters. Each resulting job gets a tag that names its version. `job_migration` and
-`version_conversion` use that tag to migrate waiting jobs and schedules to another version.
+A template has numbered versions, of which at most one is active. `validation_and_filling` validates
+a version and fills in its parameters. Each resulting job gets a tag that names its version.
+`job_migration` and `version_conversion` use that tag to migrate waiting jobs and schedules to
+another version.
 """

@@ -8,23 +8,23 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from cluster.actors.payloads.data_keys import NO_TENANT, tenant_of
-from cluster.actors.services import Services
-from cluster.api.access.decryption import plain
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT, tenant_of
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.redaction import GIVEN_FIELDS, HIDDEN_FIELDS, hidden_parameter
-from cluster.api.access.rights import READ_TENANT
-from cluster.api.access.tenants import own, shown
-from cluster.api.http.codec import escape
-from cluster.api.routing import Call, Query, ReadQuery, Routes
-from cluster.api.templates.content import check, kept, off_loop, read_content
-from cluster.api.templates.finding import find_own, version_of
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.role_permissions import READ_TENANT
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
+from cluster.api.http.request_body_decoding import escape
+from cluster.api.templates.lookup import find_own, version_of
 from cluster.api.templates.resource import NAMES, ONE
+from cluster.api.templates.validation_and_filling import check, kept, off_loop, read_content
 from cluster.machine.access import views as access_views
 from cluster.machine.templates import Template, templates
 from quorate.wire import templates as wire
 from quorate.wire.schedules import FieldChange
-from quorate.wire.template_content import digest_of, whole
+from quorate.wire.template_digest import digest_of, whole
 
 routes = Routes("templates", NAMES)
 ABSENT = object()

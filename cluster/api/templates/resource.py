@@ -7,28 +7,37 @@ from typing import Annotated, Any
 from aiohttp import web
 from msgspec import Meta
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
+from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.access.redaction import hidden_parameter, sees_choices
-from cluster.api.access.rights import (
+from cluster.api.access.role_permissions import (
     DEFINE_TENANT,
     OPERATE_TENANT,
     READ_TENANT,
     SUBMIT_JOBS,
 )
-from cluster.api.access.tenants import own, shown
-from cluster.api.access.usage import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Also, Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, require_level
-from cluster.api.http.codec import escape
+from cluster.api.http.request_body_decoding import escape
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs import job_routes
 from cluster.api.jobs.name_validation import check_label, refuse
-from cluster.api.jobs.submission import IDEMPOTENCY_KEY, KEY_TTL, propose
+from cluster.api.jobs.proposal_helpers import IDEMPOTENCY_KEY, KEY_TTL, propose
 from cluster.api.pagination import NamesQuery, page_by_name
-from cluster.api.render import time_field
-from cluster.api.routing import Also, Call, Query, ReadQuery, Routes
 from cluster.api.schedules import resource as schedules
-from cluster.api.schedules.declaration_follower import follow_at_once
-from cluster.api.templates.content import (
+from cluster.api.schedules.task_defaults_sync import follow_at_once
+from cluster.api.templates.lookup import (
+    find,
+    find_own,
+    is_mine,
+    owner_of,
+    require_free,
+    usable,
+    version_of,
+)
+from cluster.api.templates.validation_and_filling import (
     check,
     content_in,
     filled_request,
@@ -38,15 +47,6 @@ from cluster.api.templates.content import (
     read_request,
     tag_of,
     try_request,
-)
-from cluster.api.templates.finding import (
-    find,
-    find_own,
-    is_mine,
-    owner_of,
-    require_free,
-    usable,
-    version_of,
 )
 from cluster.api.workflows import resource as workflows
 from cluster.machine.levels import RELAYS
@@ -66,7 +66,7 @@ from quorate.wire.jobs import JobView
 from quorate.wire.parsing.job_fields import Label, PrintableLabel
 from quorate.wire.parsing.size_limits import COUNT_MAX
 from quorate.wire.schedules import ScheduleView
-from quorate.wire.template_content import digest_of
+from quorate.wire.template_digest import digest_of
 from quorate.wire.template_parameters import NO_CHOICE, Unfit
 from quorate.wire.workflows import WorkflowView
 

@@ -11,25 +11,25 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import UNSET
 
-from cluster.actors.services import Services
-from cluster.api.access.tenants import shown
-from cluster.api.http.codec import encode_json
-from cluster.api.jobs.defaults import with_defaults
+from cluster.actors.services_for_api import Services
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.jobs.declared_task_defaults import with_defaults
+from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.intake import PRIORITIES, check_payload, group_alone
-from cluster.api.jobs.notes import notes_of
-from cluster.api.jobs.placement import keys_of
-from cluster.api.templates.content import decoded, filled_request, require_room
-from cluster.machine.jobs.creator_tags import split_tags
-from cluster.machine.jobs.keys.table import KeySet
-from cluster.machine.jobs.notes import read_notes
-from cluster.machine.jobs.redefinition import Made
-from cluster.machine.model import JobSpec
-from cluster.machine.workers.placement import PARTS, release_of
+from cluster.api.jobs.keys_and_worker_requirements import keys_of
+from cluster.api.templates.validation_and_filling import decoded, filled_request, require_room
+from cluster.machine.jobs.creator_tag import split_tags
+from cluster.machine.jobs.description_and_metadata import read_notes
+from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.jobs.replace_job_definition import Made
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workers.job_requirements import PARTS, release_of
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.payload_trace import split_origin
-from quorate.wire.parsing.releases import RELEASE
-from quorate.wire.parsing.secret_references import TEXT
+from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.stored_secret_references import TEXT
+from quorate.wire.parsing.trace_context_in_payload import split_origin
 from quorate.wire.template_parameters import PARAM, VALUE, Unfit, filled, places, read_at, values_of
 from quorate.wire.templates import TemplateContent, kind_of
 

@@ -1,6 +1,6 @@
 """Undo for bulk operations, such as cancelling many jobs or purging a queue.
 
-`undo_records` creates an undo record before an operation, and `resource` lists and reverses
+`record_creation` creates an undo record before an operation, and `resource` lists and reverses
 recorded operations. Undo restores only what has not changed since. This is unrelated to the `undo`
 (saga compensation) of workflow steps.
 """

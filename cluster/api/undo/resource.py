@@ -8,32 +8,32 @@ from itertools import islice
 from typing import Any
 
 from cluster.actors.proposals.audit_context import one_entry
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import READ_QUEUE, SUBMIT_QUEUE
-from cluster.api.access.tenants import shown
+from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.lookup import find_job
 from cluster.api.jobs.peer_lookup import NotInLocalHistoryError, statuses
-from cluster.api.jobs.submission import (
+from cluster.api.jobs.proposal_helpers import (
     IN_BULK_PER_S,
     MANY_PATIENCE_S,
     ROWS_PER_S,
     propose,
     throttle_bulk,
 )
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Query, ReadQuery, Routes
-from cluster.api.undo.undo_records import NEEDS, is_own
+from cluster.api.undo.record_creation import NEEDS, is_own
+from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage import bulk
-from cluster.machine.results import Rejected
+from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.undo.before_image import Former, ids_in
+from cluster.machine.undo.deleted_schedules import schedule_of
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
-from cluster.machine.undo.refusals import can_foresee, foreseen
-from cluster.machine.undo.schedules import schedule_of
+from cluster.machine.undo.unrestorable_reasons import can_foresee, foreseen
 from quorate.wire.base import Items
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView, UndoId
@@ -213,7 +213,7 @@ async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> floa
     former = page.former() if is_cancelled else None
     completed = await _completed(call, former) if former else []
     turn_s = page.jobs / ROWS_PER_S
-    if former and bulk.can_restore(services.raft.state, former):
+    if former and bulk_fast_paths.can_restore(services.raft.state, former):
         turn_s = (page.jobs + len(former.needs)) / IN_BULK_PER_S
     async with room_for_jobs(services, page.jobs if is_cancelled else 0):
         try:

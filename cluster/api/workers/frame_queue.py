@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from aiohttp import web
 
-from cluster.api.workers import frames
+from cluster.api.workers import frame_codec
 
 FRAMES_MAX = 10_000
 BYTES_MAX = 64 << 20
@@ -142,7 +142,7 @@ class FrameQueue:
             self.close(None)
         elif not self.closing:
             if self._is_quiet:
-                self.put(frames.HEARTBEAT)
+                self.put(frame_codec.HEARTBEAT)
             self._is_quiet = True
         self._timer = self._loop.call_at(self._next_pulse_s(), self._pulse)
 

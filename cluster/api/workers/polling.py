@@ -13,31 +13,31 @@ from typing import Any, NamedTuple
 from aiohttp import web
 from msgspec import UNSET, DecodeError, Raw, UnsetType, json
 
-from cluster.actors.services import AttemptError, Services
+from cluster.actors.services_for_api import AttemptError, Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import offered, require_this_cell
-from cluster.api.access.rights import REPORT, WORK
-from cluster.api.access.tenants import shown
+from cluster.api.access.role_permissions import REPORT, WORK
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.endpoint_framework import Call, Query, Routes, respond
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import when_left
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.intake import ms
 from cluster.api.jobs.lookup import parse_job_id, parse_worker_id, unknown_job
-from cluster.api.jobs.outputs import TOO_LARGE, Outputs
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Query, Routes, respond
-from cluster.api.workers.frames import MESSAGE_CHARACTERS_MAX, cut_log
+from cluster.api.jobs.output_limits import TOO_LARGE, Outputs
+from cluster.api.workers.attempt_cpu_and_memory import measure_end
+from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, cut_log
 from cluster.api.workers.resource import parse_own, unknown_worker
-from cluster.api.workers.resource_usage import measure_end
 from cluster.machine import views
-from cluster.machine.durable.stopping_calls import may_finish
+from cluster.machine.durable.graceful_child_stop import may_finish
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import WorkerSpec
+from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
 from quorate.wire.frames.from_worker import LABEL_CHARACTERS_MAX, STEP_BYTES_MAX, PiecesItem
-from quorate.wire.parsing.payload_flags import ABSENT
-from quorate.wire.parsing.payload_trace import split_origin
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT
 from quorate.wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
+from quorate.wire.parsing.trace_context_in_payload import split_origin
 from quorate.wire.workers import (
     AssignmentAnswer,
     AttemptAnswer,

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import sees_worker
-from cluster.api.access.rights import LEAVE, READ_QUEUE
-from cluster.api.access.tenants import shown
+from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup import decode_cursor, encode_cursor, fitting_answers, parse_worker_id
-from cluster.api.models import WorkersQuery
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Empty, Query, Routes
+from cluster.api.shared_query_types import WorkersQuery
 from cluster.machine import views
 from cluster.machine.views import WorkerView
 from quorate.wire import workers as wire

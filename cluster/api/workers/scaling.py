@@ -11,15 +11,15 @@ from msgspec import Meta
 
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.rights import LEAVE, READ_QUEUE
-from cluster.api.access.tenants import shown
+from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.insight.scaling.scaling import Scaling, names_of
 from cluster.insight.scaling.slot_demand import SlotDemand
-from cluster.machine.workers.pools import PoolKey
+from cluster.machine.workers.remembered_pools import PoolKey
 from quorate.wire import scaling as wire
-from quorate.wire.parsing.worker_minimums import Minimums, parse_minimums
+from quorate.wire.parsing.pool_minimum_schedule import Minimums, parse_minimums
 
 NAMED_MAX = 10  # the most pools that an error message lists
 

@@ -17,26 +17,26 @@ from typing import Any, TypeVar
 from aiohttp import WSMsgType, web
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.assigned_jobs import Assigned
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.workers.registry import SEND_AWAY_S
 from cluster.api.access.principals import WHO, Keyring, credential_in
 from cluster.api.access.queue_scope import offered, require_this_cell, sees_worker
-from cluster.api.access.rights import WORK
+from cluster.api.access.role_permissions import WORK
+from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup import parse_worker_id
-from cluster.api.jobs.outputs import Outputs
-from cluster.api.nodes.member_changes import MEMBER_CHANGES
-from cluster.api.routing import Call, Query, Routes
-from cluster.api.workers import frames
+from cluster.api.jobs.output_limits import Outputs
+from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
+from cluster.api.workers import frame_codec
+from cluster.api.workers.attempt_cpu_and_memory import StreamMeasures
+from cluster.api.workers.frame_codec import BadFrame, Results
 from cluster.api.workers.frame_queue import FrameQueue
-from cluster.api.workers.frames import BadFrame, Results
-from cluster.api.workers.reports import ReportIntake
-from cluster.api.workers.resource_usage import StreamMeasures
-from cluster.machine.durable.stopping_calls import may_finish
+from cluster.api.workers.result_commits import ReportIntake
+from cluster.machine.durable.graceful_child_stop import may_finish
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.levels import COMMAND_LEVELS
-from cluster.machine.model import WorkerSpec
+from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire import frames as wire
 from quorate.wire.frames import Attempt, encode, from_node, from_worker
 from quorate.wire.frames.from_worker import Incoming
@@ -71,7 +71,7 @@ async def worker_stream(call: Call[None, Query]) -> web.StreamResponse:
     services, request = call.services, call.request
     socket = web.WebSocketResponse(
         protocols=(wire.SUBPROTOCOL,),
-        max_msg_size=max(services.settings.request_max_bytes, frames.READ_BYTES_MAX),
+        max_msg_size=max(services.settings.request_max_bytes, frame_codec.READ_BYTES_MAX),
         compress=False,
     )
     if not socket.can_prepare(request).ok:
@@ -143,26 +143,26 @@ class Connection:
             groups = [replace(each, queue=self._name_in_tenant(each.queue)) for each in groups]
             rest = [*map(self._in_tenant, rest)]
         if not self._origins:
-            groups, rest = frames.without_origins(groups, rest)
+            groups, rest = frame_codec.without_origins(groups, rest)
         if not self._nulls:
-            groups, rest = frames.plain_nulls(groups, rest)
+            groups, rest = frame_codec.plain_nulls(groups, rest)
         for group in groups:
-            if sum(map(len, group.payloads)) <= frames.JOBS_BYTES_MAX:
+            if sum(map(len, group.payloads)) <= frame_codec.JOBS_BYTES_MAX:
                 self._outbox.put(encode(group))
             else:
-                rest += frames.rows_of(group)
-        if sum(len(row.payload) for row in rest) <= frames.JOBS_BYTES_MAX:
+                rest += frame_codec.rows_of(group)
+        if sum(len(row.payload) for row in rest) <= frame_codec.JOBS_BYTES_MAX:
             if rest:
-                self._outbox.put(frames.encode_jobs(rest))
+                self._outbox.put(frame_codec.encode_jobs(rest))
             return
-        for part in frames.in_parts(rest):  # encoded on sending, to avoid copies in the queue
-            self._outbox.put_later(partial(frames.encode_jobs, part))
+        for part in frame_codec.in_parts(rest):  # encoded on sending, to avoid copies in the queue
+            self._outbox.put_later(partial(frame_codec.encode_jobs, part))
 
     def _without_functions(self, rows: list[from_node.Assignment]) -> list[from_node.Assignment]:
         """Filters out and postpones jobs with saved steps, which an old worker would run again."""
         refused = [row for row in rows if row.has_steps]
         if refused and self._intake is not None:
-            self._intake.add(frames.deferral_frame(refused, self.worker_id, ELSEWHERE_MS))
+            self._intake.add(frame_codec.deferral_frame(refused, self.worker_id, ELSEWHERE_MS))
             seconds = 2 * ELSEWHERE_MS / 1000
             asyncio.get_running_loop().call_later(seconds, self._give_back, len(refused))
         return [row for row in rows if not row.has_steps]
@@ -189,7 +189,7 @@ class Connection:
     def send_drain(self) -> None:
         advice = "restart the worker with a valid key, in QUORATE_KEY or with --key-file"
         why = f"{self._why_leaving}: {advice}" if self._why_leaving else ""
-        self._outbox.put(frames.encode_brief(from_node.Drain(why)))
+        self._outbox.put(frame_codec.encode_brief(from_node.Drain(why)))
 
     def heard(self) -> None:
         self._outbox.heard()
@@ -259,11 +259,11 @@ class Connection:
             ) from None
         if message.type in (WSMsgType.CLOSE, WSMsgType.CLOSING, WSMsgType.CLOSED, WSMsgType.ERROR):
             return False
-        frame = frames.decode(message.data) if message.type is WSMsgType.BINARY else None
+        frame = frame_codec.decode(message.data) if message.type is WSMsgType.BINARY else None
         if not isinstance(frame, from_worker.Register):
             raise BadFrame("the first frame must be register")
         offer = frame.offer
-        if len(message.data) > frames.LARGE_BYTES:
+        if len(message.data) > frame_codec.LARGE_BYTES:
             await asyncio.sleep(0)
         try:
             queues = offered(offer.queues)
@@ -288,7 +288,7 @@ class Connection:
             if WHO.get().queues and not sees_worker(self.services, known_id):
                 known_id = 0
         running: list[wire.Attempt] = []
-        for some in frames.held_in_parts(offer.running):
+        for some in frame_codec.held_in_parts(offer.running):
             running += some
             await asyncio.sleep(0)
         self._columns = wire.COLUMNS in offer.speaks
@@ -307,7 +307,7 @@ class Connection:
             seed = seed_of(self.services.raft.consensus.cluster_id)
             speaks += said(seed, round(self.services.settings.traces_part * ALL))
         welcome = from_node.Registered(f"w{self.worker_id}", self._ttl_s, drop, speaks)
-        self._outbox.put_first(frames.encode_brief(welcome))
+        self._outbox.put_first(frame_codec.encode_brief(welcome))
         if wire.MEMBERS in offer.speaks:
             self._send_members()
             self._member_changes.listen(self._send_members)
@@ -330,8 +330,8 @@ class Connection:
             await self._finish_with_key()
             self._outbox.heard()
             registry.seen(worker_id)
-            frame = frames.decode(message.data)
-            if len(message.data) > frames.LARGE_BYTES:
+            frame = frame_codec.decode(message.data)
+            if len(message.data) > frame_codec.LARGE_BYTES:
                 await asyncio.sleep(0)
             if frame is not None:
                 await self._handle(frame)
@@ -354,9 +354,9 @@ class Connection:
             case from_worker.Pieces():
                 self._take_pieces(frame)
             case from_worker.Steps() | from_worker.Begin():
-                from cluster.api.workers import steps
+                from cluster.api.workers import durable_step_frames
 
-                steps.take(self.services, worker_id, frame, self._outbox.put)
+                durable_step_frames.take(self.services, worker_id, frame, self._outbox.put)
             case from_worker.Measured():
                 intake = self._intake
                 assert intake is not None
@@ -372,9 +372,9 @@ class Connection:
                 raise BadFrame("a connection may send only one register frame")
 
     async def _take_done(self, frame: from_worker.Done) -> None:
-        for part in frames.columns_of(frame, DONE_AT_ONCE):
+        for part in frame_codec.columns_of(frame, DONE_AT_ONCE):
             await self._take_results(part)
-            if part.seq == frames.PART:
+            if part.seq == frame_codec.PART:
                 await asyncio.sleep(0)
 
     async def _take_live_reports(

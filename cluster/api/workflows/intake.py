@@ -12,7 +12,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.api.access.queue_scope import require_queue
-from cluster.api.access.tenants import own
+from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.errors import ProblemError, require_fit, require_rules
 from cluster.api.jobs.intake import (
     callback_of,
@@ -21,16 +21,16 @@ from cluster.api.jobs.intake import (
     ms,
     spec_of,
 )
-from cluster.api.jobs.locks_and_keys import needs_of
+from cluster.api.jobs.lock_and_key_parsing import needs_of
 from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.workflows.nested import Fill, Laid, lay_out
-from cluster.machine.base.steps import Steps
-from cluster.machine.model import PRIORITY_MAX, JobSpec
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, Wait, outcome_of
-from cluster.machine.workflows.conditions import Condition
+from cluster.machine.workflows.output_conditions import Condition
 from cluster.settings import Settings
-from quorate.wire.parsing.payload_flags import ABSENT
-from quorate.wire.parsing.payload_trace import with_origin
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT
+from quorate.wire.parsing.trace_context_in_payload import with_origin
 from quorate.wire.workflows import (
     STEP_ID,
     STEP_ID_RULE,

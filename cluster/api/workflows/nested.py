@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from cluster.api.errors import require_rules
 from cluster.api.jobs.name_validation import refuse
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.yielding_generators import Steps
 from quorate.wire.parsing.nesting_depth import NESTED_MAX
 from quorate.wire.parsing.size_limits import STEPS_MAX
 from quorate.wire.workflows import AfterRequest, StepRequest, UndoRequest, WorkflowRequest

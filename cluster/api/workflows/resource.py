@@ -13,39 +13,39 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from cluster.actors.payloads.data_keys import KeyMissing
-from cluster.actors.services import Services
+from cluster.actors.payloads.tenant_key_cache import KeyMissing
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.decryption import plain
 from cluster.api.access.error_redaction import shown_cause
-from cluster.api.access.follow_ups import require_follow_ups
+from cluster.api.access.follow_up_queue_scope import require_follow_ups
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import key_as_given, stored_workflow_key
-from cluster.api.access.rights import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Also, Call, Empty, Query, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
+from cluster.api.job_rendering import output_json, reason_of, time_field
 from cluster.api.jobs.admission import admit, room_for_jobs
-from cluster.api.jobs.defaults import with_defaults
+from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.intake import logical_time_of, ms
 from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.lookup import beginning, decode_cursor, encode_cursor, find_job
-from cluster.api.jobs.submission import (
+from cluster.api.jobs.proposal_helpers import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
     earlier_result_if_full,
     propose,
     request_key,
 )
-from cluster.api.models import PageQuery, WaitQuery
-from cluster.api.render import output_json, reason_of, time_field
-from cluster.api.routing import Also, Call, Empty, Query, Routes, respond
-from cluster.api.workflows.event_data import quote_event_data
+from cluster.api.shared_query_types import PageQuery, WaitQuery
+from cluster.api.workflows.event_secret_escaping import quote_event_data
 from cluster.api.workflows.intake import plans_of
 from cluster.machine import views as job_views
+from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION
-from cluster.machine.results import Rejected, Submitted
 from cluster.machine.workflows import views
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
@@ -59,7 +59,7 @@ from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
 from quorate.wire import workflows as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Instant
-from quorate.wire.parsing.payload_trace import split_origin
+from quorate.wire.parsing.trace_context_in_payload import split_origin
 
 routes = Routes("workflows")
 

@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, overload
 
 from pysyncobj.journal import Journal as LibraryJournal
 
-from cluster.consensus.guards import ALL_ON, Guards
-from cluster.consensus.interface import ConsensusStartError, FatalError
-from cluster.consensus.members.members import CONFIG, decode_members
-from cluster.consensus.members.roster import Roster
-from cluster.scratch import Spilled
+from cluster.consensus.members.current_configuration import Roster
+from cluster.consensus.members.member_list import CONFIG, decode_members
+from cluster.consensus.public_types import ConsensusStartError, FatalError
+from cluster.consensus.safety_guards import ALL_ON, Guards
+from cluster.scratch_files import Spilled
 
 from . import records
-from .disk import Disk
+from .disk_writer_thread import Disk
 from .recovery import Entry, Recovered
 from .segments import Batch
-from .spilling import ReadAhead, is_worth_spilling
+from .spill_to_disk import ReadAhead, is_worth_spilling
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -39,8 +39,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     """The Raft log, term and vote of one node, behind pysyncobj's journal interface.
 
     `_log[0]` is a sentinel before the first entry; only its index and term are used. The command of
-    an old entry may be a `Spilled` (see `spilling.py`). `entry_at` and `entries` read it back, so
-    check `is_entry_in_memory` first. The engine uses only an entry's index and term.
+    an old entry may be a `Spilled` (see `spill_to_disk.py`). `entry_at` and `entries` read it back,
+    so check `is_entry_in_memory` first. The engine uses only an entry's index and term.
     """
 
     def __init__(self, found: Recovered, applied_index: int, guards: Guards = ALL_ON) -> None:

@@ -9,18 +9,18 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.consensus.interface import ConsensusStartError
 from cluster.consensus.members.identity import decode_identity
+from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.replication.applier import COMMAND
 from cluster.consensus.snapshots.file import SnapshotFile, read_copy
 from cluster.consensus.snapshots.store import SnapshotStore
-from quorate.wire.temp_folders import OwnFolder
+from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from . import records
-from .archive import FIRST_INDEX, FOLDER, ArchivedSegment, Kept, kept_in
-from .folder import IDENTITY_FILE, JOURNAL_FOLDER, SNAPSHOT_FOLDER
+from .compacted_log_archive import FIRST_INDEX, FOLDER, ArchivedSegment, Kept, kept_in
+from .data_folder_lock import IDENTITY_FILE, JOURNAL_FOLDER, SNAPSHOT_FOLDER
+from .file_system_interface import FILES
 from .recovery import NAME, Entry, Recovered, read_journal, read_segment
-from .storage import FILES
 
 TRIES = 5  # The node may remove files while they are being read.
 CUT_MAX = 25_000  # A leader has no more uncommitted entries than this, so no more can be truncated.

@@ -13,12 +13,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cluster.consensus.guards import ALL_ON, Guards
-from cluster.consensus.interface import ConsensusStartError
+from cluster.consensus.public_types import ConsensusStartError
+from cluster.consensus.safety_guards import ALL_ON, Guards
 
 from . import records
-from .durable_mark import COMMITTED, read_mark
-from .storage import Open, Storage
+from .durable_position_file import COMMITTED, read_mark
+from .file_system_interface import Open, Storage
 
 SUFFIX = ".seg"
 NAME = re.compile(r"\d{16}\.seg")

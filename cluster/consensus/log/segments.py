@@ -16,10 +16,10 @@ from pathlib import Path
 from cluster.consensus.pysyncobj_patches import token
 
 from . import records
-from .archive import LogArchive
-from .durable_mark import DurableMark
+from .compacted_log_archive import LogArchive
+from .durable_position_file import DurableMark
+from .file_system_interface import Open, Storage, is_full
 from .recovery import SPARE, SUFFIX, Recovered, Segment
-from .storage import Open, Storage, is_full
 
 
 class DiskFullError(Exception):
@@ -120,7 +120,7 @@ class SegmentFiles:
     # What can wait -------------------------------------------------------------------------
 
     def note_durable(self) -> None:
-        """Update the durability mark (see `durable_mark.py`) and prune the archive."""
+        """Update the durability mark (see `durable_position_file.py`) and prune the archive."""
         if self._is_synced and self._fsync:
             self._mark.note(self._next_batch - 1, self.committed())
         if self.past is not None:

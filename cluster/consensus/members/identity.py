@@ -11,10 +11,10 @@ import hashlib
 
 import msgspec
 
-from cluster.consensus.interface import ConsensusStartError
+from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.pysyncobj_patches import token
 
-from .members import MemberList, first_members
+from .member_list import MemberList, first_members
 
 FORMAT = 2
 FOLDER_BYTES = 8

@@ -11,7 +11,7 @@ entry in a log proves the commit, even after a restart.
 
 Leaders and candidates send the id in their log. A node with a committed id follows no other
 incarnation. A node without one discards whatever its leader's log lacks (see
-`replication/acceptor.py`).
+`replication/follower_appends.py`).
 """
 
 from __future__ import annotations

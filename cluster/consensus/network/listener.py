@@ -15,7 +15,7 @@ import socket
 from collections.abc import Callable
 
 from cluster.consensus.counters import Counters
-from cluster.consensus.interface import ConsensusStartError
+from cluster.consensus.public_types import ConsensusStartError
 
 logger = logging.getLogger("quorate.consensus.listener")
 

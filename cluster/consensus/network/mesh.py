@@ -19,15 +19,15 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from cluster.consensus.counters import Counters
-from cluster.consensus.interface import ConsensusConfig
-from cluster.consensus.members.refusals import TOLD, report
+from cluster.consensus.members.refused_connection_messages import TOLD, report
+from cluster.consensus.public_types import ConsensusConfig
 from cluster.consensus.pysyncobj_patches import now, token, uniform
 
-from .link import Link, LinkState
 from .listener import Listener, split_address
+from .message_format import EMPTY, PROTOCOL, Blob, Hello, Message, Part, Ping
+from .peer_connection import Link, LinkState
 from .resolver import Resolver
 from .tls import Certificates, reason_of
-from .wire import EMPTY, PROTOCOL, Blob, Hello, Message, Part, Ping
 
 PENDING_MAX = 64
 

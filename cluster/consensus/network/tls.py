@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote
 
-from cluster.consensus.interface import ConsensusStartError, TlsFiles
+from cluster.consensus.public_types import ConsensusStartError, TlsFiles
 
 logger = logging.getLogger("quorate.consensus.tls")
 

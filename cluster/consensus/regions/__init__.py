@@ -3,11 +3,13 @@
 A standby is a set of learners in another region. `Regions` connects the parts:
 
 * `lag` measures how far each member is behind the leader.
-* `placement` records the members' regions, moves the votes to another region (a switchover), and
-  keeps the leader in the preferred region. It makes only ordinary, safe Raft changes.
-* `founding` turns some members into the voters of a new generation. It knows nothing of regions.
+* `switchover_decisions` records the members' regions, moves the votes to another region (a
+  switchover), and keeps the leader in the preferred region. It makes only ordinary, safe Raft
+  changes.
+* `new_generation_election` turns some members into the voters of a new generation. It knows nothing
+  of regions.
 * `failover` decides whether a founding is safe, and which member should make it.
-* `fencing` stops the nodes that a founding has left behind.
+* `old_generation_fencing` stops the nodes that a founding has left behind.
 * `lease` stops the previous generation before the next one can start.
 
 Invariants:

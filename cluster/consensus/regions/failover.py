@@ -12,17 +12,17 @@ from collections.abc import Callable
 from itertools import count
 from typing import NamedTuple
 
-from cluster.consensus.core import Core
-from cluster.consensus.guards import majority
-from cluster.consensus.interface import MembershipError
-from cluster.consensus.members.generations import (
+from cluster.consensus.members.regions_and_generations import (
     NO_LAYOUT,
     TERMS_PER_GENERATION,
     Founding,
     generation_of,
 )
-from cluster.consensus.network.wire import FoundNow, Survey, SurveyReply
+from cluster.consensus.network.message_format import FoundNow, Survey, SurveyReply
+from cluster.consensus.public_types import MembershipError
 from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.raft_protocol import Core
+from cluster.consensus.safety_guards import majority
 
 POLL_S = 0.02
 REPLY_S = 1.0

@@ -6,7 +6,7 @@ from bisect import bisect_right
 
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.replicator import Replicator
-from cluster.consensus.shared import Shared, Side
+from cluster.consensus.shared_dependencies import Shared, Side
 
 SAMPLES_MAX = 4096
 

@@ -10,12 +10,12 @@ from collections.abc import Generator
 from contextlib import suppress
 
 from cluster.consensus.counters import Counters
-from cluster.consensus.engine import Engine
-from cluster.consensus.guards import Guards
-from cluster.consensus.interface import AppliesInSteps, ReplicatedMachine
 from cluster.consensus.log.journal import NO_OP, Journal
-from cluster.consensus.members.members import CONFIG
+from cluster.consensus.members.member_list import CONFIG
+from cluster.consensus.public_types import AppliesInSteps, ReplicatedMachine
+from cluster.consensus.pysyncobj_adapter import Engine
 from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.safety_guards import Guards
 
 from .proposals import Proposals
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.shared import Shared, Side
+from cluster.consensus.shared_dependencies import Shared, Side
 
 from .proposals import Proposals
 from .replicator import Replicator

@@ -10,12 +10,10 @@ from __future__ import annotations
 
 import math
 
-from cluster.consensus.guards import log_is_current
-from cluster.consensus.interface import Role
-from cluster.consensus.log.disk_space import Space
-from cluster.consensus.members.generations import generation_of
+from cluster.consensus.log.full_disk_handling import Space
 from cluster.consensus.members.incarnation import is_named
-from cluster.consensus.network.wire import (
+from cluster.consensus.members.regions_and_generations import generation_of
+from cluster.consensus.network.message_format import (
     HigherTerm,
     PreVote,
     PreVoteReply,
@@ -23,8 +21,10 @@ from cluster.consensus.network.wire import (
     TimeoutNow,
     VoteReply,
 )
+from cluster.consensus.public_types import Role
 from cluster.consensus.pysyncobj_patches import now, uniform
-from cluster.consensus.shared import Shared, Side
+from cluster.consensus.safety_guards import log_is_current
+from cluster.consensus.shared_dependencies import Shared, Side
 
 STALL_RESETS_MAX = 3
 

@@ -10,7 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from cluster.consensus.network.wire import Append, Message, PreVote, RequestVote, SnapshotChunk
+from cluster.consensus.network.message_format import (
+    Append,
+    Message,
+    PreVote,
+    RequestVote,
+    SnapshotChunk,
+)
 
 # This allows several elections per second for longer than any node could be offline. A faulty node
 # could still leap this far a billion times before terms run out. The limit also keeps

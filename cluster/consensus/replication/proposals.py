@@ -11,9 +11,9 @@ from collections import deque
 from dataclasses import dataclass
 
 from cluster.consensus.counters import Counters
-from cluster.consensus.guards import Guards
-from cluster.consensus.interface import BUSY, ConsensusConfig, ProposalCallback, ProposalOutcome
+from cluster.consensus.public_types import BUSY, ConsensusConfig, ProposalCallback, ProposalOutcome
 from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.safety_guards import Guards
 
 logger = logging.getLogger("quorate.consensus.proposals")
 

@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from cluster.consensus.log.disk_space import Space
-from cluster.consensus.network.wire import (
+from cluster.consensus.log.full_disk_handling import Space
+from cluster.consensus.network.message_format import (
     EMPTY,
     Append,
     AppendReply,
@@ -20,7 +20,7 @@ from cluster.consensus.network.wire import (
     SnapshotReply,
     encode_entries,
 )
-from cluster.consensus.shared import Shared, Side
+from cluster.consensus.shared_dependencies import Shared, Side
 from cluster.consensus.snapshots.send import SnapshotSender
 from cluster.consensus.snapshots.store import SnapshotStore
 

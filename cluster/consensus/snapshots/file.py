@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from cluster.consensus.log.storage import BufferedReader, Storage
-from cluster.consensus.members.members import (
+from cluster.consensus.log.file_system_interface import BufferedReader, Storage
+from cluster.consensus.members.member_list import (
     MemberList,
     decode_members,
     encode_members,

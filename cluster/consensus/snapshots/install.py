@@ -10,21 +10,21 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 
-from cluster.consensus.guards import ALL_ON, Guards
-from cluster.consensus.interface import (
+from cluster.consensus.log.journal import Journal
+from cluster.consensus.log.recovery import FIX, Recovered
+from cluster.consensus.log.segments import DiskFullError
+from cluster.consensus.members.current_configuration import Roster
+from cluster.consensus.network.message_format import AppendReply, SnapshotChunk, SnapshotReply
+from cluster.consensus.public_types import (
     Adopt,
     ConsensusStartError,
     FatalError,
     LoadsInBackground,
     ReplicatedMachine,
 )
-from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import FIX, Recovered
-from cluster.consensus.log.segments import DiskFullError
-from cluster.consensus.members.roster import Roster
-from cluster.consensus.network.wire import AppendReply, SnapshotChunk, SnapshotReply
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.replication.acceptor import Acceptor
+from cluster.consensus.replication.follower_appends import Acceptor
+from cluster.consensus.safety_guards import ALL_ON, Guards
 
 from .file import SnapshotFile, SnapshotFileError
 from .receive import Arrived, SnapshotReceiver

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from cluster.consensus.guards import ALL_ON, Guards
-from cluster.consensus.interface import Adopt
+from cluster.consensus.log.file_system_interface import Open
 from cluster.consensus.log.segments import DiskFullError, as_full
-from cluster.consensus.log.storage import Open
-from cluster.consensus.network.wire import SnapshotChunk
+from cluster.consensus.network.message_format import SnapshotChunk
+from cluster.consensus.public_types import Adopt
+from cluster.consensus.safety_guards import ALL_ON, Guards
 
 from .file import SnapshotFile, SnapshotFileError
 from .store import SnapshotStore

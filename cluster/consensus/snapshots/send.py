@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-from cluster.consensus.log.storage import Open, Storage
-from cluster.consensus.network.wire import EMPTY, Blob, SnapshotChunk, SnapshotReply
+from cluster.consensus.log.file_system_interface import Open, Storage
+from cluster.consensus.network.message_format import EMPTY, Blob, SnapshotChunk, SnapshotReply
 from cluster.consensus.pysyncobj_patches import now
 
 from .store import SnapshotStore

@@ -13,16 +13,16 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from cluster.consensus.core import Core
-from cluster.consensus.host import Host
-from cluster.consensus.interface import ReplicatedMachine, SnapshotError
-from cluster.consensus.log.disk import Disk
-from cluster.consensus.log.storage import BufferedWriter
-from cluster.consensus.members.members import MemberList
+from cluster.consensus.io_interfaces import Host
+from cluster.consensus.log.disk_writer_thread import Disk
+from cluster.consensus.log.file_system_interface import BufferedWriter
+from cluster.consensus.members.member_list import MemberList
+from cluster.consensus.public_types import ReplicatedMachine, SnapshotError
 from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.raft_protocol import Core
 
-from .child import BackgroundWork
 from .file import SnapshotFile, write_content
+from .forked_child import BackgroundWork
 from .store import TEMPORARY, SnapshotStore
 
 logger = logging.getLogger("quorate.consensus.snapshotter")

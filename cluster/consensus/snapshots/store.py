@@ -10,9 +10,9 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from cluster.consensus.log.archive import LogArchive
-from cluster.consensus.log.storage import Open, Storage
-from cluster.consensus.members.members import MemberList
+from cluster.consensus.log.compacted_log_archive import LogArchive
+from cluster.consensus.log.file_system_interface import Open, Storage
+from cluster.consensus.members.member_list import MemberList
 
 from .file import (
     NAME,

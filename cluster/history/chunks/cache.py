@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from functools import partial
 
-from cluster.history.chunks.chunk import Chunk
+from cluster.history.chunks.chunk_codec import Chunk
 
 
 class ChunkCache:

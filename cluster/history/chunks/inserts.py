@@ -9,9 +9,14 @@ import sqlite3
 import zlib
 
 from cluster.history import schedule_runs
-from cluster.history.chunks import chunk, notes_index, recent_chunks, signatures
-from cluster.history.chunks.chunk import Chunk, Values
-from cluster.history.finished_batch import FinishedBatch
+from cluster.history.chunks import (
+    chunk_codec,
+    metadata_search_index,
+    recent_chunks,
+    search_skip_hashes,
+)
+from cluster.history.chunks.chunk_codec import Chunk, Values
+from cluster.history.finished_job_conversion import FinishedBatch
 
 BAND_BITS = 12
 CHUNK_BYTES_MAX = 4 << 20  # encoded; larger ones are halved, so that a reader's memory is bounded
@@ -35,14 +40,14 @@ class Inserts:
     def ended(self, ended: FinishedBatch, start: int, stop: int) -> None:
         """Encodes and inserts the jobs from `start` to `stop`, which must be in one band."""
         values = ended.values(start, stop)
-        packed = chunk.pack(values)
-        encoded = chunk.encode_packed(packed, stop - start)
+        packed = chunk_codec.pack(values)
+        encoded = chunk_codec.encode_packed(packed, stop - start)
         if len(encoded) > CHUNK_BYTES_MAX and stop - start > 1:
             middle = (start + stop) // 2
             self.ended(ended, start, middle)
             self.ended(ended, middle, stop)
             return
-        self._insert(values, *chunk.compressed(encoded))
+        self._insert(values, *chunk_codec.compressed(encoded))
         if (found := recent_chunks.of_sums(packed, stop - start)) is not None:
             self.fresh[self._chunk_last] = found
 
@@ -69,11 +74,11 @@ class Inserts:
         self._db.execute("INSERT INTO counted VALUES (?)", (self._chunk_last,))
         count = len(values["job_id"])
         columns = (values[name] for name in ("status", "queue", "name", "tags"))
-        signature = signatures.of(
+        signature = search_skip_hashes.of(
             *(each if len(each) == count else [*each] * count for each in columns)
         )
         if signature is not None:
-            signatures.write(self._db, [(self._chunk_last, signature)])
+            search_skip_hashes.write(self._db, [(self._chunk_last, signature)])
 
     def instead(self, values: Values, form: int, blob: bytes, *, is_counted: bool) -> None:
         """Inserts the remaining rows of a chunk that this transaction deleted."""
@@ -120,7 +125,7 @@ class Inserts:
             ),
         )
         if "notes" in values:
-            notes_index.write(self._db, self._chunk_last, values["notes"])
+            metadata_search_index.write(self._db, self._chunk_last, values["notes"])
 
 
 def _with_defaults(values: Values) -> Values:

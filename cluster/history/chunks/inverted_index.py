@@ -19,7 +19,7 @@ from operator import or_
 
 import msgspec
 
-from cluster.history.chunks import signatures
+from cluster.history.chunks import search_skip_hashes
 from cluster.history.record_types import Query
 
 BLOCK_BITS = 5  # one block is a bitmap of 32 bands
@@ -72,7 +72,7 @@ def _terms_of(signature: str | None, labels: str | None) -> Iterator[int]:
     if not signature or labels is None:
         yield UNINDEXED
         return
-    digits = 2 * signatures.SIZE
+    digits = 2 * search_skip_hashes.SIZE
     for at in range(0, len(signature), digits):
         yield int(signature[at : at + digits], 16)
     queues = (label[2:] for label in labels.split("\n") if label.startswith("q="))
@@ -107,7 +107,7 @@ def wanted(query: Query) -> list[Terms]:
     """Returns groups of terms for a query. A matching job has at least one term from every
     group."""
     found: list[Terms] = [
-        (int.from_bytes(signature, "big"),) for signature in signatures.wanted(query)
+        (int.from_bytes(signature, "big"),) for signature in search_skip_hashes.wanted(query)
     ]
     if query.queues is not None:
         tenants = {each[: each.find(".") + 1] for each in query.queues.beginnings}
@@ -119,7 +119,7 @@ def wanted(query: Query) -> list[Terms]:
 
 def of_queue(queue: str) -> int:
     """Returns the term for a queue, or for a tenant prefix such as `red.`."""
-    return int.from_bytes(signatures.bytes_of(("", queue, "", "")), "big")
+    return int.from_bytes(search_skip_hashes.bytes_of(("", queue, "", "")), "big")
 
 
 def bands(db: sqlite3.Connection, wanted: Sequence[Terms], top: int) -> Iterator[int]:

@@ -22,12 +22,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from cluster.history import totals, totals_writer
-from cluster.history.chunks import chunk, inverted_index
-from cluster.history.chunks.chunk import Chunk
+from cluster.history import hourly_and_daily_totals, totals_writer
+from cluster.history.chunks import chunk_codec, inverted_index
+from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import Inserts
 from cluster.history.schema import transaction
-from cluster.history.store import Store
+from cluster.history.sqlite_store import Store
 
 SMALL_ROWS = 512  # chunks with this many rows are not merged
 SMALL_BYTES = 64 << 10  # nor are chunks with a blob this large
@@ -71,7 +71,7 @@ class Merger:
         self._writer = writer
         # a pass measures from the last finish time in a range's first chunk
         self._span_ms = span_ms // 2
-        self._totals = totals.Totals(reader.db, reader.chunk, writer.fresh.take)
+        self._totals = hourly_and_daily_totals.Totals(reader.db, reader.chunk, writer.fresh.take)
         self.chunks_merged = 0
 
     def steps(self) -> Iterator[None]:
@@ -181,11 +181,11 @@ class Merger:
         """Replaces several chunks with one, or with more if a job id occurs repeatedly."""
         if len(old) < 2:
             return
-        merged_columns = list(chunk.merged([read for _, read in old]))
+        merged_columns = list(chunk_codec.merged([read for _, read in old]))
         if len(merged_columns) >= len(old):
             return
         new = [
-            (values, *chunk.compressed(chunk.encode(values, count)))
+            (values, *chunk_codec.compressed(chunk_codec.encode(values, count)))
             for values, count in merged_columns
         ]
         chunk_ids = json.dumps([chunk_id for chunk_id, _ in old])

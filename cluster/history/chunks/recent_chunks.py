@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cluster.history.chunks.chunk import FIELDS, Chunk
-from cluster.history.chunks.columns import Column
-from cluster.history.chunks.weighted_rows import RARE, SUMMED
+from cluster.history.chunks.chunk_codec import FIELDS, Chunk
+from cluster.history.chunks.collapsed_rows_for_totals import RARE, SUMMED
+from cluster.history.chunks.column_encodings import Column
 
 CHUNKS_MAX = 2_048
 STRETCHES_MAX = 64

@@ -7,7 +7,7 @@ holds.
 
 from __future__ import annotations
 
-from cluster.history.store import WriteProgress
+from cluster.history.sqlite_store import WriteProgress
 from cluster.history.transfer.gaps import Gap, merged
 
 

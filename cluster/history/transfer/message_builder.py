@@ -10,8 +10,8 @@ import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from cluster.history import schedule_runs, step_journals
-from cluster.history.chunks import chunk
-from cluster.history.chunks.chunk import Chunk, gathered
+from cluster.history.chunks import chunk_codec
+from cluster.history.chunks.chunk_codec import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.transfer.gaps import LogPlace
 from cluster.history.transfer.transfer_message import BYTES_MAX, ROWS_MAX, Piece
@@ -110,4 +110,4 @@ def _packed(chunks: Sequence[Chunk], rows: Sequence[Pick]) -> Iterator[tuple[int
     for group in groups.values():
         group.sort(key=lambda row: row[1])
         values = gathered([(chunks[number], position) for _, _, number, position in group])
-        yield chunk.compressed(chunk.encode(values, len(group)))
+        yield chunk_codec.compressed(chunk_codec.encode(values, len(group)))

@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from cluster.insight.forecast.arrivals import Lane
-from cluster.insight.forecast.child_jobs import ChildJobStats, RunTrace, maker_of
+from cluster.insight.forecast.arrival_prediction import Lane
+from cluster.insight.forecast.child_job_discovery import ChildJobStats, RunTrace, maker_of
 from cluster.machine.state import State
 from cluster.machine.workflows.table import Workflow
 

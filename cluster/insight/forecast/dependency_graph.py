@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from cluster.insight.forecast.job_kinds import JobKinds
+from cluster.insight.forecast.job_classification import JobKinds
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State

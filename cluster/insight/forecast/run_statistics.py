@@ -6,9 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from cluster.history.retry_totals import RetryTotals
-from cluster.history.totals import EncodedTotals, Total
-from cluster.insight.forecast.arrivals import Arrivals, Lane
+from cluster.history.hourly_and_daily_totals import EncodedTotals, Total
+from cluster.history.retry_and_arrival_totals import RetryTotals
+from cluster.insight.forecast.arrival_prediction import Arrivals, Lane
 
 DAYS = 30  # fallback period for tasks that have not run recently
 ENOUGH = 20  # runs in the last two days needed to use their run times

@@ -12,19 +12,19 @@ from itertools import accumulate, pairwise
 
 from msgspec import Struct
 
-from cluster.history.totals import HOUR_MS
-from cluster.insight.forecast.arrivals import HOUR, STEP_MS, Lane
-from cluster.insight.forecast.child_jobs import RunTraces
-from cluster.insight.forecast.child_waits import ChildWaits
+from cluster.history.hourly_and_daily_totals import HOUR_MS
+from cluster.insight.forecast.arrival_prediction import HOUR, STEP_MS, Lane
+from cluster.insight.forecast.child_job_discovery import RunTraces
+from cluster.insight.forecast.child_job_wait_model import ChildWaits
 from cluster.insight.forecast.dependency_graph import Parts, TrackedRun
 from cluster.insight.forecast.exclusions import leaves_out
-from cluster.insight.forecast.job_kinds import JobKinds
-from cluster.insight.forecast.key_groups import PLAIN, Apart
+from cluster.insight.forecast.job_classification import JobKinds
+from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart
 from cluster.insight.forecast.run_statistics import RunStatistics
 from cluster.insight.forecast.worker_pools import Workforce
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import KeyRow
-from cluster.machine.jobs.storage.spans import Span, all_spans
+from cluster.machine.jobs.keys.limit_key_table import KeyRow
+from cluster.machine.jobs.storage.waiting_job_ranges import Span, all_spans
 from cluster.machine.state import State
 from cluster.machine.tables import Job, SpecRow
 from cluster.policy.forecast import Lot, Outlook, Running

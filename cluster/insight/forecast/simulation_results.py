@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from cluster.insight.forecast.child_waits import IF_IT_WAITS, STRANGERS
+from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, STRANGERS
 from cluster.insight.forecast.dependency_graph import TrackedRun
 from cluster.insight.forecast.simulation_input import ForecastInput
 from cluster.insight.forecast.uncertainties import Uncertainties

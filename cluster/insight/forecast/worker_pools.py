@@ -7,14 +7,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from cluster.history.worker_counts import Queues
-from cluster.insight.forecast.worker_patterns import PoolSizePredictor
-from cluster.insight.scaling.pool_identity import LabelledPools
+from cluster.insight.forecast.worker_count_prediction import PoolSizePredictor
+from cluster.insight.scaling.pools_across_releases import LabelledPools
 from cluster.insight.scaling.scaling import names_of
-from cluster.machine.model import WorkerSpec
 from cluster.machine.queues import SomeQueues
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.placement import Wants, has, suits
-from cluster.machine.workers.pools import PastPools, PoolKey, pool_of
+from cluster.machine.workers.job_requirements import Wants, has, suits
+from cluster.machine.workers.remembered_pools import PastPools, PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
 from cluster.policy.forecast import Pool
 

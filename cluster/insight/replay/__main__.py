@@ -19,19 +19,19 @@ from cluster.backup import BackupError
 from cluster.backup.log_archive import utc
 from cluster.backup.writable_check import require_writable
 from cluster.machine.levels import HIGHEST_LEVEL
-from quorate.wire.parsing.past_timestamps import MomentError, past_moment
-from quorate.wire.temp_folders import OwnFolder
+from quorate.wire.parsing.past_time_of_day import MomentError, past_moment
+from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
-from .action_text import words_of
+from .anonymize_log import Masks
 from .bisect import Found, Range, find
-from .conditions import ConditionError, parse_condition
-from .default_condition import guess
-from .idle_time import IdlePeriod, with_quiet_end
-from .incident import export, unpack
-from .masking import Masks
+from .condition_language import ConditionError, parse_condition
+from .default_incident_condition import guess
+from .incident_file import export, unpack
+from .operator_action_text import words_of
 from .operator_actions import OperatorAction
 from .recorded_log import RecordedLog, leading_to, open_record
 from .rehearsal import DigestMark, rehearse
+from .trailing_idle_time import IdlePeriod, with_quiet_end
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -15,12 +15,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine import views
-from cluster.machine.incarnation.numbers import IDS_APART
-from cluster.machine.jobs.creator_tags import split_tags
-from cluster.machine.model import JobSpec
+from cluster.machine.incarnation.restored_counters import IDS_APART
+from cluster.machine.jobs.creator_tag import split_tags
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
-from .conditions import OldestJobCondition, Thing, parse_condition, similar_names
+from .condition_language import OldestJobCondition, Thing, parse_condition, similar_names
 from .operator_actions import CLUSTER, ActionCollector, OperatorAction
 from .recorded_log import RecordedLog, StartingState, Step, replay
 

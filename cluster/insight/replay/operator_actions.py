@@ -15,18 +15,18 @@ from msgspec import Struct
 
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import own_task, told
-from cluster.machine.audit.signed_commands import AUDITED
+from cluster.machine.audit.audited_commands import AUDITED
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.commands import decode_command
-from cluster.machine.model import WorkerSpec
 from cluster.machine.queues import EVERY
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.undo.deleted_schedules import schedule_of
 from cluster.machine.undo.log import APART, Undo, UndoEntry
-from cluster.machine.undo.schedules import schedule_of
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
-from quorate.wire.parsing.releases import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE
 
-from .conditions import Thing
+from .condition_language import Thing
 from .recorded_log import Step
 
 ACTS_MAX = 10_000

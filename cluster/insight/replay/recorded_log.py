@@ -16,21 +16,21 @@ from typing import NamedTuple, TypeVar
 from msgspec import Struct
 
 from cluster.backup import BackupError
+from cluster.backup.archive_detection import open_bundle
+from cluster.backup.archived_log_coverage import digest_of
 from cluster.backup.listing import Listed, folder_of, has_log, listed
 from cluster.backup.log_archive import kept_entries, stamp_ms, utc
-from cluster.backup.log_export import BACKUPS, is_log, unpack_log
-from cluster.backup.log_extent import digest_of
+from cluster.backup.object_store import fetched, fetched_log, is_address
+from cluster.backup.raft_log_download import BACKUPS, is_log, unpack_log
 from cluster.backup.restore import load_state
-from cluster.backup.store import fetched, fetched_log, is_address
-from cluster.backup.unpacking import open_bundle
 from cluster.consensus import ConsensusStartError, SnapshotFile, SnapshotFileError
-from cluster.consensus.log.archive import FIRST_INDEX, FOLDER
+from cluster.consensus.log.compacted_log_archive import FIRST_INDEX, FOLDER
 from cluster.consensus.log.offline_reader import chunks_of, read_folder
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch
 from cluster.machine.state import State
-from cluster.step_store import StepStore
+from cluster.step_result_spilling import StepStore
 
 Entry = tuple[int, int | None, bytes]
 

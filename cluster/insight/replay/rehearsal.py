@@ -19,8 +19,8 @@ from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import Batch, Unreadable, decode_batch, decode_command
 from cluster.machine.state import State
 
-from .differences import Difference, Place, differences, value
 from .recorded_log import RecordedLog, StartingState, Step, replay
+from .state_diff import Difference, Place, differences, value
 
 COMMANDS_MAX = 10
 

@@ -9,26 +9,26 @@ from heapq import nsmallest
 from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
-from cluster.insight.scaling.pool_identity import LabelledPools, SameCode
-from cluster.insight.scaling.run_times import Read, RunTimes
+from cluster.insight.scaling.pools_across_releases import LabelledPools, SameCode
+from cluster.insight.scaling.run_time_estimates import Read, RunTimes
 from cluster.insight.scaling.slot_demand import SlotDemand, expect, needs
 from cluster.insight.scaling.waiting_jobs import DemandGroup, waiting
 from cluster.insight.scaling.worker_pools import build_pools
-from cluster.machine.time.upcoming import Kind, coming
-from cluster.machine.workers.placement import RESOURCE
-from cluster.machine.workers.pools import PoolKey, pool_of
+from cluster.machine.time.soon_due_estimate import Kind, coming
+from cluster.machine.workers.job_requirements import RESOURCE
+from cluster.machine.workers.remembered_pools import PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
-from cluster.projections.prometheus import gauge
+from cluster.projections.lazy_prometheus_client import gauge
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
     from cluster.actors.workers.registry import WorkerRegistry
-    from cluster.history.archive import History
-    from cluster.insight.scaling.arrival_patterns import Expected, Patterns
+    from cluster.history.background_writer import History
+    from cluster.insight.scaling.arrival_prediction import Expected, Patterns
     from cluster.machine.effects import Effects
     from cluster.raft_state import RaftState
 
@@ -176,7 +176,7 @@ class Scaling:
     async def _expected(self) -> Expected:
         if self._history is None:
             return {}
-        from cluster.insight.scaling.arrival_patterns import Patterns
+        from cluster.insight.scaling.arrival_prediction import Patterns
 
         self._patterns = self._patterns or Patterns(self._history)
         return await self._patterns.expected(self._raft.now_ms)

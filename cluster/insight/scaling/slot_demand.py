@@ -10,14 +10,14 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
-from cluster.history.retry_totals import DUE_STEP_MS
-from cluster.insight.scaling.run_times import RunTimes
+from cluster.history.retry_and_arrival_totals import DUE_STEP_MS
+from cluster.insight.scaling.run_time_estimates import RunTimes
 from cluster.insight.scaling.waiting_jobs import DemandGroup, Limits
 from cluster.insight.scaling.worker_pools import Pool, WorkerPools
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.state import State
-from cluster.machine.time.upcoming import Kind
-from cluster.machine.workers.pools import PoolKey
+from cluster.machine.time.soon_due_estimate import Kind
+from cluster.machine.workers.remembered_pools import PoolKey
 
 PORTION = 100  # job kinds processed between yields to the event loop
 

@@ -7,16 +7,16 @@ from collections.abc import Mapping
 from itertools import chain, islice
 from typing import NamedTuple
 
-from cluster.actors.dispatch.queues.blocked_lanes import KeyQueue
+from cluster.actors.dispatch.queues.key_blocked_jobs import KeyQueue
 from cluster.actors.dispatch.queues.lanes import Lane
-from cluster.actors.dispatch.queues.ready import ReadyQueues
-from cluster.machine.base.steps import Steps
-from cluster.machine.jobs.admission import Demand, demands, key_demands
-from cluster.machine.jobs.keys.table import KeyRow
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
+from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.limits.table import Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.time.upcoming import Kind
+from cluster.machine.time.soon_due_estimate import Kind
 from cluster.policy.dispatch import Facts, may_start
 
 PORTION = 100  # lanes processed between yields to the event loop

@@ -6,13 +6,13 @@ from collections.abc import Iterator, Mapping, Set
 from itertools import chain
 from typing import NamedTuple
 
-from cluster.insight.scaling.pool_identity import LabelledPools, SameCode
-from cluster.machine.base.steps import Steps
-from cluster.machine.model import WorkerSpec
+from cluster.insight.scaling.pools_across_releases import LabelledPools, SameCode
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.time.upcoming import Kind
-from cluster.machine.workers.placement import RESOURCE, Wants, has, suits
-from cluster.machine.workers.pools import PastPools, PoolKey, pool_of
+from cluster.machine.time.soon_due_estimate import Kind
+from cluster.machine.workers.job_requirements import RESOURCE, Wants, has, suits
+from cluster.machine.workers.remembered_pools import PastPools, PoolKey, pool_of
 
 PORTION = 50  # workers processed between yields to the event loop
 ANY = "*"

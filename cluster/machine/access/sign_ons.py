@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.access.roles import Role
+from cluster.machine.access.role_types import Role
 from cluster.machine.base.levels import SHARING
 from cluster.machine.base.noun import Noun, all_but_name
-from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.results import DONE, Rejected, Result
-from cluster.plan import Ms
+from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_plan import Ms
 from quorate.wire.sign_on import GRANTS_MAX
 
 if TYPE_CHECKING:

@@ -1,17 +1,18 @@
 """Deletes a tenant's keys and settings, so that a later tenant of that name starts empty.
 
-The tenant's jobs, schedules and workflows have already ended; see `api/access/encryption`.
+The tenant's jobs, schedules and workflows have already ended; see
+`api/access/tenant_encryption_and_deletion`.
 """
 
 from __future__ import annotations
 
 from cluster.machine.access.tenants import DropTenant
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import DONE, Result
 from cluster.machine.effects import Effects
 from cluster.machine.limits.table import Subject
 from cluster.machine.nouns import NOUNS
-from cluster.machine.results import DONE, Result
 from cluster.machine.state import State
 
 FORGOTTEN_AT_ONCE = 500

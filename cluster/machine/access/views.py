@@ -6,12 +6,12 @@ Queries about API keys are in `cluster.machine.views`, because every request nee
 from __future__ import annotations
 
 from cluster.machine import cells
-from cluster.machine.access.payload_keys import PayloadKeys
+from cluster.machine.access.payload_encryption_keys import PayloadKeys
 from cluster.machine.access.secrets import Secrets
 from cluster.machine.access.sign_ons import SignOns
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.tenant_retention import AuditShares
-from cluster.machine.base.ordered import PORTION, Search
+from cluster.machine.base.sorted_dict import PORTION, Search
 from cluster.machine.state import State
 
 

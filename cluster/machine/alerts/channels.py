@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from cluster.machine.alerts.table import escalations
 from cluster.machine.base.levels import HOLDS, ISOLATION, SHARING
-from cluster.machine.base.named import Name, NamedRows, forget_named
+from cluster.machine.base.named_resources import Name, NamedRows, forget_named
 from cluster.machine.base.noun import SEALED_GROWTH, Noun
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.tenant_quotas import full_text
-from cluster.machine.results import DONE, Rejected, Result
-from cluster.plan import Ms
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.tenant_table_shares import full_text
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_plan import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -16,12 +16,12 @@ from cluster.machine.alerts.table import (
     responses,
     store_incident,
 )
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.tenant_quotas import prefix_owner
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.job_transitions import create_group
-from cluster.machine.jobs.storage.groups import JobGroup
-from cluster.machine.results import DONE, Rejected, Result
+from cluster.machine.jobs.create_cancel_expire import create_group
+from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.state import State
 
 ABSENT, YOUNG, FIRING = "absent", "young", "firing"

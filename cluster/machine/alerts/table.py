@@ -13,13 +13,13 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import HOLDS, ISOLATION, SHARING
-from cluster.machine.base.named import Name, NamedRows
+from cluster.machine.base.named_resources import Name, NamedRows
 from cluster.machine.base.noun import Noun, all_but_name
-from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.tenant_quotas import Usage, full_text, prefix_owner
-from cluster.machine.jobs.storage.groups import JobGroup
-from cluster.machine.results import DONE, Rejected, Result
-from cluster.plan import Count, Ms
+from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.machine.jobs.storage.submit_commands import JobGroup
+from cluster.schedule_plan import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

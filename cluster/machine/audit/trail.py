@@ -18,10 +18,10 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.plan import Count
+from cluster.schedule_plan import Count
 
 if TYPE_CHECKING:
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 ENTRIES_MAX = 10_000  # Older entries are evicted. Export the trail to keep more.
 LABEL_CHARACTERS_MAX = 200

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from msgspec import Struct
 
-from cluster.machine.base.registry import AnyTable
-from cluster.machine.results import Rejected
+from cluster.machine.base.reducer_registry import AnyTable
+from cluster.machine.command_results import Rejected
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -48,7 +48,8 @@ class Noun(Struct, frozen=True, kw_only=True):
         forget: A generator that deletes a tenant's data.
         sealed: The fields that are encrypted with the tenant's key before they enter the log:
             JSON as bytes, text, conditions, or tuples of these. If the command carries a row,
-            they are fields of that row. For jobs see `cluster/actors/payloads/sealing.py`.
+            they are fields of that row. For jobs see
+            `cluster/actors/payloads/command_encryption.py`.
         sealed_since: The feature level from which they are encrypted, because older members
             would not decrypt them.
         refusals: The API's error code and message for refusals that are specific to this type.

@@ -7,9 +7,9 @@ from itertools import islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from cluster.machine.base.ordered import PORTION, Search, names_after, settle
-from cluster.machine.declarations import declarations
+from cluster.machine.base.sorted_dict import PORTION, Search, names_after, settle
 from cluster.machine.limits.table import Subject
+from cluster.machine.task_declarations import declarations
 
 if TYPE_CHECKING:
     from cluster.machine.limits.table import Limit

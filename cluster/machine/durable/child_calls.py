@@ -17,30 +17,38 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import ISOLATION
-from cluster.machine.base.steps import Steps, at_once, in_steps
-from cluster.machine.durable.call_table import CALLERS, CALLS, UNDOS, Called, Caller
-from cluster.machine.durable.cancel_cleanup import begin_clean_up
-from cluster.machine.durable.retrying_steps import REPAIRED, followed, mark_undone, repeat
+from cluster.machine.base.yielding_generators import Steps, at_once, in_steps
+from cluster.machine.command_results import Rejected, Submitted
+from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
+from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
+from cluster.machine.durable.graceful_child_stop import ask_to_stop
 from cluster.machine.durable.step_journal import BROKEN, ENDED, Call, Function, Wait
-from cluster.machine.durable.stopping_calls import ask_to_stop
-from cluster.machine.durable.waking import end_wait, functions
+from cluster.machine.durable.steps_kept_on_retry import REPAIRED, followed, mark_undone, repeat
+from cluster.machine.durable.wakeups import end_wait, functions
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcomes import outcome_json
-from cluster.machine.jobs.job_transitions import attach_logical_time, cancel_one, logical_time_of
-from cluster.machine.jobs.links.linking import create_behind, create_callbacks, submit_linked
-from cluster.machine.jobs.links.priority_inheritance import hurry
-from cluster.machine.jobs.links.requests import LinkedGroup, SubmitLinked
-from cluster.machine.jobs.links.tables import Dependents
-from cluster.machine.jobs.links.undo_queues import with_queue
-from cluster.machine.jobs.links.watchers import (
+from cluster.machine.jobs.create_cancel_expire import (
+    attach_logical_time,
+    cancel_one,
+    logical_time_of,
+)
+from cluster.machine.jobs.ending.outcome_encoding import outcome_json
+from cluster.machine.jobs.links.commands import LinkedGroup, SubmitLinked
+from cluster.machine.jobs.links.compensation_queue_choice import with_queue
+from cluster.machine.jobs.links.dependencies_and_callbacks import (
+    create_behind,
+    create_callbacks,
+    submit_linked,
+)
+from cluster.machine.jobs.links.job_end_watchers import (
     HEAR_AT_ONCE,
     Watcher,
     on_end,
     on_purge,
     on_revival,
 )
-from cluster.machine.results import Rejected, Submitted
+from cluster.machine.jobs.links.priority_inheritance import hurry
+from cluster.machine.jobs.links.tables import Dependents
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 

@@ -17,13 +17,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedList
 
-from cluster.machine.base.registry import Rows
-from cluster.machine.base.snapshot_records import lists_by_weight
-from cluster.machine.base.tenant_quotas import Usage
+from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.durable.table import PastEvent
 
 if TYPE_CHECKING:
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 PREFIX = "b:"  # marks backlogs among the expiry timer keys
 TOPICS_MAX = 500  # topics remembered per tenant

@@ -21,8 +21,9 @@ from functools import cache
 
 from msgspec.structs import replace
 
-from cluster.machine.base.steps import Steps
-from cluster.machine.base.tenant_quotas import prefix_owner
+from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import Rejected
 from cluster.machine.durable.event_backlogs import (
     PREFIX,
     READERS_PRUNED_FROM,
@@ -33,9 +34,8 @@ from cluster.machine.durable.event_backlogs import (
 from cluster.machine.durable.step_journal import ROW_BYTES, Function, Wait
 from cluster.machine.durable.table import PastEvent, PastEvents
 from cluster.machine.effects import Effects
-from cluster.machine.results import Rejected
 from cluster.machine.state import State
-from cluster.plan import key_bucket
+from cluster.schedule_plan import key_bucket
 
 BYTES_MAX = 128 << 20  # all backlogs together; exceeds what the last events of all names need
 BYTES_SHARE = 4 << 20  # guaranteed to each tenant, whatever the others use

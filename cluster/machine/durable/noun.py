@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.base.noun import Noun
-from cluster.machine.durable.call_table import Callers
+from cluster.machine.command_results import Rejected
+from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.event_backlogs import AskedTopics, Backlogs
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.durable.table import Functions, PastEvents
-from cluster.machine.results import Rejected
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -33,7 +33,7 @@ NOUN = Noun(
     later={ISOLATION: (Backlogs, AskedTopics)},
     tables=(Functions, PastEvents, Callers, Backlogs, AskedTopics),
     commands=(AdvanceFunctions,),
-    reducers=("durable.applying_moves",),
+    reducers=("durable.step_and_wait_reducers",),
     forget=_forget,
     refusals={
         Rejected.JOB_OVER: ("conflict", "a job that this request refers to has already finished"),

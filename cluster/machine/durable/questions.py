@@ -18,15 +18,15 @@ from sortedcontainers import SortedDict, SortedList
 
 from cluster.machine.base.levels import ISOLATION, RELAYS
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.registry import Rows
-from cluster.machine.jobs.storage.groups import JobGroup
-from cluster.machine.results import Rejected
-from cluster.plan import Count, Id, Ms
+from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.command_results import Rejected
+from cluster.machine.jobs.storage.submit_commands import JobGroup
+from cluster.schedule_plan import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 ROW_BYTES = 1_000  # overhead of a question, in addition to its texts
 ENDED_MAX = 10_000  # ended questions that are kept
@@ -197,7 +197,7 @@ NOUN = Noun(
     tables=(Questions,),
     commands=(TellQuestion,),
     audited={AnswerQuestion: "answer"},
-    reducers=("durable.applying_moves",),
+    reducers=("durable.step_and_wait_reducers",),
     look=_audit_view,
     forget=_forget,
     refusals={

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Protocol, SupportsBytes
 from msgspec import Meta, Struct, json, msgpack
 
 from cluster.machine.durable.questions import Question
-from cluster.machine.jobs.keys.table import KeySet
-from cluster.machine.jobs.links.requests import Callback, LinkedGroup
-from cluster.machine.jobs.notes import NoteText
-from cluster.plan import Count, Id, Ms
+from cluster.machine.jobs.description_and_metadata import NoteText
+from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.jobs.links.commands import Callback, LinkedGroup
+from cluster.schedule_plan import Count, Id, Ms
 from quorate.wire.durable import CANCELLATION_NAME
 
 # Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. HEARD: `event`
@@ -22,9 +22,9 @@ from quorate.wire.durable import CANCELLATION_NAME
 # without completing. ANSWER: a question was answered by the person named in `event`. SILENCE: a
 # question timed out.
 COMPLETED, FAILED, TRIED, SLEPT, HEARD, MISSED, ENDED, BROKEN, ANSWER, SILENCE = range(10)
-# From feature level 12 on; see `cancel_cleanup.py`. CLEAN_UP: the function has steps to run when it
-# is cancelled. CANCELLED: it was cancelled, for the reason in `value`; if its total timeout was the
-# cause, `heard` is that timeout in milliseconds.
+# From feature level 12 on; see `cleanup_on_cancel.py`. CLEAN_UP: the function has steps to run when
+# it is cancelled. CANCELLED: it was cancelled, for the reason in `value`; if its total timeout was
+# the cause, `heard` is that timeout in milliseconds.
 CLEAN_UP, CANCELLED = 20, 21
 # The kinds of records that the function itself saves.
 OWN = frozenset({COMPLETED, FAILED, TRIED, SLEPT, MISSED, SILENCE, CLEAN_UP})
@@ -59,9 +59,10 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
     """A journal entry for a step, sleep, call or wait. `began` is the number of records that
     existed when the operation began. `heard` is the sequence number of the received `event`.
 
-    In a node's state, a large `value` may be a handle to a file (see `cluster.step_store`). Its
-    `len()` is free. `bytes()` may read from disk, so the machine does that only in rare cases, and
-    the API reads through `step_store.with_values`. Encode records with `encode_with_values`.
+    In a node's state, a large `value` may be a handle to a file (see
+    `cluster.step_result_spilling`). Its `len()` is free. `bytes()` may read from disk, so the
+    machine does that only in rare cases, and the API reads through
+    `step_result_spilling.with_values`. Encode records with `encode_with_values`.
     """
 
     name: Text

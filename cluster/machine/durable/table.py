@@ -15,8 +15,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import ISOLATION
-from cluster.machine.base.snapshot_records import lists_by_weight
-from cluster.machine.base.tenant_quotas import Usage, prefix_owner
+from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.step_journal import (
     LARGE_VALUE_BYTES,
@@ -30,7 +30,7 @@ from cluster.machine.durable.step_journal import (
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.storage.rows import Job
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 # Below feature level 12, BYTES_MAX limits all records. From then on it limits the part that is in
 # the memory of every node, and large values, which are on disk, have a limit of their own.

@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.columns import same_length
+from cluster.machine.base.column_validation import same_length
 from cluster.machine.base.levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.tenant_quotas import Usage, prefix_owner
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.jobs import lifecycle
-from cluster.machine.results import NONE_REFUSED, Result, Settled
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 STORED_BYTES_MAX = 24 * 1024  # leaves room for encryption
 TOTAL_BYTES_MAX = 256 << 20  # every node keeps them in memory; further ones are refused

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from cluster.machine.base.columns import same_length, shared_out
-from cluster.plan import Count, Id, Ms
+from cluster.machine.base.column_validation import same_length, shared_out
+from cluster.schedule_plan import Count, Id, Ms
 
 
 class AssignJobs(Struct, array_like=True, frozen=True, gc=False, tag=2):
@@ -50,7 +50,8 @@ class FailJobs(Struct, array_like=True, frozen=True, gc=False, tag=4):
 
 
 class FailByOutage(Struct, array_like=True, frozen=True, gc=False, tag=55):
-    """Like `FailJobs`, for failures that count towards a circuit breaker: see `limits.breakers`."""
+    """Like `FailJobs`, for failures that count towards a circuit breaker: see
+    `limits.circuit_breakers`."""
 
     worker_id: int
     failures: list[JobFailure]

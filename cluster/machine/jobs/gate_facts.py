@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.admission import Demand, demands, key_demands
-from cluster.machine.jobs.keys.table import asks_of
+from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
+from cluster.machine.jobs.keys.limit_key_table import asks_of
 from cluster.machine.limits.table import MS_NS
 from cluster.machine.state import State
-from cluster.machine.workers.placement import Wants
+from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workers.requirement_checks import Places
 
 if TYPE_CHECKING:

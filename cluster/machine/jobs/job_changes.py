@@ -10,14 +10,15 @@ import zlib
 
 import msgspec
 
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.durable.child_calls import cancel_calls
-from cluster.machine.durable.retrying_steps import has_begun, repeat
+from cluster.machine.durable.steps_kept_on_retry import has_begun, repeat
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import ChangeJob
-from cluster.machine.jobs.keys.unique import leave_cache
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import leave_cache
 from cluster.machine.jobs.links.priority_inheritance import (
     MOMENT_MS,
     PENDING,
@@ -26,11 +27,10 @@ from cluster.machine.jobs.links.priority_inheritance import (
     waited_for,
     withdraw_ready_job,
 )
-from cluster.machine.model import changed_spec
-from cluster.machine.results import DONE, Rejected, Result
+from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.time.wheel import DUE
+from cluster.machine.time.replicated_timers import DUE
 
 _encode = msgspec.msgpack.Encoder().encode
 

@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 if TYPE_CHECKING:
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 Lane = tuple[str, str, int]  # queue, task, priority
 NO_LANE: Lane = ("", "", 0)
@@ -138,6 +138,6 @@ class Turns:
 
 
 def _unsplit(lane: Lane) -> Lane:
-    """Return the lane without the suffix that split it: see `lock_scheduling`."""
+    """Return the lane without the suffix that split it: see `lock_handover`."""
     queue, name, priority = lane
     return queue, name.partition(APART)[0], priority

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.levels import BASE_LEVEL, HOLDS, ISOLATION, MANY, PROMPT, RELAYS, SHARING
 from cluster.machine.base.noun import Noun
+from cluster.machine.command_results import Rejected
+from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.change_commands import ChangeJob, CorrectCost, HoldJobs, RemakeJobs
 from cluster.machine.jobs.commands import (
     AssignJobs,
@@ -24,23 +26,21 @@ from cluster.machine.jobs.commands import (
     PostponeJobs,
     ReleaseJobs,
 )
+from cluster.machine.jobs.cost_accounting import Spending
 from cluster.machine.jobs.dead_letters.table import (
     DeadLetters,
     PurgeDead,
     RetryFunctions,
     RetryJobs,
 )
-from cluster.machine.jobs.ending.stopping import StoppingJobs
-from cluster.machine.jobs.keys.relays import Relays, forget_relays
-from cluster.machine.jobs.keys.table import JobKeys, KeyColumns, KeyJobs
-from cluster.machine.jobs.links.requests import AssignNext, SubmitDated, SubmitLinked
+from cluster.machine.jobs.description_and_metadata import JobNotes, NoteJobs
+from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
+from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyColumns, KeyJobs
+from cluster.machine.jobs.keys.outbox_deduplication import Relays, forget_relays
+from cluster.machine.jobs.links.commands import AssignNext, SubmitDated, SubmitLinked
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
 from cluster.machine.jobs.lock_queues import Turns
-from cluster.machine.jobs.notes import JobNotes, NoteJobs
-from cluster.machine.jobs.resource_use import MeasureJobs
-from cluster.machine.jobs.spending import Spending
-from cluster.machine.jobs.storage.groups import SubmitJobs, SubmitMixed
-from cluster.machine.results import Rejected
+from cluster.machine.jobs.storage.submit_commands import SubmitJobs, SubmitMixed
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -143,17 +143,17 @@ NOUN = Noun(
         PurgeDead: "purge",
     },
     reducers=(
-        "jobs.assignments",
+        "jobs.assign_and_complete",
         "jobs.job_changes",
         "jobs.ending.failed_attempts",
-        "jobs.immediate",
-        "jobs.ending.release_expiry",
-        "jobs.keys.costs",
-        "jobs.keys.attach_keys",
-        "jobs.links.linking",
-        "jobs.links.next_jobs",
-        "jobs.redefinition",
-        "jobs.submission",
+        "jobs.immediate_dispatch",
+        "jobs.ending.app_release_expiry",
+        "jobs.keys.rate_limit_costs",
+        "jobs.keys.attach_limit_keys",
+        "jobs.links.dependencies_and_callbacks",
+        "jobs.links.follow_up_immediate_dispatch",
+        "jobs.replace_job_definition",
+        "jobs.submit_and_cancel",
     ),
     look=_audit_view,
     forget=_forget,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from cluster.machine.jobs.admission import Demand, demands, key_demands
+from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
 from cluster.machine.jobs.job_changes import version_of
-from cluster.machine.jobs.keys.table import asks_of
+from cluster.machine.jobs.keys.limit_key_table import asks_of
 from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.limits.table import MS_NS
 from cluster.machine.locks import Lock

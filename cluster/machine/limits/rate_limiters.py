@@ -26,10 +26,10 @@ from cluster.machine.limits.table import (
     Subject,
     Value,
 )
-from cluster.plan import Ms
+from cluster.schedule_plan import Ms
 
 if TYPE_CHECKING:
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 LATE_NS = 100 * MS_NS  # or one interval; a start that is later than this is not caught up
 

@@ -19,15 +19,15 @@ from msgspec.structs import replace
 from cluster.machine.access.tenant_task_names import OF_TENANT, all_tasks, audited_name, task_owner
 from cluster.machine.base.levels import BILLS, ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.ordered import Ordered
-from cluster.machine.base.registry import Rows, reduces
-from cluster.machine.base.tenant_quotas import Usage, full_text, prefix_owner
-from cluster.machine.results import DONE, Rejected, Result
-from cluster.plan import COUNT_MAX, Count, Ms
+from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.sorted_dict import Ordered
+from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_plan import COUNT_MAX, Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
-    from cluster.machine.jobs.keys.table import Places
+    from cluster.machine.jobs.keys.limit_key_table import Places
     from cluster.machine.state import State
 
 LIMITS_MAX, LIMITS_SHARE = 100_000, 1_000
@@ -41,7 +41,7 @@ SHOWN_IF_SET = (
     "weight", "fair_by", "paused_ms", "note", "probe_ms", "aging_ms", "by_deadline", "sticky_by",
 )  # fmt: skip
 
-# No stored limit has the kind "breaker": see `breakers`.
+# No stored limit has the kind "breaker": see `circuit_breakers`.
 Kind = Literal["queue", "task", "key", "tenant", "breaker"]
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 Value = Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)]

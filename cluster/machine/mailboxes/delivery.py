@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from cluster.machine.base.levels import ISOLATION
-from cluster.machine.base.tenant_quotas import prefix_owner
+from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import (
     HEARD,
     Function,
@@ -18,10 +19,9 @@ from cluster.machine.durable.step_journal import (
     Reply,
     Wait,
 )
-from cluster.machine.durable.waking import end_wait
+from cluster.machine.durable.wakeups import end_wait
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.table import MAILBOX, ROW_BYTES, Mailbox, Message, Published
-from cluster.machine.results import Rejected
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.watchers import HEAR_AT_ONCE, Watcher, on_end
+from cluster.machine.jobs.links.job_end_watchers import HEAR_AT_ONCE, Watcher, on_end
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.table import PREFIX, WATCHER, Mailbox
 

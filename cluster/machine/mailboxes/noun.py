@@ -9,13 +9,13 @@ from msgspec import Meta, Struct
 
 from cluster.machine.base.levels import ISOLATION
 from cluster.machine.base.noun import Noun
+from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import EventName, Text
-from cluster.machine.jobs.keys.table import KeySet
-from cluster.machine.jobs.links.requests import LinkedGroup
-from cluster.machine.jobs.notes import NoteText
+from cluster.machine.jobs.description_and_metadata import NoteText
+from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.mailboxes.table import STATE_NAMES_MAX, Mailboxes
-from cluster.machine.results import Rejected
-from cluster.plan import Id, Ms
+from cluster.schedule_plan import Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

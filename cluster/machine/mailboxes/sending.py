@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.steps import at_once
-from cluster.machine.base.tenant_quotas import prefix_owner
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.ending.failed_attempts import cancelled_for
-from cluster.machine.jobs.keys.unique import find_request, remember_request
-from cluster.machine.jobs.links.linking import submit_linked
-from cluster.machine.jobs.links.requests import SubmitLinked
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, remember_request
+from cluster.machine.jobs.links.commands import SubmitLinked
+from cluster.machine.jobs.links.dependencies_and_callbacks import submit_linked
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.delivery import (
     deliver,
@@ -20,7 +21,6 @@ from cluster.machine.mailboxes.delivery import (
 )
 from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.mailboxes.table import Message
-from cluster.machine.results import Rejected, Result, Submitted
 from cluster.machine.state import NO_JOBS, State
 
 

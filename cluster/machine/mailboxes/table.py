@@ -9,13 +9,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedList
 
-from cluster.machine.base.snapshot_records import lists_by_weight
-from cluster.machine.base.tenant_quotas import Usage
+from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.durable.step_journal import COMPLETED, Record
-from cluster.machine.jobs.links.watchers import Watched, Watcher
+from cluster.machine.jobs.links.job_end_watchers import Watched, Watcher
 
 if TYPE_CHECKING:
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 MAILBOX = "\x1e"  # marks a topic in `Wait.events`; never part of an event name
 WATCHER = "mailboxes"

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from cluster.machine.base.registry import reduces
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.command_results import DONE, BackfillStarted, Rejected, Result
 from cluster.machine.commands import StartBackfill, StopBackfill
 from cluster.machine.effects import Effects
-from cluster.machine.results import DONE, BackfillStarted, Rejected, Result
 from cluster.machine.schedules.commands import CancelBackfill, StartDatedBackfill
 from cluster.machine.schedules.overlap import cancel_run, tick, waiting_of
 from cluster.machine.schedules.recent_history import record

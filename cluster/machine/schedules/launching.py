@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.commands import JobChanges
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.job_transitions import attach_time_limits, create_run, extra_of
-from cluster.machine.model import changed_spec
+from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_run, extra_of
 from cluster.machine.schedules.recent_history import record
-from cluster.machine.schedules.run_index import RunRecord
-from cluster.machine.schedules.run_links import follow
+from cluster.machine.schedules.run_options_and_workflow import follow
+from cluster.machine.schedules.runs_by_occurrence import RunRecord
+from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ScheduleRow
-from cluster.machine.time.wheel import SCHEDULE
+from cluster.machine.time.replicated_timers import SCHEDULE
+from cluster.machine.workflows.advancing import advance
 from cluster.machine.workflows.commands import SubmitWorkflow
-from cluster.machine.workflows.requests import add_workflow
-from cluster.machine.workflows.running import advance
+from cluster.machine.workflows.submit_cancel_retry import add_workflow
 from cluster.machine.workflows.table import Workflow
-from cluster.plan import Plan, Trigger
+from cluster.schedule_plan import Plan, Trigger
 from quorate.wire.logical_time import LogicalTime
 
 MAX_EXECUTIONS = "max_executions"

@@ -9,7 +9,7 @@ from msgspec import to_builtins
 
 from cluster.machine.base.levels import BASE_LEVEL, ISOLATION, RELAYS, REPAIRS, SHARING
 from cluster.machine.base.noun import Noun
-from cluster.machine.results import Rejected
+from cluster.machine.command_results import Rejected
 from cluster.machine.schedules.commands import (
     CancelBackfill,
     DeleteSchedule,
@@ -31,8 +31,11 @@ from cluster.machine.schedules.commands import (
     TriggerSchedule,
 )
 from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
-from cluster.machine.schedules.run_index import RunIndex
-from cluster.machine.schedules.run_links import ScheduleLinkTable, ScheduleWorkflowTable
+from cluster.machine.schedules.run_options_and_workflow import (
+    ScheduleLinkTable,
+    ScheduleWorkflowTable,
+)
+from cluster.machine.schedules.runs_by_occurrence import RunIndex
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -91,7 +94,7 @@ NOUN = Noun(
         StopBackfill: "stop backfill",
         CancelBackfill: "cancel backfill",
     },
-    reducers=("schedules.backfills", "schedules.definitions", "schedules.occurrences"),
+    reducers=("schedules.backfills", "schedules.definition_reducers", "schedules.fire_and_replan"),
     look=_audit_view,
     of_tenants=("schedule",),
     refusals={

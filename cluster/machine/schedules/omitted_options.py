@@ -1,14 +1,14 @@
 """Records which job options the request of a schedule left out.
 
 The state machine only stores this. The leader uses it to store the schedule again when the
-declaration of its task changes: see `cluster.api.schedules.inherited_options`.
+declaration of its task changes: see `cluster.api.schedules.inherited_task_options`.
 """
 
 from __future__ import annotations
 
 from msgspec import Struct
 
-from cluster.machine.base.registry import Rows
+from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.schedules.commands import Omissions
 
 

@@ -18,18 +18,18 @@ from typing import Any
 
 from msgspec import Struct
 
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.command_results import DONE
 from cluster.machine.commands import JobChanges
-from cluster.machine.durable.cancel_cleanup import begin_clean_up, has_clean_up
+from cluster.machine.durable.cleanup_on_cancel import begin_clean_up, has_clean_up
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of
 from cluster.machine.jobs.ending.cancel_while_running import end_run
 from cluster.machine.jobs.ending.failed_attempts import cancelled_for
-from cluster.machine.jobs.job_transitions import cancel_one, extra_of
-from cluster.machine.results import DONE
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, UNCHANGED, drop_planned, launch
 from cluster.machine.schedules.recent_history import record
-from cluster.machine.schedules.run_tracking import (
+from cluster.machine.schedules.run_outcome_tracking import (
     created_ms_of,
     nominal_of,
     overlapping_runs,
@@ -37,9 +37,9 @@ from cluster.machine.schedules.run_tracking import (
 )
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ManualRun, ScheduleRow, Waiting, new_waiting
-from cluster.machine.time.wheel import BACKFILL, STOP
+from cluster.machine.time.replicated_timers import BACKFILL, STOP
 from cluster.machine.workflows.commands import CancelWorkflow
-from cluster.machine.workflows.requests import cancel_workflow
+from cluster.machine.workflows.submit_cancel_retry import cancel_workflow
 
 CATCHUP_RUNS_MAX = 10
 LATE_MAX = 1_000

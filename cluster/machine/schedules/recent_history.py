@@ -13,11 +13,11 @@ from collections.abc import Iterator, Sequence
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.levels import REPAIRS
-from cluster.machine.model import ScheduleEvent
+from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow, nominals
-from cluster.machine.time.shift import Shift
-from cluster.plan import Missed
+from cluster.machine.time.timestamp_shift import Shift
+from cluster.schedule_plan import Missed
 
 EVENTS_MAX = 20
 OUTCOMES_MAX = 20

@@ -10,14 +10,14 @@ from typing import Any
 
 from msgspec import Struct
 
-from cluster.machine.base.registry import RecordTable
+from cluster.machine.base.reducer_registry import RecordTable
 from cluster.machine.jobs.storage.blocks import BlockEntry
-from cluster.machine.jobs.storage.columns import JobColumns
+from cluster.machine.jobs.storage.snapshot_columns import JobColumns
 from cluster.machine.levels import BASE_LEVEL
-from cluster.machine.model import JobSpec
-from cluster.machine.schedules.snapshot_entries import ScheduleEntry
+from cluster.machine.schedules.snapshot_format import ScheduleEntry
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.tables import Tables, Totals
-from cluster.machine.time.time_jumps import Leap
+from cluster.machine.time.forward_jumps import Leap
 
 FORMAT = 1
 _TABLES = Tables().standalone

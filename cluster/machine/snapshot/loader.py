@@ -10,12 +10,17 @@ from collections.abc import Callable
 from typing import Any
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.unique import REQUEST, UNIQUE, KeyRecord, UniqueRecord
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    REQUEST,
+    UNIQUE,
+    KeyRecord,
+    UniqueRecord,
+)
 from cluster.machine.jobs.storage.snapshot import JobLoader
 from cluster.machine.levels import REPAIRS, refusal
-from cluster.machine.model import JobSpec
-from cluster.machine.schedules.snapshot import schedule_row
-from cluster.machine.schedules.snapshot_entries import ScheduleEntry
+from cluster.machine.schedules.snapshot_conversion import schedule_row
+from cluster.machine.schedules.snapshot_format import ScheduleEntry
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.snapshot.format import (
     FORMAT,
     SECTIONS,
@@ -25,7 +30,7 @@ from cluster.machine.snapshot.format import (
 )
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow, SpecRow
-from cluster.machine.time.wheel import (
+from cluster.machine.time.replicated_timers import (
     BACKFILL,
     SCHEDULE,
 )

@@ -10,10 +10,10 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from cluster.machine import cells
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.steps import Steps, at_once
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import Effects, new_effects
-from cluster.machine.results import DONE, Rejected, Result
 from cluster.machine.splits import (
     BeginSplit,
     CancelSplit,
@@ -76,8 +76,8 @@ def end_split(state: State, command: EndSplit, effects: Effects) -> Result:
 def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result]:
     """Hand the tenants over. A member of the new cell keeps all data: it applies no later entry,
     and `found_cell` removes the other side."""
-    from cluster.machine.splitting.crossings import find_crossings
-    from cluster.machine.splitting.removal import remove_tenants
+    from cluster.machine.splitting.cross_tenant_references import find_crossings
+    from cluster.machine.splitting.tenant_removal import remove_tenants
 
     row = splits(state).current
     if row is None or (row.number, row.stage) != (command.number, "copying"):
@@ -105,7 +105,7 @@ def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result
 def drop_moved(state: State, command: DropMoved, effects: Effects) -> Steps[Result]:
     """Remove what a restore has brought back. If a job of another tenant depended on a moved job at
     the time of the backup, it stays and waits until somebody cancels it."""
-    from cluster.machine.splitting.removal import remove_tenants
+    from cluster.machine.splitting.tenant_removal import remove_tenants
 
     own, table = cells.own_cell(state), splits(state)
     if any(cells.cell_of(state, tenant) == own for tenant in command.tenants):
@@ -130,7 +130,7 @@ def _begin_anew(state: State, effects: Effects) -> None:
 def found_cell(state: State) -> None:
     """Turn the state at which a member of the new cell has stopped into the new cell's first state.
     The result is the same on all members."""
-    from cluster.machine.splitting.removal import keep_only_tenants
+    from cluster.machine.splitting.tenant_removal import keep_only_tenants
 
     table = splits(state)
     row = table.current

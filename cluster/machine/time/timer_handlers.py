@@ -6,30 +6,30 @@ from collections.abc import Callable
 from typing import Any
 
 from cluster.machine import locks
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.checkins import PREFIX as CHECKIN
 from cluster.machine.checkins import expected
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.event_backlogs import PREFIX as BACKLOG
 from cluster.machine.durable.table import PREFIX as PAST_EVENT
-from cluster.machine.durable.waking import forget_event
+from cluster.machine.durable.wakeups import forget_event
 from cluster.machine.effects import Effects
 from cluster.machine.events import PREFIX as EVENT
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.create_cancel_expire import end_waiting
 from cluster.machine.jobs.ending.failed_attempts import (
     DEADLINE_TEXT,
     clean_up_after_deadline,
     due_now,
 )
-from cluster.machine.jobs.job_transitions import end_waiting
-from cluster.machine.jobs.keys.unique import forget_keys
-from cluster.machine.jobs.storage import bulk
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import forget_keys
+from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.locks import PREFIX as LOCK
 from cluster.machine.mailboxes import mailbox_retention as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX
 from cluster.machine.schedules.overlap import stop_overdue, ticks_due
 from cluster.machine.state import State
-from cluster.machine.time.wheel import (
+from cluster.machine.time.replicated_timers import (
     BACKFILL,
     BLOCK_DUE,
     DEADLINE,
@@ -41,7 +41,7 @@ from cluster.machine.time.wheel import (
     STOP,
 )
 from cluster.machine.undo.log import PREFIX as UNDO
-from cluster.machine.workflows.events import expire_wait
+from cluster.machine.workflows.event_delivery import expire_wait
 from cluster.machine.workflows.table import AWAITED
 
 WAKE = lifecycle.transitions("due")
@@ -162,7 +162,7 @@ def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effec
 
 
 _TIMERS: dict[int, Callable[[State, int, list[Any], Effects], Steps[None] | None]] = {
-    BLOCK_DUE: bulk.make_ready,
+    BLOCK_DUE: bulk_fast_paths.make_ready,
     DUE: _jobs_due,
     OVERDUE: _jobs_overdue,
     EXPIRE: _jobs_expired,

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from cluster.machine.audit.trail import Label
 from cluster.machine.base.levels import ISOLATION
-from cluster.machine.base.snapshot_records import lists_by_weight
-from cluster.machine.base.tenant_quotas import Usage
+from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import letter_weight
 from cluster.machine.undo.before_image import (
@@ -29,15 +29,15 @@ from cluster.machine.undo.before_image import (
     letters_of,
     mark,
 )
-from cluster.plan import Count, Id
+from cluster.schedule_plan import Count, Id
 
 if TYPE_CHECKING:
-    from cluster.machine.base.steps import Steps
+    from cluster.machine.base.yielding_generators import Steps
     from cluster.machine.jobs.dead_letters.table import DeadJob
     from cluster.machine.jobs.links.tables import Dependents
     from cluster.machine.state import State
     from cluster.machine.tables import Job
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 KEPT_MS = 3_600_000
 BYTES_MAX = 64 << 20  # all pages; the tenant that uses the most loses pages first

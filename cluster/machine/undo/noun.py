@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.levels import RELAYS
 from cluster.machine.base.noun import Noun
-from cluster.machine.results import Rejected
-from cluster.machine.undo.deleted_tenants import forget_tenant
+from cluster.machine.command_results import Rejected
+from cluster.machine.undo.deleted_tenant_cleanup import forget_tenant
 from cluster.machine.undo.log import BeginUndo, Undo, UndoLog
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ NOUN = Noun(
     tables=(UndoLog,),
     commands=(BeginUndo,),
     audited={Undo: "undo"},
-    reducers=("undo.restoring",),
+    reducers=("undo.job_restoration",),
     look=_audit_view,
     forget=forget_tenant,
     refusals={

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from cluster.machine.jobs.links.job_end_watchers import Watcher, revived
 from cluster.machine.jobs.links.priority_inheritance import PENDING
-from cluster.machine.jobs.links.watchers import Watcher, revived
 from cluster.machine.workflows.failure_handling import would_begin_without
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 

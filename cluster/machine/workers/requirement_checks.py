@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from heapq import nsmallest
 from typing import TYPE_CHECKING
 
-from cluster.machine.workers.placement import Amounts, Wants, amount_text, covers, has, suits
-from quorate.wire.parsing.releases import RELEASE
+from cluster.machine.workers.job_requirements import Amounts, Wants, amount_text, covers, has, suits
+from quorate.wire.parsing.app_release_label import RELEASE
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -15,18 +15,18 @@ from msgspec import Struct
 
 from cluster.machine.base.levels import BASE_LEVEL, CORRECTIONS, RELAYS
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.registry import reduces
-from cluster.machine.model import WorkerSpec
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.command_results import DONE, Registered, Rejected, Result
 from cluster.machine.queues import SomeQueues
-from cluster.machine.results import DONE, Registered, Rejected, Result
-from cluster.machine.workers.pools import PastPools
-from cluster.machine.workers.prices import Rate, rate_of
+from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.workers.attempt_cost import Rate, rate_of
+from cluster.machine.workers.remembered_pools import PastPools
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.jobs.storage.slices import Slice
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 Offer = tuple[tuple[str, ...], tuple[str, ...]]
 LABEL_NAMES_MAX = 1_000  # indexed label names, which users choose freely

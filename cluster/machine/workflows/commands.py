@@ -6,10 +6,10 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from cluster.machine.jobs.links.requests import Callback, Needs
-from cluster.machine.model import JobSpec
-from cluster.machine.workflows.conditions import Condition
-from cluster.plan import Count, Ms
+from cluster.machine.jobs.links.commands import Callback, Needs
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workflows.output_conditions import Condition
+from cluster.schedule_plan import Count, Ms
 from quorate.wire.logical_time import LogicalTime
 from quorate.wire.parsing.size_limits import STEPS_MAX
 

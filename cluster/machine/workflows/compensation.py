@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcomes import outcome_json
-from cluster.machine.jobs.links.linking import create_callbacks
-from cluster.machine.jobs.links.undo_queues import with_queue
-from cluster.machine.jobs.links.watchers import Watcher
-from cluster.machine.model import JobSpec
+from cluster.machine.jobs.ending.outcome_encoding import outcome_json
+from cluster.machine.jobs.links.compensation_queue_choice import with_queue
+from cluster.machine.jobs.links.dependencies_and_callbacks import create_callbacks
+from cluster.machine.jobs.links.job_end_watchers import Watcher
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.commands import StepPlan

@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcomes import JobEnd, encode_outcome
+from cluster.machine.jobs.ending.outcome_encoding import JobEnd, encode_outcome
 from cluster.machine.levels import HOLDS
 from cluster.machine.state import State
-from cluster.machine.workflows.conditions import unmet
 from cluster.machine.workflows.failure_handling import BAD, unhandled
+from cluster.machine.workflows.output_conditions import unmet
 from cluster.machine.workflows.step_readiness import output_of
 from cluster.machine.workflows.table import Workflow
 

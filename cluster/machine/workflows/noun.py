@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.levels import CORRECTIONS, ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
-from cluster.machine.base.tenant_quotas import full_text
+from cluster.machine.base.tenant_table_shares import full_text
+from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
-from cluster.machine.results import Rejected
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     MarkStep,
@@ -76,7 +76,11 @@ NOUN = Noun(
         RerunSteps: "rerun",
         MarkStep: "mark step",
     },
-    reducers=("workflows.requests", "workflows.pausing", "workflows.rerunning"),
+    reducers=(
+        "workflows.submit_cancel_retry",
+        "workflows.pausing",
+        "workflows.rerun_and_mark_steps",
+    ),
     look=_audit_view,
     forget=_forget,
     refusals={

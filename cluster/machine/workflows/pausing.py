@@ -3,13 +3,13 @@ its deadline."""
 
 from __future__ import annotations
 
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import Effects
-from cluster.machine.results import DONE, Rejected, Result
 from cluster.machine.state import State
+from cluster.machine.workflows.advancing import advance, create_items, leave_queue
 from cluster.machine.workflows.commands import PauseWorkflow
-from cluster.machine.workflows.running import advance, create_items, leave_queue
 from cluster.machine.workflows.table import RUNNING, Workflow
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
 

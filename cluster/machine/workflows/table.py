@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from cluster.machine.base.tenant_quotas import Usage, prefix_owner
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.watchers import Watched, Watcher
+from cluster.machine.jobs.links.job_end_watchers import Watched, Watcher
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.graph import Graph, graph_of
 from quorate.wire.logical_time import LogicalTime
 
 if TYPE_CHECKING:
-    from cluster.machine.jobs.ending.stopping import StoppingJobs
+    from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 WORKFLOWS = "workflows"
 WORKFLOWS_MAX, WORKFLOWS_SHARE = 100_000, 1_000  # running workflows
@@ -67,8 +67,8 @@ class Step(Struct, array_like=True, gc=False):
     undo_runs: dict[int, tuple[int, int]] = {}
     undo_bad: dict[int, bytes] = {}
     unmet: list[str] = []  # the conditions of later steps that the output does not meet
-    # For a map step (see `map_items.py`): the number of items not yet decoded, the chunk offsets in
-    # reverse order, and the constant parts of the payload.
+    # For a map step (see `map_item_payloads.py`): the number of items not yet decoded, the chunk
+    # offsets in reverse order, and the constant parts of the payload.
     unread: int = 0
     cuts: list[int] = []
     frame: tuple[bytes, ...] = ()

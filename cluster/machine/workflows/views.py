@@ -10,12 +10,12 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.queues import SomeQueues
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.conditions import Condition
 from cluster.machine.workflows.failure_handling import BAD, unhandled
-from cluster.machine.workflows.progress import items_output
+from cluster.machine.workflows.output_conditions import Condition
+from cluster.machine.workflows.step_outputs import items_output
 from cluster.machine.workflows.step_readiness import output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
-from cluster.machine.workflows.workflow_keys import stored_key
+from cluster.machine.workflows.unique_keys import stored_key
 from quorate.wire.logical_time import LogicalTime
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator
 
-from cluster.plan import Plan
 from cluster.policy.timing.candidate_times import Hit, clock_text
 from cluster.policy.timing.triggers import Hits
 from cluster.policy.timing.windows import is_open
+from cluster.schedule_plan import Plan
 from quorate.wire.parsing.cron.zones import Zone, local_text
 
 

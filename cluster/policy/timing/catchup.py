@@ -12,8 +12,7 @@ from collections.abc import Generator
 from itertools import islice
 from typing import NamedTuple
 
-from cluster.plan import Missed, Plan
-from cluster.policy.timing.calendars import Calendars
+from cluster.policy.timing.holiday_rules import Calendars
 from cluster.policy.timing.occurrence_iterator import (
     Occurrence,
     Omitted,
@@ -23,6 +22,7 @@ from cluster.policy.timing.occurrence_iterator import (
     walk,
     walk_in_steps,
 )
+from cluster.schedule_plan import Missed, Plan
 
 RECORDS_MAX = 100  # Beyond this number, occurrences merge into the last record of their reason.
 

@@ -25,7 +25,7 @@ from .unawaited_calls import UnawaitedCalls
 if TYPE_CHECKING:
     from ...clients.sync import LoopThread
     from ..context import Context
-    from .thread_call import ThreadCall
+    from .interruptible_thread_call import ThreadCall
 
 T = TypeVar("T")
 Order = Callable[[], None]
@@ -124,8 +124,8 @@ class ThreadWait:
     def value(self) -> Any:
         """Blocks and returns the call's result. Raises its error, or ThreadStopped if the job must
         end."""
-        from ..attempts.failures import own_trace
-        from .thread_call import ThreadStopped
+        from ..attempts.exception_reports import own_trace
+        from .interruptible_thread_call import ThreadStopped
 
         try:
             self.frame, self.handled = sys._getframe(), sys.exception()
@@ -228,7 +228,7 @@ class ThreadWait:
     async def serve(self, function: Callable[[], Any]) -> Any:
         """Runs the function in the waiting thread and returns its result. If this coroutine is
         cancelled, it interrupts the function and waits for its end."""
-        from .thread_call import ThreadCall
+        from .interruptible_thread_call import ThreadCall
 
         ended: asyncio.Future[Any] = self._loop.create_future()
         variables = copy_context()

@@ -20,9 +20,9 @@ from . import step_names as names
 from .blocking_calls import in_thread
 from .function_attempt import Function
 from .step_names import Name
-from .step_results import read_as
+from .step_result_encoding import read_as
 from .step_retries import Options
-from .step_store import StepMove
+from .step_store_interface import StepMove
 
 if TYPE_CHECKING:
     from ..tasks import Task

@@ -24,8 +24,8 @@ from ...clients import payloads, secret
 from ...clients.durations import Duration, signed_seconds, to_seconds
 from ...errors import BeginAgain, NonRetryable
 from ...wire.durable import CLEAN_UP_NAME, STEPS_MAX, MoveAnswer, StepView
-from ...wire.parsing.payload_flags import given
-from . import asyncio_timeouts, cleanup_detection, saved_errors, stream_chunks
+from ...wire.parsing.payload_whitespace_flags import given
+from . import asyncio_timeouts, cancel_handler_detection, saved_errors, stream_chunks
 from . import step_names as names
 from .asyncio_timeouts import Timer
 from .blocking_calls import STOP_SECONDS, waiting_call
@@ -42,11 +42,11 @@ from .recorded_decisions import (
 from .replay_order import TURNS, TURNS_MAX, ReplayQueue, turns
 from .step_journal import OLDER_MESSAGE, SLEPT, StepJournal
 from .step_names import Name, StepNameError
-from .step_results import StepRefused, decoder_of, read_as, text_of
+from .step_result_encoding import StepRefused, decoder_of, read_as, text_of
 from .step_retries import NO_OPTIONS, Options, StepRetries
-from .step_store import ASKS, LOST, StepMove, Store, held
+from .step_store_interface import ASKS, LOST, StepMove, Store, held
 from .step_threads import INSIST_SECONDS, STEP, StepThreads
-from .waits import Waits
+from .waits_and_suspension import Waits
 
 if TYPE_CHECKING:
     from ..context import Context
@@ -272,7 +272,7 @@ class Function:
         if not self.store.is_alone:
             last = getattr(task.get_coro(), "cr_frame", None)
             # The two frames below this one are those of `run` and of its caller in this package.
-            exists, step.is_clean_up = cleanup_detection.on_stack(sys._getframe(3), last)
+            exists, step.is_clean_up = cancel_handler_detection.on_stack(sys._getframe(3), last)
             if exists:
                 self._has_clean_up = True
             if step.is_clean_up or (self._has_clean_up and not past.has_clean_up):
@@ -520,7 +520,7 @@ class Function:
             # A frame that held itself in a variable would also be left to the garbage collector.
             top = sys._getframe(2) if thread is None else thread.frame
             last = getattr(task.get_coro(), "cr_frame", None)
-            exists, is_running = cleanup_detection.on_stack(top, last)
+            exists, is_running = cancel_handler_detection.on_stack(top, last)
             if exists:
                 self._has_clean_up = True
             if is_running:
@@ -552,7 +552,7 @@ class Function:
         """A call is clean-up if a `finally` block or the like awaits its task, as by `gather`."""
         for step in steps_of(awaiter):
             if frame := getattr(step, "cr_frame", None) or getattr(step, "ag_frame", None):
-                exists, is_running = cleanup_detection.of_frame(frame)
+                exists, is_running = cancel_handler_detection.of_frame(frame)
                 self._has_clean_up = self._has_clean_up or exists
                 if is_running:
                     call.is_clean_up = True

@@ -20,8 +20,8 @@ from ...wire.durable import Kind
 from ...wire.mailboxes import NAME_PATTERN, NAME_RULE, TOPICS_MAX, VALUE_BYTES_MAX
 from . import step_names as names
 from .function_attempt import SECONDS_MIN, end_of
-from .step_results import StepRefused, decoder_of, read_as, text_of
-from .step_store import StepMove
+from .step_result_encoding import StepRefused, decoder_of, read_as, text_of
+from .step_store_interface import StepMove
 
 if TYPE_CHECKING:
     from ...clients.durations import Duration

@@ -13,13 +13,13 @@ from ...clients import payloads
 from ...clients.custom_codecs import has_pydantic_model
 from ...clients.durations import Duration, to_seconds
 from ...errors import TaskDefinitionError
-from ...wire.answer_schema import unknown_part
+from ...wire.question_answer_validation import unknown_part
 from ...wire.questions import Asked
 from . import step_names as names
 from .function_attempt import end_of
 from .step_names import Name
-from .step_results import StepRefused, read_as
-from .step_store import StepMove
+from .step_result_encoding import StepRefused, read_as
+from .step_store_interface import StepMove
 
 if TYPE_CHECKING:
     from .function_attempt import Function

@@ -19,7 +19,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ...wire.durable import NAME_BYTES_MAX, StepView
-from .step_store import StepMove
+from .step_store_interface import StepMove
 
 CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.

@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 
 from ...errors import QuorateError
-from ..attempts.failures import MESSAGE_CHARS_MAX, text_of, type_name
-from .error_values import Restorer, Saver, class_at, place_of
+from ..attempts.exception_reports import MESSAGE_CHARS_MAX, text_of, type_name
+from .exception_field_encoding import Restorer, Saver, class_at, place_of
 from .unsaved_error_fields import Field, Place, Unsavable, subclass, unsaved_argument
 
 DEPTH_MAX = 5  # of groups and causes

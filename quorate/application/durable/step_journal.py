@@ -16,7 +16,7 @@ from ...wire.durable import UNCLAIMED_EVENT, StepView
 from . import step_names as names
 from .recorded_decisions import ERROR_OUTSIDE_STEPS, TOOK_OVER, UNPROMPTED, Decision, decision_of
 from .step_names import Name
-from .step_store import Store
+from .step_store_interface import Store
 
 SLEPT = b"true"  # The result of a sleep whose end was saved, because other calls were open.
 

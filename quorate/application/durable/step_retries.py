@@ -11,10 +11,10 @@ import msgspec
 from msgspec import Raw
 
 from ...errors import NonRetryable
-from ..attempts.failures import is_postponed, retry_after_ms, text_of, type_name
+from ..attempts.exception_reports import is_postponed, retry_after_ms, text_of, type_name
 from . import saved_errors
 from . import step_names as names
-from .step_store import StepMove
+from .step_store_interface import StepMove
 
 if TYPE_CHECKING:
     from ..context import Context

@@ -26,7 +26,7 @@ class StepThread:
     """One call of a plain function. `ended` gets its value and its exception."""
 
     def __init__(self, function: Callable[[], Any]) -> None:
-        from .thread_call import ThreadCall
+        from .interruptible_thread_call import ThreadCall
 
         self._call = ThreadCall(function, StepStopped)  # It also converts StopIteration.
         self.has_started = False

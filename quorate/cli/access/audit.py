@@ -7,10 +7,10 @@ from argparse import Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ..command_helpers import Shown, ask, rows
 from ..options import Commands, UsageError, leaf, with_client
 from ..output import print_done
 from ..pagination import first_of
-from ..request_commands import Shown, ask, rows
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -77,7 +77,7 @@ def run_export(args: argparse.Namespace) -> int:
 
 def run_verify(args: argparse.Namespace) -> int:
     """Runs `quorate audit verify`."""
-    from ...clients.resources.audit import faults
+    from ...clients.resources.audit_verification import faults
 
     known = _read(args.file) if args.file is not None else []
     there = with_client(args, lambda client: _since(client, None))

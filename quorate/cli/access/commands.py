@@ -8,10 +8,10 @@ from argparse import Namespace
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ...wire.keys import ROLES
+from ...wire.api_keys import ROLES
+from ..command_helpers import Shown, ask, done, item, plain, rows
 from ..options import Commands, UsageError, leaf, seconds, size, with_client
 from ..output import complain, json_choice, print_done, print_item
-from ..request_commands import Shown, ask, done, item, plain, rows
 from . import login
 
 if TYPE_CHECKING:

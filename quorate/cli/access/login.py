@@ -10,9 +10,9 @@ import time
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlencode, urlsplit
 
-from ...clients.texts.masking import without_user
+from ...clients.texts.secret_masking import without_user
+from ..command_helpers import Shown, ask, done, item, plain, rows
 from ..options import Commands, UsageError, leaf, seconds, with_client
-from ..request_commands import Shown, ask, done, item, plain, rows
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -155,7 +155,7 @@ def _grant_row(grant: dict[str, Any]) -> tuple[str, str]:
 
 def _grant(who: str, what: str) -> Grant:
     from ...clients.resources.access import Grant
-    from ...wire.keys import ROLES
+    from ...wire.api_keys import ROLES
 
     claim, equals, value = who.partition("=")
     role, _, tenant = what.partition("@")

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ...wire.parsing.text_encodings import decode_secret
-from ..generic_commands import add_delete, add_list
+from ..generated_crud_commands import add_delete, add_list
 from ..options import Commands, UsageError, leaf, with_client
 from ..output import complain, print_done
 

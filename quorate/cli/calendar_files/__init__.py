@@ -69,10 +69,10 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
     for mark, what in NO_CALENDARS:
         if raw.startswith(mark):
             raise CalendarRefused(f"this is {what}")
-    from . import eml_calendars
+    from . import email_attachments
 
     notes: list[str] = []
-    texts = [_decoded(part, charset, notes) for part, charset in eml_calendars.parts_of(raw)]
+    texts = [_decoded(part, charset, notes) for part, charset in email_attachments.parts_of(raw)]
     calendars = [text for text in texts if "BEGIN:VCALENDAR" in text[:10_000].upper()]
     if given := wanted.dates if calendars else wanted.timezone:
         flag, kind = ("--dates", "CSV") if calendars else ("--timezone", "ICS")

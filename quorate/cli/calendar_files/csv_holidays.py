@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from datetime import date, time, timedelta
 
 from . import CalendarRefused, Event, one_line
-from .dates import Order, Written, order_of, read_date
+from .date_parsing import Order, Written, order_of, read_date
 
 SEPARATORS = (",", ";", "\t", "|")
 FAULTS_SHOWN = 5
@@ -198,7 +198,7 @@ def _date(written: Written, order: Order) -> date:
 
 
 def _time(written: Written, cell: str) -> time | None:
-    from .dates import read_clock
+    from .date_parsing import read_clock
 
     return written.clock or (read_clock(cell) if cell else None) or written.clock
 

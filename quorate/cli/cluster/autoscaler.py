@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from ...errors import AccessDenied, Conflict, NotFound, QuorateError, Unavailable
 from ...wire.locks import TTL_SECONDS_MAX
 from ...wire.parsing.job_fields import LABEL_CHARACTERS_MAX
-from ...wire.parsing.worker_minimums import Minimums
+from ...wire.parsing.pool_minimum_schedule import Minimums
 from ...wire.scaling import PoolView
 from ..options import UsageError
 from ..output import complain

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ..command_helpers import Shown, ask, done, item, plain, rows
 from ..options import Commands, UsageError, option, seconds, with_client
 from ..output import complain, print_rows, wants_json
-from ..request_commands import Shown, ask, done, item, plain, rows
 
 if TYPE_CHECKING:
     from ...clients.client import Client

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...errors import Conflict, HistoryAtRisk, QuorateError
 from .. import backup
+from ..command_helpers import Shown, ask, done, item, plain, rows
 from ..options import Commands, UsageError, option, seconds
 from ..output import (
     complain,
@@ -18,8 +19,7 @@ from ..output import (
     print_rows,
     wants_json,
 )
-from ..request_commands import Shown, ask, done, item, plain, rows
-from . import regions, upgrade
+from . import region_failover, upgrade
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -78,7 +78,7 @@ def add(verbs: Commands) -> None:
             action="store_true",
             help="remove the node even if finished jobs that only it has are lost",
         )
-    regions.add(verbs)
+    region_failover.add(verbs)
     upgrade.add(verbs)
     backup.taking(ask(verbs, "backup", backup.run_take, "take a backup of the running cluster"))
     busy = ask(verbs, "overload", run_overload, "show or set the leader's load shedding stage")

@@ -6,9 +6,9 @@ import argparse
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from ..command_helpers import plain
 from ..options import UsageError, command, leaf, option, seconds, with_client
 from ..output import print_rows
-from ..request_commands import plain
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -88,7 +88,7 @@ def run_actuator(args: argparse.Namespace) -> int:
     import asyncio
     import signal
 
-    from ...wire.parsing.worker_minimums import parse_minimums
+    from ...wire.parsing.pool_minimum_schedule import parse_minimums
     from .autoscaler import Actuator, Bounds, Command
 
     if not 0 <= args.min <= args.max:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
+from ..command_helpers import Shown, ask, done
 from ..options import Commands, option
-from ..request_commands import Shown, ask, done
 
 if TYPE_CHECKING:
     from ...clients.client import Client

@@ -6,11 +6,11 @@ from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
 from ...clients.connection.url_paths import path_of
-from ...wire.parsing.releases import RELEASE
+from ...wire.parsing.app_release_label import RELEASE
+from ..command_helpers import Shown, ask, done, rows
 from ..options import Commands, UsageError
 from ..output import complain, print_rows, wants_json
 from ..pagination import all_of
-from ..request_commands import Shown, ask, done, rows
 
 if TYPE_CHECKING:
     from ...clients.client import Client

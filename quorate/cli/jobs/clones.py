@@ -6,8 +6,8 @@ from argparse import Namespace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
+from ..command_helpers import Shown, ask, done
 from ..options import Commands, UsageError, seconds
-from ..request_commands import Shown, ask, done
 from .job_options import NOTES, metadata_option, notes_of
 
 if TYPE_CHECKING:

@@ -8,10 +8,11 @@ from argparse import Namespace
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ...clients.connection.retry_conflicts import or_done
+from ...clients.connection.own_retry_conflicts import or_done
 from ...clients.connection.url_paths import path_of
-from ..bulk_actions import do_each
-from ..countdown import goes_on, is_watched, yes_option
+from ..abort_countdown import goes_on, is_watched, yes_option
+from ..command_helpers import Shown, ask, item, rows
+from ..for_each_item import do_each
 from ..options import Commands, UsageError, command, json_value, leaf, option, seconds, with_client
 from ..output import (
     complain,
@@ -25,7 +26,6 @@ from ..output import (
 )
 from ..pagination import first_of
 from ..progress import progress
-from ..request_commands import Shown, ask, item, rows
 from ..undo import bulk_undo_hint, undo_hint_after_interrupt, way_back
 from . import clones, steps
 from .job_options import (

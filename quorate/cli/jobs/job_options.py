@@ -63,7 +63,7 @@ def notes_of(args: argparse.Namespace) -> dict[str, Any]:
 
 def release_of(args: argparse.Namespace) -> dict[str, Any] | None:
     """Returns the `release` field of a retry request, or None without --release."""
-    from ...clients.releases import known_release
+    from ...clients.app_release import known_release
 
     if args.release is None:
         return None

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ...wire.durable import ONLY_DEAD_FROM_STEP, SavedStep, name_text
-from ..bulk_actions import do_each
+from ..command_helpers import Shown, ask, plain
+from ..for_each_item import do_each
 from ..options import Commands, UsageError, with_client
 from ..output import complain, print_done, print_rows, wants_json
-from ..request_commands import Shown, ask, plain
 from .job_options import release_of
 
 if TYPE_CHECKING:

@@ -26,7 +26,7 @@ from ...errors import QuorateError
 from ...launch import command_of
 from ..child_processes import end_all
 from ..options import json_value, variable
-from .reload import Sources
+from .source_change_detection import Sources
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ import signal
 import sys
 from types import FrameType
 
-from quorate.cli.processes.parent_death import end_with
+from quorate.cli.processes.exit_with_parent import end_with
 
 NICE = 10
 

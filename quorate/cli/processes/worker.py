@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from ... import extend
 from ...clients.texts.log_formats import configure
-from ...wire.parsing.env_values import bare
+from ...wire.parsing.env_value_cleanup import bare
 from ..options import (
     UsageError,
     amounts_of,
@@ -33,7 +33,7 @@ from ..options import (
     seconds,
     size,
 )
-from . import container_options, engine_options, log_options, price_options
+from . import container_options, external_engine_options, log_options, price_options
 from . import metrics_options as metrics
 from .worker_supervisor import begin_anew, fork_under_supervisor, report_planned_exit
 
@@ -99,7 +99,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     option(parser, "--command-queues", help="take the task `command` from these queues only")
     option(parser, "--http-queues", help="take the task `http` from these queues only")
     container_options.add(parser)
-    engine_options.add(parser)
+    external_engine_options.add(parser)
     option(
         parser,
         "--http-to",
@@ -241,7 +241,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     from ...errors import QuorateError
     from ...executors import JobLimits
     from ...worker import DEFAULT_GRACE_SECONDS, Worker, WorkerAborted
-    from ...worker.built_in_tasks import RISKS, built_in_task_warnings, unconfined
+    from ...worker.built_in_task_queues import RISKS, built_in_task_warnings, unconfined
 
     nodes = getattr(args, "nodes", None) or bare(os.environ.get("QUORATE_NODES", "")) or None
     app = _application(args, nodes)
@@ -277,7 +277,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                 built_in_queues=bound,
                 http_to=args.http_to,
                 containers=container_options.rules_of(args),
-                engines=engine_options.engines_of(args),
+                engines=external_engine_options.engines_of(args),
                 queues=queues,
                 name=args.name,
                 labels=labels,
@@ -485,7 +485,7 @@ def _where(error: BaseException) -> str:
 def load_module(spec: str) -> tuple[ModuleType, str]:
     """Imports the module of `module:name`, and returns it with the name, by default `app`. Raises
     UsageError."""
-    from ...application import django_project
+    from ...application import django_setup
 
     module_name, _, name = spec.partition(":")
     file = Path(module_name)  # Shell completion produces a path.
@@ -498,7 +498,7 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
     if here not in sys.path:
         sys.path.insert(0, here)
     try:
-        django_project.set_up()
+        django_setup.set_up()
         return importlib.import_module(module_name), name or "app"
     except ModuleNotFoundError as error:
         raise UsageError(f"cannot import {module_name!r}: {error}") from error
@@ -510,7 +510,7 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
 
 def load_app(spec: str) -> Scheduler:
     """Loads the Scheduler at `module:name`. Raises UsageError."""
-    from ...application.scheduler_lookup import has_scheduler, scheduler_of
+    from ...application.find_scheduler_in_app import has_scheduler, scheduler_of
     from ...errors import TaskDefinitionError
 
     module, name = load_module(spec)

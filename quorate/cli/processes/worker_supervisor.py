@@ -15,7 +15,7 @@ import signal
 import time
 from types import FrameType
 
-from .parent_death import end_with
+from .exit_with_parent import end_with
 
 logger = logging.getLogger("quorate.worker")
 

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 from ... import extend
 from ...clients.connection.url_paths import path_of
+from ..command_helpers import Shown, ask, done, item, rows
 from ..options import Commands, leaf, moment, option, with_client
 from ..output import print_done, print_item, wants_json
 from ..pagination import all_of
-from ..request_commands import Shown, ask, done, item, rows
 from ..undo import way_back
-from . import backfill, define, flags, forecast
+from . import backfill_and_rerun, create_apply_change, flags, next_runs_and_diff
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -76,9 +76,9 @@ def add(verbs: Commands) -> None:
         "delete the schedules that an application's code no longer declares",
     )
     pruning.add_argument("app", help="module:name of the Scheduler that declared them")
-    define.add(verbs)
-    forecast.add(verbs)
-    backfill.add(verbs)
+    create_apply_change.add(verbs)
+    next_runs_and_diff.add(verbs)
+    backfill_and_rerun.add(verbs)
     extend.hook("schedules.import")(verbs)
 
 

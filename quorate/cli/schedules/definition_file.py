@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 from ...clients.durations import to_rfc3339, to_seconds
-from ..config_files import read_document
 from ..options import UsageError
+from ..toml_json_yaml_reader import read_document
 
 SEVERAL = "schedules"
 DATA = ("payload", "parameters", "each")  # These fields hold the user's own values.

@@ -6,11 +6,11 @@ import shlex
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
+from ..command_helpers import Shown, ask, done, item, plain, rows
 from ..options import Commands, option
 from ..output import complain, print_item, print_rows, wants_json
-from ..request_commands import Shown, ask, done, item, plain, rows
 from . import file_sync, instantiate
-from .planning import changed_lines
+from .apply_plan import changed_lines
 
 if TYPE_CHECKING:
     from ...clients.client import Client

@@ -6,11 +6,11 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..bulk_actions import do_each
+from ..for_each_item import do_each
 from ..options import Commands, UsageError, leaf, option, with_client
 from ..output import complain, print_done, print_json, wants_json
-from . import files, planning
-from .planning import Step
+from . import apply_plan, file_format
+from .apply_plan import Step
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -64,13 +64,13 @@ def add(verbs: Commands) -> None:
     export.add_argument("folder", metavar="DIR")
 
 
-def _filed(args: argparse.Namespace) -> list[files.TemplateFile]:
+def _filed(args: argparse.Namespace) -> list[file_format.TemplateFile]:
     if args.prune and (single := [each for each in args.files if not Path(each).is_dir()]):
         raise UsageError(
             f"--prune is for folders: with the single file {single[0]} it would delete all "
             "other templates"
         )
-    return files.read_all(args.files)
+    return file_format.read_all(args.files)
 
 
 def run_plan(args: argparse.Namespace) -> int:
@@ -78,9 +78,9 @@ def run_plan(args: argparse.Namespace) -> int:
     filed = _filed(args)
     steps = with_client(
         args,
-        lambda client: planning.plan(client, filed, prunes=args.prune, is_draft=args.draft),
+        lambda client: apply_plan.plan(client, filed, prunes=args.prune, is_draft=args.draft),
     )
-    planning.show(args, steps)
+    apply_plan.show(args, steps)
     if any(step.does == "refused" for step in steps):
         return 1
     return DIFFERS if args.exit_code and any(step.does != "same" for step in steps) else 0
@@ -94,8 +94,8 @@ def run_apply(args: argparse.Namespace) -> int:
     contents = {each.name: each.content for each in filed}
 
     async def work(client: Client) -> int:
-        steps = await planning.plan(client, filed, prunes=args.prune, is_draft=args.draft)
-        seen = planning.seen_versions(args.planned, steps) if args.planned else {}
+        steps = await apply_plan.plan(client, filed, prunes=args.prune, is_draft=args.draft)
+        seen = apply_plan.seen_versions(args.planned, steps) if args.planned else {}
         code = _report_refused(steps)
         if args.if_version is not None:
             seen = dict.fromkeys(contents, args.if_version)
@@ -167,14 +167,14 @@ def run_export(args: argparse.Namespace) -> int:
     folder = Path(args.folder)
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        there = files.read_all([args.folder]) if any(folder.iterdir()) else []
+        there = file_format.read_all([args.folder]) if any(folder.iterdir()) else []
     except UsageError:  # The folder holds no valid set of templates.
         there = []
     return with_client(args, lambda client: _export(client, args, folder, there))
 
 
 async def _export(
-    client: Client, args: argparse.Namespace, folder: Path, there: list[files.TemplateFile]
+    client: Client, args: argparse.Namespace, folder: Path, there: list[file_format.TemplateFile]
 ) -> int:
     from msgspec import to_builtins
 
@@ -191,9 +191,9 @@ async def _export(
                 "this key may not see payloads, so the files would be incomplete: use a key "
                 "that may"
             )
-        content = files.content_in(to_builtins(view))
+        content = file_format.content_in(to_builtins(view))
         try:
-            does = files.write(folder, name, content, there)
+            does = file_format.write(folder, name, content, there)
         except (OSError, ValueError) as error:
             raise QuorateError(str(error)) from None
         done[does] += 1

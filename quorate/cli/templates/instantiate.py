@@ -6,9 +6,9 @@ import argparse
 import shlex
 from typing import TYPE_CHECKING, Any
 
+from ..command_helpers import Shown, ask
 from ..options import Commands, UsageError, leaf, option, seconds, with_client
 from ..output import print_done, print_json, wants_json, whole_output
-from ..request_commands import Shown, ask
 
 if TYPE_CHECKING:
     from ...clients.client import Client

@@ -1,5 +1,5 @@
 """The parts below `Transport`: node addresses, credentials, connections and retry times.
 
 `Addresses` chooses a node. `Line` holds the connections of an event loop, and `Sockets` those of
-blocking calls. `blocking` explains how both kinds of client share one implementation.
+blocking calls. `sync_async_bridge` explains how both kinds of client share one implementation.
 """

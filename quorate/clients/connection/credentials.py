@@ -17,7 +17,7 @@ from pathlib import Path
 import aiohttp
 from yarl import URL
 
-from ...wire.parsing.env_values import bare
+from ...wire.parsing.env_value_cleanup import bare
 from ...wire.parsing.text_encodings import decode_secret
 
 KEY_HEADER = "X-Quorate-Key"

@@ -8,7 +8,7 @@ import ssl
 
 from yarl import URL
 
-from .blocking import is_blocking
+from .sync_async_bridge import is_blocking
 
 PROBE_SECONDS = 1.0
 

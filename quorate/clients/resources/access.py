@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from ...wire.keys import (
+from ...wire.api_keys import (
     AccessView,
     InitRequest,
     KeyRequest,

@@ -14,10 +14,10 @@ import aiohttp
 import msgspec
 
 from ...errors import QuorateError, Unavailable
-from ...wire.log_archive import Reached
-from ...wire.temp_folders import OwnFolder
+from ...wire.archived_log_format import Reached
+from ...wire.self_cleaning_temp_folders import OwnFolder
 from ..atomic_files import NewFile
-from ..connection.blocking import on_loop
+from ..connection.sync_async_bridge import on_loop
 from ..transport import CONNECT_TIMEOUT_SECONDS, Consistency, Response, Transport, refuse
 from ..uploads import require_known, upload
 

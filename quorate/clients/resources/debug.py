@@ -22,8 +22,8 @@ import aiohttp
 import msgspec
 
 from ..atomic_files import NewFile
-from ..connection.blocking import on_loop
-from ..texts.masking import masked, without_user
+from ..connection.sync_async_bridge import on_loop
+from ..texts.secret_masking import masked, without_user
 from ..transport import CONNECT_TIMEOUT_SECONDS, Transport
 
 ASK_SECONDS = 10.0

@@ -14,14 +14,14 @@ from ...wire.dead_letters import DeadAnswer, PurgeRequest
 from ...wire.durable import Name, SavedStep, name_text
 from ...wire.jobs import FailedSteps, JobView, LogEntry, Logs, Timeline, TimelineEvent, Why
 from .. import payloads
-from ..connection.retry_conflicts import or_done
+from ..app_release import known_release
+from ..connection.own_retry_conflicts import or_done
 from ..pagination import walk
-from ..releases import known_release
 from ..requests import SubmitOptions, option_fields
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
 from ..views import read
 from .base import Resource, seconds_for
-from .events import JobEvent, follow
+from .job_event_stream import JobEvent, follow
 
 CANCELLED = "cancelled"
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from ...errors import Conflict, HistoryAtRisk, NotCaughtUp, NotFound
 from ...wire.cluster import MemberRequest, MembersAnswer, MemberView
-from ..connection import blocking
+from ..connection import sync_async_bridge
 from ..durations import Duration, to_seconds
 from ..transport import Consistency
 from .base import Resource
@@ -64,12 +64,12 @@ class Members(Resource[MemberView]):
                 return found.members
             except HistoryAtRisk as risk:
                 if least < 0 or risk.entries < least:
-                    least, give_up_at = risk.entries, blocking.now() + to_seconds(timeout)
-                if not risk.is_passing or blocking.now() >= give_up_at:
+                    least, give_up_at = risk.entries, sync_async_bridge.now() + to_seconds(timeout)
+                if not risk.is_passing or sync_async_bridge.now() >= give_up_at:
                     raise
                 if on_risk is not None:
                     on_risk(risk)
-            await blocking.sleep(POLL_SECONDS)
+            await sync_async_bridge.sleep(POLL_SECONDS)
 
     async def wait_voting(
         self,
@@ -80,7 +80,7 @@ class Members(Resource[MemberView]):
     ) -> MemberView:
         """Waits until the member is a voter. Raises NotCaughtUp after `timeout`, or at once if its
         disk is full. `on_silence` is called once with a message if the member is unreachable."""
-        begun_at = blocking.now()
+        begun_at = sync_async_bridge.now()
         give_up_at = begun_at + to_seconds(timeout)
         while True:
             found = next((m for m in await self.list() if m.id == member_id), None)
@@ -93,7 +93,7 @@ class Members(Resource[MemberView]):
                     f"{member_id} cannot catch up, as its disk is full: free space there, and it "
                     "votes as soon as it has the log"
                 )
-            if blocking.now() >= give_up_at:
+            if sync_async_bridge.now() >= give_up_at:
                 raise NotCaughtUp(
                     f"{member_id} does not vote yet: check that it is running with an "
                     "empty data folder, --join and --peers, and read its log"
@@ -101,14 +101,14 @@ class Members(Resource[MemberView]):
             if (
                 on_silence is not None
                 and not found.connected
-                and blocking.now() > begun_at + SILENT_S
+                and sync_async_bridge.now() > begun_at + SILENT_S
             ):
                 on_silence(
                     f"{member_id} cannot be reached yet: if it is not running, check its "
                     "output for the reason, such as a full disk"
                 )
                 on_silence = None
-            await blocking.sleep(POLL_SECONDS)
+            await sync_async_bridge.sleep(POLL_SECONDS)
 
     async def replace(
         self,

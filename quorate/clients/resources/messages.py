@@ -19,7 +19,7 @@ from ...errors import (
 )
 from ...wire.mailboxes import DEFAULT_TOPIC, MailboxView, MessageView, SentMessage, StateView
 from .. import payloads
-from ..connection import blocking
+from ..connection import sync_async_bridge
 from ..connection.url_paths import path_of
 from ..current_job import waiting_for_others
 from ..durations import Duration, to_seconds
@@ -105,16 +105,16 @@ class Messages(Resource[MessageView]):
         large = self._client._large_payloads
         (stored,) = await large.stored((job,))
         body = {**body, "job": Raw(texts_of([stored])[0])}
-        give_up_at, pause = blocking.now() + CLOSED_SECONDS, PAUSE_SECONDS
+        give_up_at, pause = sync_async_bridge.now() + CLOSED_SECONDS, PAUSE_SECONDS
         while True:
             try:
                 sent = await self._ask(SentMessage, "POST", "/v1/messages", body, headers=headers)
                 break
             except MailboxClosed as error:
-                if error.code != MailboxClosed.code or blocking.now() >= give_up_at:
+                if error.code != MailboxClosed.code or sync_async_bridge.now() >= give_up_at:
                     raise
             with waiting_for_others():  # The job is about to end, and then its key is free.
-                await blocking.sleep(pause)
+                await sync_async_bridge.sleep(pause)
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
         if stored is not job:
             await large.mark_used((job,), (stored,), (sent.job_id,))
@@ -263,18 +263,20 @@ class Messages(Resource[MessageView]):
         give_up_at = _give_up_at(timeout)
         with waiting_for_others():
             while True:
-                seconds = round(max(min(WAIT_SECONDS, give_up_at - blocking.now()), 0.0), 3)
+                seconds = round(
+                    max(min(WAIT_SECONDS, give_up_at - sync_async_bridge.now()), 0.0), 3
+                )
                 found = await self._ask(
                     view, "GET", path, params={"wait": seconds or None},
                     answer_seconds=ATTEMPT_TIMEOUT_SECONDS + seconds,
                 )  # fmt: skip
-                if is_done(found) or blocking.now() >= give_up_at:
+                if is_done(found) or sync_async_bridge.now() >= give_up_at:
                     return found
 
 
 def _give_up_at(timeout: Duration | None) -> float:
     seconds = float("inf") if timeout is None else to_seconds(timeout)
-    return blocking.now() + seconds
+    return sync_async_bridge.now() + seconds
 
 
 def _is_settled(view: MessageView) -> bool:

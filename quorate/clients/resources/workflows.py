@@ -39,8 +39,8 @@ from ...wire.workflows import (
 from .. import payloads
 from ..batching import is_about_trace
 from ..child_jobs import BAD, awaited, claim, is_repeated
-from ..connection import blocking
-from ..connection.retry_conflicts import or_done
+from ..connection import sync_async_bridge
+from ..connection.own_retry_conflicts import or_done
 from ..current_job import CURRENT, comes_first, inherited_time, waiting_for_others
 from ..deadlock_detection import unless_endless
 from ..durations import Duration, to_seconds
@@ -351,13 +351,13 @@ class Run:
     async def _wait(self, timeout: Duration | None) -> WorkflowView:
         if self._left is not None:
             return self._left
-        give_up_at = None if timeout is None else blocking.now() + to_seconds(timeout)
+        give_up_at = None if timeout is None else sync_async_bridge.now() + to_seconds(timeout)
         while True:
-            left = WAIT_SECONDS if give_up_at is None else give_up_at - blocking.now()
+            left = WAIT_SECONDS if give_up_at is None else give_up_at - sync_async_bridge.now()
             view = await self._workflows.get(self.id, wait=max(0.0, min(WAIT_SECONDS, left)))
             if view.finished:
                 return view
-            if give_up_at is not None and blocking.now() >= give_up_at:
+            if give_up_at is not None and sync_async_bridge.now() >= give_up_at:
                 raise ResultTimeout(f"workflow {self.id} is still {view.status}{_held_back(view)}")
 
     async def result(self, timeout: Duration | None = None) -> Any:

@@ -1,7 +1,7 @@
 """Makes text from tasks safe to encode and log: escapes invalid Unicode and masks secrets.
 
 Python represents bytes that are not UTF-8, for example in a file name, as lone surrogates. Encoders
-reject those, so `safe` escapes them: "\\udce9" becomes six characters. `masking.Mask` hides
+reject those, so `safe` escapes them: "\\udce9" becomes six characters. `secret_masking.Mask` hides
 secrets, and `log_masking` applies the masks to logging.
 """
 

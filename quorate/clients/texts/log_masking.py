@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from . import logged_text
-from .masking import Mask
+from .secret_masking import Mask
 
 _formatter = logging.Formatter()
 _masks: list[weakref.ref[Mask]] = []

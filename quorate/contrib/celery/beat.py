@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...application import django_connections
-from ...application.definition_checks import check_schedule
+from ...application.option_validation import check_schedule
 from ...clients.resources.schedules import ScheduleSpec
 from . import signals
 from . import task_ids as ids
 from .canvas import Signature
 from .exceptions import ImproperlyConfigured
+from .job_request_builder import job_options
 from .request import Message
 from .schedules import is_custom, timing_of
 from .serialization import decode, encode
-from .submission import job_options
 
 if TYPE_CHECKING:
     from .app import Celery

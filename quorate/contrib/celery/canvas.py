@@ -1,7 +1,7 @@
 """Signatures: task calls that can be stored, sent and combined into chains, groups and chords.
 
 Every signature is a dict, so a task can receive one as an argument and restore it with
-`signature(...)`. `canvas_plans.py` reduces a canvas to a list of steps, which
+`signature(...)`. `canvas_to_steps.py` reduces a canvas to a list of steps, which
 `canvas_submission.py` sends to the cluster and `eager_execution.py` runs eagerly.
 """
 
@@ -207,7 +207,7 @@ class Signature(dict[str, Any]):
 
     def freeze(self, _id: str | None = None, **more: Any) -> Any:
         """Assigns the task ids before anything is sent, and returns the future result."""
-        from .canvas_plans import plan_of, result_of
+        from .canvas_to_steps import plan_of, result_of
 
         self._assign_ids(_id)
         return result_of(plan_of(self), self.app)

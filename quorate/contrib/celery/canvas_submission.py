@@ -2,9 +2,9 @@
 
 As in Celery, only the first step of a plan is submitted. Its message carries the remaining steps,
 and the worker that has run the task submits the next one. A task can therefore stop its chain,
-replace itself or add to its chord. Two kinds of internal jobs, which are in `canvas_jobs.py`, do
-what no task can: `celery.chord_unlock` waits for the header of a chord, and `celery.on_failure`
-handles a task that did not complete.
+replace itself or add to its chord. Two kinds of internal jobs, which are in
+`internal_canvas_jobs.py`, do what no task can: `celery.chord_unlock` waits for the header of a
+chord, and `celery.on_failure` handles a task that did not complete.
 
 A job that a worker submits depends on the job that the worker is running, and has a unique key. So
 the next step starts only once the previous one is stored as completed, and it is submitted once
@@ -25,12 +25,14 @@ from ...clients.requests import JobRequest
 from ...errors import BatchRefused, QuorateError
 from ...wire.parsing.size_limits import DEPENDENCIES_MAX
 from ..outbox.submitting import submit_sync
-from . import canvas_plans as plans
+from . import canvas_to_steps as plans
 from . import states
 from . import task_ids as ids
 from .canvas import LINKS, Signature, chain, chord, group, listed, signature
-from .canvas_plans import Plan
+from .canvas_to_steps import Plan
+from .custom_state_storage import Store
 from .exceptions import OperationalError
+from .job_request_builder import after_publish, internal_options, job_of, options_of, request_of
 from .request import (
     ACCUMULATE,
     CHORD_UNLOCK,
@@ -44,8 +46,6 @@ from .request import (
 )
 from .result import AsyncResult, GroupResult
 from .serialization import decode
-from .state_records import Store
-from .submission import after_publish, internal_options, job_of, options_of, request_of
 from .utils import uuid
 
 if TYPE_CHECKING:

@@ -163,8 +163,8 @@ def _place_of(app: Celery) -> tuple[str, Celery]:
 
 def _worker(args: Any, spec: str, app: Celery) -> int:
     from ...cli import main as quorate
-    from .lifecycle import SETTINGS_VARIABLE
     from .worker import CeleryScheduler, queues_of
+    from .worker_signals import SETTINGS_VARIABLE
 
     if args.autoscale and not args.concurrency:
         args.concurrency = max(int(each) for each in args.autoscale.split(","))
@@ -205,8 +205,8 @@ def _beat(args: Any, spec: str, app: Celery) -> int:
     """Runs beat until a signal arrives. If it exited when idle, a supervisor would restart it."""
     from ...clients.texts.log_formats import configure
     from .beat import Beat
-    from .lifecycle import set_up_logging
     from .worker import equip
+    from .worker_signals import set_up_logging
 
     configure(args.loglevel.upper(), is_json=False)
     scheduler = equip(app, "")

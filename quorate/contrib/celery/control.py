@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from .canvas import MAP
+from .custom_state_storage import Store
 from .serialization import decode
-from .state_records import Store
 from .task_ids import task_id_of
 
 if TYPE_CHECKING:

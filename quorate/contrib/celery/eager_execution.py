@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from . import canvas_plans as plans
+from . import canvas_to_steps as plans
 from . import states
 from .canvas import Signature, group, listed, signature
-from .canvas_jobs import call_with_details
 from .exceptions import Ignore, Retry
 from .execution import Outcome, execute
+from .internal_canvas_jobs import call_with_details
 from .request import Request, current
 from .result import EagerResult, GroupResult
 from .utils import uuid

@@ -24,12 +24,12 @@ import msgspec
 from msgspec.structs import replace
 
 from ...application.context import Context, current
-from ...application.durable.thread_call import ThreadCall
+from ...application.durable.interruptible_thread_call import ThreadCall
 from ...errors import RETRY_LATER_SECONDS_MAX, QuorateError, RetryLater
 from ...wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
-from . import canvas_jobs, signals, states
-from . import canvas_plans as plans
-from . import state_records as records
+from . import canvas_to_steps as plans
+from . import custom_state_storage as records
+from . import internal_canvas_jobs, signals, states
 from . import task_ids as ids
 from .canvas_submission import WorkerSender, is_temporary
 from .exceptions import (
@@ -200,8 +200,8 @@ def work(task: Task, message: Message) -> Any:
     """Runs one attempt of a job. The cluster stores what this function returns or raises."""
     context = current()
     sender = WorkerSender(task.app, context, message)
-    if task.name in canvas_jobs.INTERNAL:
-        return canvas_jobs.run(task.name, sender)
+    if task.name in internal_canvas_jobs.INTERNAL:
+        return internal_canvas_jobs.run(task.name, sender)
     left = context.last_checkpoint
     kept = RetryCheckpoint() if left is None else msgspec.convert(left, RetryCheckpoint)
     if kept.is_long and kept.until - time.time() > SOON_SECONDS:
@@ -219,7 +219,7 @@ def work(task: Task, message: Message) -> Any:
         request.args = (*given, *request.args)
     if not message.is_workflow_step and (reason := _why_revoked(sender, request)):
         revoked = records.state_of(states.REVOKED, TaskRevokedError(reason))
-        canvas_jobs.end_chain(sender, message, revoked)
+        internal_canvas_jobs.end_chain(sender, message, revoked)
         if reason != states.EXPIRED:
             sender.store.run(sender.store.release_revocation(request.id or ""))
         is_expired = reason == states.EXPIRED
@@ -331,7 +331,7 @@ def _why_revoked(sender: WorkerSender, request: Request) -> str | None:
         return states.EXPIRED
     if sender.message.may_be_revoked or sender.context.attempt > 1:
         store = sender.store
-        with canvas_jobs.waiting_for_cluster():
+        with internal_canvas_jobs.waiting_for_cluster():
             if store.run(store.is_revoked(request.id or "", sender.context.job_id)):
                 return "revoked"
     return None
@@ -398,7 +398,7 @@ def _arguments(
         except TypeError:
             return [*fields.values()], {}
         return [], fields
-    args = canvas_jobs.with_chord_results(task.app, decode(message.all_args))
+    args = internal_canvas_jobs.with_chord_results(task.app, decode(message.all_args))
     return args, decode(message.kwargs)
 
 

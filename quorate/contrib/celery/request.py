@@ -27,7 +27,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 class Canvas(msgspec.Struct, omit_defaults=True):
     """The steps and callbacks that follow a task. The signatures are encoded as
-    `canvas_plans.stored` returns them."""
+    `canvas_to_steps.stored` returns them."""
 
     chain: list[Any] = []
     callbacks: list[Any] = []

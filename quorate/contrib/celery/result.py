@@ -346,7 +346,7 @@ class GroupResult(ResultSet):
 
     def _store(self, value: Any) -> None:
         from .app import current_application
-        from .state_records import Store
+        from .custom_state_storage import Store
 
         store = Store(self.app or current_application())
         store.run(store.write([f"group:{self.id}"], {"result": value}))
@@ -355,7 +355,7 @@ class GroupResult(ResultSet):
     def restore(cls, id: str, backend: Any = None, app: Celery | None = None) -> Any:
         """Returns None for a group that was not saved."""
         from .app import current_application
-        from .state_records import Store
+        from .custom_state_storage import Store
 
         store = Store(app or current_application())
         jobs = store.run(store.jobs_of(f"group:{id}"))

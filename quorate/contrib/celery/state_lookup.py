@@ -1,6 +1,7 @@
 """Finds the job or record that decides the state of a task, and translates it into Celery's terms.
 
-`task_ids.py` explains how a task id leads to a job, and `state_records.py` where states are stored.
+`task_ids.py` explains how a task id leads to a job, and `custom_state_storage.py` where states are
+stored.
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...clients.connection import blocking
+from ...clients.connection import sync_async_bridge
 from ...clients.views import JobView
 from ...errors import AccessDenied, Conflict, NotFound, ResultTimeout
-from . import progress, states
-from . import state_records as records
+from . import custom_state_storage as records
+from . import states, update_state
 from . import task_ids as ids
+from .custom_state_storage import MOVED, State, Store
 from .exceptions import TaskRevokedError
 from .request import STATE, ending
 from .serialization import decode
-from .state_records import MOVED, State, Store
 
 if TYPE_CHECKING:
     from .app import Celery
@@ -143,7 +144,7 @@ class Lookup:
             if countdown.is_over():
                 return None
             job, left = None, countdown.left()
-            await blocking.sleep(pause if left is None else min(pause, left))
+            await sync_async_bridge.sleep(pause if left is None else min(pause, left))
             pause = min(pause * 1.3, LONGEST_PAUSE_SECONDS)
 
     async def _find(self) -> JobView | None:
@@ -214,7 +215,7 @@ class Lookup:
 
     async def _live_state(self, job: JobView) -> State | None:
         store, is_running = self._store, job.status == "running"
-        if is_running and job.progress and (state := progress.read(job.progress.message)):
+        if is_running and job.progress and (state := update_state.read(job.progress.message)):
             if "record" in state:
                 return await store.record_in(await store.client.jobs.get(state["record"]))
             return state
@@ -275,7 +276,7 @@ def wait_for_all(lookups: Sequence[Lookup], countdown: Countdown) -> None:
     """Waits until all tasks have ended, one of them has failed, or the time is up."""
 
     async def follow() -> None:
-        await blocking.on_loop()
+        await sync_async_bridge.on_loop()
         searches = asyncio.Semaphore(SEARCHES_MAX)
 
         async def wait_for(lookup: Lookup) -> ObservedState | None:

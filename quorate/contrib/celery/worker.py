@@ -12,15 +12,15 @@ from ...application.context import current
 from ...application.worker_defaults import WorkerDefaults, WorkerFlags
 from ...clients.requests import job_request
 from ...clients.views import EndedJob
-from . import beat, revocations, signals
+from . import beat, signals, task_revoked_signal
 from . import task_ids as ids
-from .canvas_jobs import INTERNAL
 from .exceptions import ImproperlyConfigured
 from .execution import work
-from .lifecycle import Lifecycle, concurrency_of, run_django_checks
+from .internal_canvas_jobs import INTERNAL
+from .job_request_builder import LOSSES_MAX, NO_LIMIT_SECONDS
 from .request import Message
 from .routes import priority_of, queue_name, route_of
-from .submission import LOSSES_MAX, NO_LIMIT_SECONDS
+from .worker_signals import Lifecycle, concurrency_of, run_django_checks
 
 if TYPE_CHECKING:
     from .app import Celery
@@ -142,10 +142,10 @@ def _options_of(task: Task) -> dict[str, Any]:
 
 def _add_revoked_task(scheduler: CeleryScheduler) -> None:
     def run(job: EndedJob) -> None:
-        revocations.announce(scheduler.celery, job)
+        task_revoked_signal.announce(scheduler.celery, job)
 
     run.__module__, run.__doc__ = scheduler.home, "Sends Celery's signal task_revoked."
-    scheduler.task(revocations.NAME, queue=scheduler.celery.conf.task_default_queue)(run)
+    scheduler.task(task_revoked_signal.NAME, queue=scheduler.celery.conf.task_default_queue)(run)
 
 
 def _report_revocations(scheduler: CeleryScheduler, served: list[str] | None) -> None:
@@ -158,7 +158,7 @@ def _report_revocations(scheduler: CeleryScheduler, served: list[str] | None) ->
         queue = options["queue"]
         if served and not any(queue in (each, each.partition(".")[2]) for each in served):
             queue = served[0]
-        options["on_failure"] = job_request(revocations.NAME, {}, {"queue": queue})
+        options["on_failure"] = job_request(task_revoked_signal.NAME, {}, {"queue": queue})
 
 
 class _Expected(logging.Filter):

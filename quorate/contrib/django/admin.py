@@ -22,8 +22,8 @@ from ...clients.client import Client
 from ...clients.views import ItemResult, JobView, Page
 from ...errors import AccessDenied, NotFound, QuorateError
 from ...wire.jobs import Status
-from .clients import clusters
 from .models import Job
+from .shared_client import clusters
 from .task_payloads import loaded
 
 PAGE_JOBS = 50

@@ -18,12 +18,17 @@ from ...application.computed_keys import computed, is_computed
 from ...application.lazy_annotations import header_of
 from ...clients.views import JobView
 from ...errors import NotFound, QuorateError, Unavailable
-from .clients import scheduler_for
+from .django_tasks_imports import (
+    BaseTaskBackend,
+    InvalidTaskBackend,
+    TaskResultDoesNotExist,
+    signal,
+)
 from .options import FOR_WORKERS, options_of, read_options
 from .outbox import written_result
 from .results import result, result_of
+from .shared_client import scheduler_for
 from .task_payloads import Call, find_task, job_priority, name_in, new_id
-from .tasks_api import BaseTaskBackend, InvalidTaskBackend, TaskResultDoesNotExist, signal
 
 JOB_ID_DIGITS_MAX = 18
 

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from msgspec import Struct
 
-from ...application.definition_checks import check_task
+from ...application.option_validation import check_task
 from ...clients.requests import JobOptions, NeedsOptions
 from ...errors import TaskDefinitionError
 
 if TYPE_CHECKING:
-    from ...application.task_types import TaskOptions
+    from ...application.static_task_types import TaskOptions
 
 F = TypeVar("F", bound=Callable[..., Any])
 

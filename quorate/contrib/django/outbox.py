@@ -9,12 +9,12 @@ import msgspec
 from django.db import connections
 from msgspec import Struct
 
+from ..outbox.database_drivers import Database, mysql_timeouts, of_mysql, of_postgresql, of_sqlite
 from ..outbox.database_urls import CONNECT_SECONDS
-from ..outbox.databases import Database, mysql_timeouts, of_mysql, of_postgresql, of_sqlite
 from ..outbox.table import MYSQL, POSTGRESQL, REFUSED, SQLITE, TABLE
+from .django_tasks_imports import TaskError, TaskResultStatus
 from .results import result
 from .task_payloads import Call, as_called, find_task
-from .tasks_api import TaskError, TaskResultStatus
 
 KINDS = {
     "postgresql": (POSTGRESQL, of_postgresql),

@@ -12,8 +12,8 @@ import msgspec
 from ...clients.client import Client
 from ...clients.views import JobView, TimelineEvent
 from ...errors import AccessDenied
+from .django_tasks_imports import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from .task_payloads import Call, as_called
-from .tasks_api import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 
 STATUSES = {
     "pending": TaskResultStatus.READY,

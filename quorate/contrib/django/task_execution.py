@@ -12,13 +12,11 @@ from asgiref.sync import sync_to_async
 from django.utils import timezone
 
 from ...aliases import stored_name
-from ...application.attempts.failures import short_traceback
+from ...application.attempts.exception_reports import short_traceback
 from ...application.context import Context
 from ...errors import NonRetryable, QuorateError, RetryLater
 from ...wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
-from .results import result
-from .task_payloads import Call, as_called
-from .tasks_api import (
+from .django_tasks_imports import (
     TaskContext,
     TaskError,
     TaskResultDoesNotExist,
@@ -27,6 +25,8 @@ from .tasks_api import (
     signal,
     task_backends,
 )
+from .results import result
+from .task_payloads import Call, as_called
 
 logger = logging.getLogger("quorate.worker")
 

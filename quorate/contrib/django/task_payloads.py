@@ -20,7 +20,7 @@ from django.apps import apps
 from django.utils.module_loading import autodiscover_modules
 from msgspec import Struct
 
-from .tasks_api import InvalidTask, Task
+from .django_tasks_imports import InvalidTask, Task
 
 HASH_DIGITS = 8
 

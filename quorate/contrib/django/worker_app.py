@@ -16,17 +16,17 @@ from django.apps import apps
 from django.conf import settings
 
 from ...application.app import Scheduler
+from ...application.find_scheduler_in_app import CARRIER, scheduler_of
 from ...application.lifecycle_hooks import Hooks
-from ...application.scheduler_lookup import CARRIER, scheduler_of
 from ...application.worker_defaults import WorkerDefaults, WorkerFlags
 from ...errors import TaskDefinitionError
 from ..outbox import Relay
-from . import clients
+from . import shared_client
 from .backend import TaskBackend
+from .django_tasks_imports import task_backends
 from .options import BACKEND_VARIABLE, FOR_WORKERS, options_of
 from .task_execution import function_for
 from .task_payloads import tasks
-from .tasks_api import task_backends
 
 
 class _Hooks(Hooks):
@@ -126,7 +126,7 @@ class Project(Scheduler):
     def use_nodes(self, nodes: str | Sequence[str]) -> None:
         """Points all members at these nodes, so that jobs submit to the cluster that runs them."""
         super().use_nodes(nodes)
-        clients.use_nodes(nodes)
+        shared_client.use_nodes(nodes)
         for member in self.members:
             member.use_nodes(nodes)
 

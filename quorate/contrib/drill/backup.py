@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from . import criteria, jobs
-from .restoring import Restoring
+from . import criteria, drill_job_helpers
+from .shared_restore_steps import Restoring
 from .step import Step
 
 
@@ -41,7 +41,7 @@ class BackupDrill(Restoring):
 
     async def check_acknowledged(self) -> str | None:
         own = [i for i in self.looked_at if i in self.before]
-        known = await jobs.statuses(self.away, own)
+        known = await drill_job_helpers.statuses(self.away, own)
         self.scene.report.rpo_jobs = len(set(own) - set(known))
         self.scene.judge(criteria.nothing_lost("RPO", own, known))
         return None

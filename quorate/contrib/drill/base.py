@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 from ...clients.client import Client
 from ...clients.views import FINISHED
-from . import criteria, jobs
+from . import criteria, drill_job_helpers
 from . import job_comparison as compare
 from .drill_context import SHARE_OF_SUCCESS, Scene
-from .jobs import Counts, Jobs, TestJobs
+from .drill_job_helpers import Counts, Jobs, TestJobs
 from .step import Step
 
 TEST_JOBS_SECONDS = 300.0
@@ -58,11 +58,11 @@ class Script:
     async def look(self) -> str | None:
         """Records the baseline: counts, the drill's own jobs and a random sample of other jobs."""
         options = self.scene.options
-        self.counts = await jobs.counts(self.client)
-        self.before = await jobs.fetch(self.client, self.scene.test_jobs.all_ids)
+        self.counts = await drill_job_helpers.counts(self.client)
+        self.before = await drill_job_helpers.fetch(self.client, self.scene.test_jobs.all_ids)
         top = int(self.scene.announcement)
-        drawn = await jobs.draw(self.client, top, options.sample, self.live_only)
-        self.others = await jobs.fetch(self.client, drawn)
+        drawn = await drill_job_helpers.draw(self.client, top, options.sample, self.live_only)
+        self.others = await drill_job_helpers.fetch(self.client, drawn)
         if len(self.others) < options.sample:
             self.scene.report.notes.append(
                 f"{options.sample} random jobs were to be compared; the cluster had "
@@ -78,8 +78,8 @@ class Script:
 
     async def compare(self) -> str | None:
         """Reads the baseline's jobs again, and compares their fields and their counts by status."""
-        own = await jobs.fetch(self.client, self.before)
-        others = await jobs.fetch(self.client, self.others)
+        own = await drill_job_helpers.fetch(self.client, self.before)
+        others = await drill_job_helpers.fetch(self.client, self.others)
         before, after = map(compare.by_status, (self.before.values(), own.values()))
         judge = self.scene.judge
         judge(criteria.same_counts("counts of the drill's jobs", before, after))
@@ -107,7 +107,9 @@ class Script:
         options, where = self.scene.options, client or self.client
         batch, count = TestJobs(where, self.scene.queue, options.minutes), options.jobs
         await batch.submit("test", "drill.quick", list(range(count)))
-        found = await jobs.until_status(where, batch.ids["test"], FINISHED, TEST_JOBS_SECONDS)
+        found = await drill_job_helpers.until_status(
+            where, batch.ids["test"], FINISHED, TEST_JOBS_SECONDS
+        )
         self.scene.judge(criteria.succeeded("test jobs", count, found, SHARE_OF_SUCCESS))
         return f"{count} jobs in {criteria.seconds_text(time.monotonic() - began)}"
 
@@ -115,7 +117,7 @@ class Script:
         """Releases the running jobs, and checks that they complete."""
         self.scene.release.touch()
         ids = self.scene.test_jobs.ids["running"]
-        found = await jobs.until_status(client or self.client, ids, FINISHED, 60.0)
+        found = await drill_job_helpers.until_status(client or self.client, ids, FINISHED, 60.0)
         self.scene.judge(
             criteria.same_counts("running jobs, once released", {"completed": len(ids)}, found)
         )

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
-from ...cli.request_commands import Shown, ask, done
+from ...cli.command_helpers import Shown, ask, done
 from ...extend import (
     Commands,
     UsageError,
@@ -222,7 +222,7 @@ def _options(args: argparse.Namespace) -> Options:
 def _program(name: str, line: str) -> Sequence[str]:
     """Parses a command option now, because an error after the leader is killed would be too
     late."""
-    from .leader_commands import parse
+    from .kill_leader_commands import parse
     from .step import DrillError
 
     try:
@@ -246,8 +246,8 @@ def _kept_log(folder: str) -> Path:
 async def _run(client: Client, name: str, options: Options) -> Report:
     import asyncio
 
-    from .catalogue import SCRIPTS
     from .drill_context import Scene
+    from .drill_registry import SCRIPTS
     from .runner import run
 
     loop = asyncio.get_running_loop()
@@ -264,7 +264,7 @@ async def _run(client: Client, name: str, options: Options) -> Report:
 
 async def run_abort(client: Client, args: argparse.Namespace) -> Shown:
     """Runs `quorate drill abort`."""
-    from .marker_job import end_all
+    from .running_drill_marker import end_all
 
     ended = await end_all(client)
     return done(

@@ -8,11 +8,11 @@ import time
 from collections.abc import Sequence
 from datetime import timedelta
 
-from . import criteria, jobs
+from . import criteria, drill_job_helpers
 from .drill_context import Scene
 from .load import Ack, Load
 from .restored_cluster import freeze
-from .restoring import Restoring
+from .shared_restore_steps import Restoring
 from .step import Step
 
 LOAD_SECONDS = 5.0
@@ -83,7 +83,7 @@ class DisasterRecovery(Restoring):
     async def check_acknowledged(self) -> str | None:
         judge, report, acks = self.scene.judge, self.scene.report, self.accepted
         own = [i for i in self.looked_at if i in self.before]
-        known = await jobs.statuses(self.away, [*own, *(ack.job_id for ack in acks)])
+        known = await drill_job_helpers.statuses(self.away, [*own, *(ack.job_id for ack in acks)])
         judge(criteria.nothing_lost("RPO: before the recovery point", own, known))
         in_order = sorted((ack.job_id for ack in acks), key=int)
         judge(criteria.no_holes("RPO: no gap among the restored jobs", in_order, known))

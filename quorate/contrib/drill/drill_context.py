@@ -12,7 +12,7 @@ import aiohttp
 
 from ...clients.client import Client
 from .criteria import Criterion
-from .jobs import TestJobs
+from .drill_job_helpers import TestJobs
 from .report import Report
 from .worker_pool import Crew
 

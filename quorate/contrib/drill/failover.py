@@ -10,11 +10,11 @@ from typing import Any
 
 from ...clients.transport import Consistency
 from ...errors import QuorateError
-from . import criteria, jobs
+from . import criteria, drill_job_helpers
 from .attempt_journal import Run
 from .base import Script
 from .drill_context import Scene
-from .leader_commands import Command
+from .kill_leader_commands import Command
 from .load import Load, longest_gap
 from .step import DrillError, Step
 
@@ -123,17 +123,19 @@ class Failover(Script):
         report.rto_of = "longest time without an accepted submission"
         judge(criteria.within("RTO", gap, goal))
         ids = [ack.job_id for ack in acks]
-        ended = await jobs.until_status(self.client, ids, ("completed",), self.patience_seconds)
+        ended = await drill_job_helpers.until_status(
+            self.client, ids, ("completed",), self.patience_seconds
+        )
         starts = first_starts(self.scene.crew.runs(), ids)
         last = max(starts) if len(starts) == len(ids) else time.monotonic()
         gap = longest_gap(starts, self.fault_at, last)
         judge(criteria.within("time without starts", gap, goal))
         judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
-        known = await jobs.statuses(self.client, ids)
+        known = await drill_job_helpers.statuses(self.client, ids)
         report.rpo_jobs = len(set(ids) - set(known))
         judge(criteria.nothing_lost("RPO", ids, known))
         judge(criteria.same_counts("jobs of the load", {"completed": len(ids)}, ended))
-        judge(criteria.ended_once("ends", await jobs.timelines(self.client, known)))
+        judge(criteria.ended_once("ends", await drill_job_helpers.timelines(self.client, known)))
         return None
 
     async def fail_back(self) -> str | None:

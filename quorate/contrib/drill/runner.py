@@ -22,8 +22,8 @@ from .base import Script
 from .cleanup import clean
 from .criteria import holds
 from .drill_context import Options, Scene
-from .marker_job import announce, until_withdrawn
 from .report import Report, StepRecord, verdict
+from .running_drill_marker import announce, until_withdrawn
 from .step import Step
 
 Say = Callable[[str], None]

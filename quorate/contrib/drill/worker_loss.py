@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 
 from ...cli.child_processes import Child
-from . import criteria, jobs
+from . import criteria, drill_job_helpers
 from .attempt_journal import worker_of
 from .base import Script
 from .step import DrillError, Step
@@ -80,14 +80,14 @@ class WorkerLoss(Script):
     async def check_ends(self) -> str | None:
         batch, judge = self.scene.test_jobs, self.scene.judge
         ids = [i for kind in ("completed", "failed", "running") for i in batch.ids[kind]]
-        judge(criteria.ended_once("ends", await jobs.timelines(self.client, ids)))
-        now = await jobs.fetch(self.client, batch.ids["running"])
+        judge(criteria.ended_once("ends", await drill_job_helpers.timelines(self.client, ids)))
+        now = await drill_job_helpers.fetch(self.client, batch.ids["running"])
         attempts = {str(job["attempt"]) for i, job in now.items() if i in self.held}
         rest = {str(job["attempt"]) for i, job in now.items() if i not in self.held}
         judge(criteria.holds("attempts of the dead worker's jobs", "2", ", ".join(attempts)))
         if rest:
             judge(criteria.holds("attempts of the other jobs that ran", "1", ", ".join(rest)))
-        known = await jobs.statuses(self.client, batch.all_ids)
+        known = await drill_job_helpers.statuses(self.client, batch.all_ids)
         self.scene.report.rpo_jobs = len(set(batch.all_ids) - set(known))
         judge(criteria.nothing_lost("RPO", batch.all_ids, known))
         return None

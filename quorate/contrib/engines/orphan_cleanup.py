@@ -24,7 +24,7 @@ from ...wire.durable import StepsAnswer
 from ...wire.jobs import FINISHED
 from .base import EngineAway
 from .executors.delegated import Delegated
-from .external_runs import Name, StartRecord, job_mark
+from .run_records import Name, StartRecord, job_mark
 
 logger = logging.getLogger("quorate.worker")
 

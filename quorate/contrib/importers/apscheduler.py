@@ -12,7 +12,7 @@ from ...application.tasks import Task
 from ...clients.durations import to_rfc3339
 from ...wire.parsing.cron.fields import DAY, HOUR, MINUTE, MONTH, SECOND
 from . import safe_pickle
-from .cron_lines import Field, expand, spelled
+from .cron_dialect_translation import Field, expand, spelled
 from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
@@ -24,7 +24,7 @@ from .import_plan import (
     in_zone,
     interval,
 )
-from .python_values import (
+from .python_object_access import (
     fields,
     has_dates,
     kind,

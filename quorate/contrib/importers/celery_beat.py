@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from ...clients.durations import to_rfc3339
 from ...wire.parsing.cron.fields import DAY, HOUR, MINUTE, MONTH, WEEKDAY
 from . import safe_pickle
-from .cron_lines import Field, cron_line, expand
+from .cron_dialect_translation import Field, cron_line, expand
 from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
@@ -29,7 +29,7 @@ from .import_plan import (
     in_zone,
     interval,
 )
-from .python_values import has_dates, kind, moment, moment_span, plain, zone_name
+from .python_object_access import has_dates, kind, moment, moment_span, plain, zone_name
 from .yaml_documents import line_of
 
 SECONDS = {

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 from ...wire.parsing.cron.fields import LIMITS, MINUTE, WEEKDAY
-from .cron_lines import BackwardRange, Field, expand, spelled
+from .cron_dialect_translation import BackwardRange, Field, expand, spelled
 from .import_plan import WEEK_SECONDS, CannotCarry, Entry, Planned, Refused, about
 
 # A name, which may be quoted, then an equals sign with optional blanks around it.

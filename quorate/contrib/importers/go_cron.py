@@ -8,7 +8,7 @@ from typing import Any
 
 from ...wire.parsing.cron.fields import DAY, LIMITS, NAMES, WEEKDAY
 from ...wire.parsing.durations import parse_duration
-from .cron_lines import Field, cron_line, expand
+from .cron_dialect_translation import Field, cron_line, expand
 from .import_plan import CannotCarry, in_zone, interval
 
 _ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+")

@@ -22,7 +22,7 @@ from .import_plan import (
     Refused,
 )
 from .kubernetes_environment import Values, expanded, text_of
-from .kubernetes_pods import payload_of
+from .kubernetes_job_payload import payload_of
 from .yaml_documents import Document, line_of
 
 OVERLAPS = {"Allow": "allow_all", "Forbid": "skip", "Replace": "terminate_other"}

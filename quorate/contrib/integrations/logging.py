@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping, MutableMapping
 from typing import Any
 
-from ...application.attempts.job_logging import PrintedLines, text_of_event
+from ...application.attempts.log_and_print_capture import PrintedLines, text_of_event
 from ...application.context import CURRENT, Context
 
 NAMES = ("job_id", "task", "attempt", "queue")

@@ -15,7 +15,7 @@ from sentry_sdk.integrations import DidNotEnable, Integration
 from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.utils import event_from_exception
 
-from ...application.attempts import failures
+from ...application.attempts import exception_reports
 from ...application.context import Context
 from ...extend import Outcome, Watcher, hide_in, outcome_of, watch
 
@@ -111,7 +111,7 @@ def _without_logged_failure(event: Any, hint: dict[str, Any]) -> Any:
     """Drops the event that `LoggingIntegration` may create from the worker's own log line about a
     failed attempt."""
     record = hint.get("log_record")
-    return None if getattr(record, "pathname", "") == failures.__file__ else event
+    return None if getattr(record, "pathname", "") == exception_reports.__file__ else event
 
 
 MECHANISM = {"type": "quorate", "handled": False}

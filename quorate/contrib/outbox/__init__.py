@@ -11,9 +11,9 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .models import outbox_table
-    from .outbox_handles import NotSubmitted, Written
+    from .placeholder_handles import NotSubmitted, Written
     from .relay import Relay
+    from .sqlalchemy_table import outbox_table
     from .submitting import submit, submit_sync
     from .table import OutboxMissing, table_sql
 
@@ -22,10 +22,10 @@ _HOME = {
     "submit": "submitting",
     "submit_sync": "submitting",
     "OutboxMissing": "table",
-    "outbox_table": "models",
+    "outbox_table": "sqlalchemy_table",
     "table_sql": "table",
-    "NotSubmitted": "outbox_handles",
-    "Written": "outbox_handles",
+    "NotSubmitted": "placeholder_handles",
+    "Written": "placeholder_handles",
 }
 
 

@@ -8,10 +8,10 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from ...extend import Commands, UsageError, complain, leaf, option, print_done, print_rows
-from ...wire.parsing.env_values import bare
+from ...wire.parsing.env_value_cleanup import bare
 
 if TYPE_CHECKING:
-    from .databases import Database
+    from .database_drivers import Database
     from .row_claims import Claims
 
 ADDRESS = "QUORATE_OUTBOX"  # Also read by `quorate worker --outbox`.
@@ -57,18 +57,18 @@ def add(verbs: Commands) -> None:
 
 
 def _address(args: argparse.Namespace) -> str:
-    from ...application import django_project
+    from ...application import django_setup
 
     address = args.database or bare(os.environ.get(ADDRESS, ""))
     if not address:
         raise UsageError(f"name a database, as an argument or in {ADDRESS}")
     if "://" not in address:
-        django_project.set_up()
+        django_setup.set_up()
     return str(address)
 
 
 def _database(args: argparse.Namespace, *, creates: bool = False) -> Database:
-    from .databases import database_at
+    from .database_drivers import database_at
 
     try:
         return database_at(_address(args), creates=creates)

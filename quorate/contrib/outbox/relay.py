@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 from uuid import uuid4
 
 from ...clients.client import Client
-from ...clients.job_threads import JobThreads
+from ...clients.minimal_thread_pool import JobThreads
 from ...clients.sync import LoopThread
 from . import relay_wakeup
-from .batch_submission import hand_over
-from .connection import Locked
-from .databases import database_at
+from .database_drivers import database_at
 from .deferred_rows import route_of
+from .relay_batch_submission import hand_over
+from .relay_connection import Locked
 from .row_claims import Claim, Claims, Outcome, logger
 
 if TYPE_CHECKING:

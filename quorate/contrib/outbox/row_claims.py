@@ -20,8 +20,7 @@ from contextlib import contextmanager
 from math import inf
 from typing import Any, NamedTuple
 
-from .connection import Connection
-from .databases import Database
+from .database_drivers import Database
 from .deferred_rows import (
     HOLDING,
     KEY_FIELD,
@@ -34,6 +33,7 @@ from .deferred_rows import (
     route_of,
     starts_with,
 )
+from .relay_connection import Connection
 from .table import MYSQL, REFUSED, TABLE
 
 BYTES_MAX = 4 * 1024 * 1024

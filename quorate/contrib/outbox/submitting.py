@@ -7,16 +7,16 @@ from typing import Any
 
 import msgspec
 
-from ...application.definition_checks import judged
+from ...application.option_validation import judged
 from ...clients import secret
 from ...clients.handle import Handle
 from ...clients.requests import JobRequest, texts_of
 from ...clients.sync import SyncHandle
 from ...errors import ValidationError
 from ...wire.jobs import JobRequest as WholeRequest
-from .outbox_handles import written, written_sync
+from .insert_in_transaction import write, write_sync
+from .placeholder_handles import written, written_sync
 from .relay_wakeup import wake_relays
-from .writing import write, write_sync
 
 _decode = msgspec.json.Decoder(WholeRequest).decode
 

@@ -14,7 +14,7 @@ from msgspec import Struct
 from ...errors import QuorateError
 
 if TYPE_CHECKING:
-    from .databases import Database
+    from .database_drivers import Database
 
 TABLE = "quorate_outbox"
 REFUSED = "refused"  # comes after the names of all batches, which are hexadecimal
@@ -119,7 +119,7 @@ def table_sql(dialect: str) -> str:
 
 def create_table(database: Database) -> bool:
     """Creates the table unless it exists, and returns whether it is new. Raises DatabaseError."""
-    from .connection import Connection
+    from .relay_connection import Connection
 
     with closing(Connection(database)) as connection:
         try:

@@ -17,10 +17,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from .csv_records import Malformed, Record, records
 from .csv_types import DAY, NUMBER, TIME, AmbiguousNumber, WantedKind, check_thousands, expressions
 from .database_connection import Store, literal, quoted
 from .errors import LoadRefused
+from .strict_csv_parser import Malformed, Record, records
 
 DELIMITERS = ",;\t|"
 SAMPLE_CHARACTERS, SAMPLE_RECORDS = 256 * 1024, 1_000

@@ -11,11 +11,11 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from .deferred_replication import CalmLedger
+from .deterministic_threads import SteppedThreads, Turns
+from .lazy_follower_replication import CalmLedger
 from .node import Disk, MemoryHistory, SimulatedNode, WorldClock, settings_of
-from .processes import LIVES, PROCESS, Process
-from .running_loop import NEVER, SimulatedLoop
-from .stepped_threads import SteppedThreads, Turns
+from .patch_running_loop import NEVER, SimulatedLoop
+from .process_task_tracking import LIVES, PROCESS, Process
 from .worker import SimulatedWorker
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from cluster.consensus import (
     Role,
     TransferError,
 )
-from cluster.consensus.interface import ReplicatedMachine, RoleCallback
-from cluster.consensus.members.members import MemberList, first_members
+from cluster.consensus.members.member_list import MemberList, first_members
+from cluster.consensus.public_types import ReplicatedMachine, RoleCallback
 from quorate.testing.simulation.replicated_log import Ledger, Proposal, unsettled_outcome
 
 PROPOSAL_TIMEOUT_S = 10.0

@@ -11,10 +11,10 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .processes import PROCESS, Process
+from .process_task_tracking import PROCESS, Process
 
 if TYPE_CHECKING:
-    from .running_loop import SimulatedLoop
+    from .patch_running_loop import SimulatedLoop
 
 PORTS_FROM = 40_000
 UNANSWERED_S = 65.0  # Every request of a client or a worker has timed out by then.

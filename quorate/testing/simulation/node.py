@@ -19,10 +19,10 @@ from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
 from .consensus import Snapshot
-from .deferred_replication import LateConsensus, LateState
-from .processes import LIVES, Process
+from .lazy_follower_replication import LateConsensus, LateState
+from .patch_running_loop import NEVER, SimulatedLoop
+from .process_task_tracking import LIVES, Process
 from .replicated_log import Ledger
-from .running_loop import NEVER, SimulatedLoop
 
 ALL_TIME_MS = 1 << 60
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 from .monkeypatching import replace
 
 if TYPE_CHECKING:
+    from .deterministic_threads import Turns
     from .node import WorldClock
-    from .stepped_threads import Turns
 
 # Only these standard modules import clock functions by name. Test runners are not patched.
 OWN_NAMES = ("threading", "queue")

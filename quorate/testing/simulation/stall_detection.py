@@ -13,13 +13,13 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from ...application.durable.thread_call import ThreadStopped
+from ...application.durable.interruptible_thread_call import ThreadStopped
 from . import Stuck
-from .running_loop import TURNS
+from .patch_running_loop import TURNS
 
 if TYPE_CHECKING:
-    from .running_loop import SimulatedLoop
-    from .stepped_threads import Turns
+    from .deterministic_threads import Turns
+    from .patch_running_loop import SimulatedLoop
 
 WAIT_S = 10.0  # The real time for which a thread may be idle.
 WORK_S = 30.0  # The CPU time for which a thread may compute. Wall time would depend on the load.

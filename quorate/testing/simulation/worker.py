@@ -17,13 +17,13 @@ from ...executors.simulate import Simulate
 from ...executors.thread_function import ThreadFunction
 from ...worker import Worker
 from ...worker.runner import Runner
-from .processes import LIVES
-from .running_loop import NEVER, SimulatedLoop
-from .stepped_threads import SteppedThreads, Turns
+from .deterministic_threads import SteppedThreads, Turns
+from .patch_running_loop import NEVER, SimulatedLoop
+from .process_task_tracking import LIVES
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
-    from .processes import Process
+    from .process_task_tracking import Process
 
 
 class NoWatchdog:

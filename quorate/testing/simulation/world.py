@@ -18,14 +18,14 @@ import msgspec
 from cluster.machine.jobs import lifecycle
 
 from ...clients.durations import Duration, to_seconds
-from ...wire.parsing.payload_trace import split_origin
+from ...wire.parsing.trace_context_in_payload import split_origin
 from .cluster import Cluster
+from .deterministic_threads import OwnLoop
+from .global_patches import surroundings
 from .node import WorldClock
-from .process_patches import surroundings
-from .running_loop import SimulatedLoop, begin, end
-from .slow_test_detection import Pace
+from .patch_running_loop import SimulatedLoop, begin, end
+from .slow_simulation_abort import Pace
 from .stall_detection import Stalls
-from .stepped_threads import OwnLoop
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects, Finished

@@ -12,14 +12,14 @@ from collections.abc import Mapping
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from ..lazy_certificates import read_certificates
+from ..lazy_ca_loading import read_certificates
 
 # isort: split
 import aiohttp
 from aiohttp.abc import AbstractResolver
 from aiohttp.http_exceptions import ContentEncodingError
 
-from .address_rules import AddressRules, as_written, literal
+from .allowed_ip_rules import AddressRules, as_written, literal
 from .proxies import Proxies
 
 CONNECT_SECONDS = 30.0

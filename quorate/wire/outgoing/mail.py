@@ -13,7 +13,7 @@ from email.utils import formatdate, make_msgid
 from typing import Any, cast
 
 from ..parsing.secrets_in_urls import MailAddress
-from .address_rules import AddressRules
+from .allowed_ip_rules import AddressRules
 
 PORT, SAFE_PORT = 587, 465
 CONNECT_SECONDS = 10.0  # For each IP address of the host.

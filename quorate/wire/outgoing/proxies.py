@@ -9,7 +9,7 @@ from urllib.request import getproxies_environment, proxy_bypass
 
 from yarl import URL
 
-from .address_rules import literal
+from .allowed_ip_rules import literal
 
 logger = logging.getLogger("quorate.wire.outgoing")
 

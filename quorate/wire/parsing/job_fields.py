@@ -12,8 +12,8 @@ from typing import Annotated, Any, Literal
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from ..cross_field_rules import ABSENT, GIVEN, NULL, Broken, Rule, Rules, is_given
-from .payload_trace import TRACEPARENT
 from .size_limits import AMOUNT_MAX, COUNT_MAX, KEYS_MAX, LOCKS_MAX, WANTS_MAX
+from .trace_context_in_payload import TRACEPARENT
 
 LABEL_CHARACTERS_MAX = 128
 KEY_CHARACTERS_MAX = 255

@@ -8,21 +8,21 @@ from typing import Any
 
 import pytest
 
-from cluster.actors.alerts import baselines
+from cluster.actors.alerts import anomaly_baselines
 from cluster.actors.alerts import evaluator as watch
-from cluster.actors.alerts.baselines import Baseline, baselines_of, read_buckets
-from cluster.actors.alerts.measurements import NOTIFY, Measures
-from cluster.actors.dispatch.queues.ready import ReadyQueues
-from cluster.history.store import Store
-from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total, spread_of
+from cluster.actors.alerts.anomaly_baselines import Baseline, baselines_of, read_buckets
+from cluster.actors.alerts.watched_values import NOTIFY, Measures
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, spread_of
+from cluster.history.sqlite_store import Store
 from cluster.history.totals_writer import write_totals
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command, RegisterWorker, RemoveWorker
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import WorkerSpec
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.projections.outcomes import TENANT_TASK, Outcomes
+from cluster.projections.outcome_counts_for_alerts import TENANT_TASK, Outcomes
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node
 
@@ -78,7 +78,7 @@ async def test_a_node_alerts_on_a_slow_task_and_a_failing_one(
 ) -> None:
     usual = {("task", name): Baseline(1_000, 0, 1, 1) for name in ("slow", "broken")}
     monkeypatch.setattr(watch, "LOOK_S", 0.05)
-    monkeypatch.setattr(baselines, "baselines_of", lambda buckets: usual)
+    monkeypatch.setattr(anomaly_baselines, "baselines_of", lambda buckets: usual)
     app = Scheduler()
 
     @app.task(name="slow")

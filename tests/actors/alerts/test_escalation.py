@@ -15,9 +15,9 @@ from aiohttp.test_utils import TestServer
 
 from cluster.actors.alerts import evaluator as watch
 from cluster.actors.alerts.incident_commands import acknowledgement, escalation_of
-from cluster.actors.alerts.messages import Message, request_of
-from cluster.actors.alerts.rules import REMINDER_MS
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.alerts.incident_rules import REMINDER_MS
+from cluster.actors.alerts.notification_formats import Message, request_of
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import ManualClock
 from cluster.machine import snapshot
 from cluster.machine.alerts import table
@@ -31,13 +31,13 @@ from cluster.machine.alerts.table import (
     responses,
 )
 from cluster.machine.apply import apply
+from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.effects import new_effects
 from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
-from cluster.machine.model import JobSpec
-from cluster.machine.results import DONE, Rejected
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.projections.outcomes import Outcomes
+from cluster.projections.outcome_counts_for_alerts import Outcomes
 from quorate import Client
 from quorate.cli import main
 from quorate.errors import Conflict, NotFound, QuorateError, ValidationError

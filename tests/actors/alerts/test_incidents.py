@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from cluster.actors.alerts.rules import REMINDER_MS, Reading, is_reached, next_move
+from cluster.actors.alerts.incident_rules import REMINDER_MS, Reading, is_reached, next_move
 from cluster.machine.alerts.table import Alert, Incident, Move, MoveIncident, SetAlert
 from cluster.machine.apply import apply
+from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import Batch, Command
-from cluster.machine.jobs.storage.groups import JobGroup
+from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec
-from cluster.machine.results import DONE, Rejected
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 ALERT = Alert("night", "failures", 1, "schedule", "report", quiet_ms=1_000)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from cluster.actors.alerts.measurements import Measures
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.alerts.watched_values import Measures
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine.alerts.table import Alert
 from cluster.machine.state import State
-from cluster.projections.outcomes import Outcomes, Record
+from cluster.projections.outcome_counts_for_alerts import Outcomes, Record
 
 ALERT = Alert("mail", "failures", 1, "queue", "mail")
 

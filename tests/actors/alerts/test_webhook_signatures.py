@@ -9,7 +9,7 @@ import json
 
 import pytest
 
-from cluster.actors.alerts.messages import Message, library_key, request_of
+from cluster.actors.alerts.notification_formats import Message, library_key, request_of
 from cluster.machine.alerts.channels import Channel
 from cluster.machine.alerts.table import Alert, Incident
 from quorate import Client

@@ -10,11 +10,11 @@ import pytest
 from actor_rig import FakeSink, Rig, virtual
 from test_dispatched_limits import WORKER, complete, submit
 
-from cluster.actors.dispatch.affinity import PATIENCE_MS
+from cluster.actors.dispatch.sticky_routing import PATIENCE_MS
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
-from cluster.machine.model import JobSpec
-from cluster.machine.workers.placement import Wants
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workers.job_requirements import Wants
 
 Workers = dict[int, FakeSink]
 

@@ -1,8 +1,8 @@
 """Which jobs of an assignment fit into columns, and that both forms say the same."""
 
-from cluster.actors.dispatch.assigned_jobs import LIKE_MIN, Assigned
+from cluster.actors.dispatch.assignment_encoding import LIKE_MIN, Assigned
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 from quorate.wire.frames.from_node import Assignment, Like
 

@@ -19,7 +19,7 @@ from cluster.actors.dispatch.worker_capacity import Capacity
 from cluster.actors.workers.session import Session
 from cluster.machine.commands import DrainWorker, RemoveWorker
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 
 def offer(*tasks: str, queues: tuple[str, ...] = ("default",)) -> WorkerSpec:

@@ -7,7 +7,7 @@ import asyncio
 from actor_rig import SPEC, FakeSink, Rig, virtual
 
 from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, LEVEL
-from cluster.actors.services import Overloaded
+from cluster.actors.services_for_api import Overloaded
 from cluster.consensus import ProposalOutcome
 from cluster.machine.commands import (
     AssignJobs,
@@ -21,7 +21,7 @@ from cluster.machine.commands import (
     decode_batch,
 )
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 
 async def leading(rig: Rig | None = None) -> Rig:

@@ -6,13 +6,13 @@ import random
 
 import pytest
 
-from cluster.actors.dispatch.queues.headroom import Headroom
+from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
-from cluster.machine.jobs.keys.table import Asks, JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.keys.limit_key_table import Asks, JobKey, KeyJobs, KeySet
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.limits.table import SetLimit, Subject, rate_of
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 

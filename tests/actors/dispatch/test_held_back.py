@@ -9,11 +9,11 @@ import pytest
 from actor_rig import SPEC, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.services import AttemptError
+from cluster.actors.services_for_api import AttemptError
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
-from cluster.machine.model import JobSpec
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.shared_value_types import JobSpec
 
 JOBS = 1_000
 SLOTS = 20

@@ -7,11 +7,12 @@ import asyncio
 import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
 
-from cluster.actors.dispatch.immediate import TAKERS_MAX
+from cluster.actors.dispatch.immediate_dispatch import TAKERS_MAX
 from cluster.actors.proposals import proposer as proposer_module
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
-from cluster.backup.restored_state import detach
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.backup.restored_state_cleanup import detach
 from cluster.machine.apply import apply
+from cluster.machine.command_results import Result, Submitted
 from cluster.machine.commands import (
     AssignJobs,
     AssignNew,
@@ -27,10 +28,9 @@ from cluster.machine.commands import (
     decode_batch,
 )
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.requests import Dependency, LinkedGroup, SubmitLinked
+from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.table import rate_of
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Result, Submitted
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 
 def work(count: int = 1, name: str = "work", queue: str = "default", at: int = 0) -> JobGroup:

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.table import KeyJobs, KeySet
+from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.workers.placement import PARTS, Wants
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.workers.job_requirements import PARTS, Wants
 
 
 def offer(**labels: str) -> WorkerSpec:

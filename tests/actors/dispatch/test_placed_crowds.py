@@ -14,11 +14,11 @@ from cluster.actors.dispatch import placement
 from cluster.actors.dispatch import worker_capacity as capacity
 from cluster.machine.commands import CancelJobs, JobGroup, SubmitJobs
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import KeyJobs, KeySet
+from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import SetControl
-from cluster.machine.workers.placement import PARTS, Wants, suits
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.workers.job_requirements import PARTS, Wants, suits
 
 HOSTS = 12
 

@@ -9,13 +9,13 @@ import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.assigned_jobs import Assigned
+from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, RemoveWorker, SubmitJobs
-from cluster.machine.jobs.keys.table import KeyJobs, KeySet
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Submitted
-from cluster.machine.workers.placement import PARTS, Wants
-from quorate.testing.simulation.loop import run_virtual
+from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workers.job_requirements import PARTS, Wants
+from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 USUAL_S = {"short": 60.0, "long": 2_400.0}
 STEADY = replace(SPEC, tasks=("short", "long", "new"), labels={"resource.gpu": "9"})

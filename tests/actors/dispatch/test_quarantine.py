@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 from actor_rig import FakeSink, Rig, virtual
 
-from cluster.actors.dispatch import quarantine
-from cluster.actors.dispatch.assigned_jobs import Assigned
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.actors.dispatch import poison_job_quarantine
+from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.tables import Job
 
 SLOTS = 16
@@ -282,9 +282,9 @@ def test_no_pass_looks_at_all_that_a_worker_has_left(monkeypatch: pytest.MonkeyP
         looked.append(job.id)
         return False
 
-    monkeypatch.setattr(quarantine, "LOOKED_AT_ONCE", 2)
-    monkeypatch.setattr(quarantine, "is_suspect", is_suspect)
-    found = quarantine.Quarantine(Mock(), Mock(), Mock(), Mock())
+    monkeypatch.setattr(poison_job_quarantine, "LOOKED_AT_ONCE", 2)
+    monkeypatch.setattr(poison_job_quarantine, "is_suspect", is_suspect)
+    found = poison_job_quarantine.Quarantine(Mock(), Mock(), Mock(), Mock())
     found.see([Mock(spec=Job, id=n, extra=object()) for n in range(5)])
     for seen in (2, 4, 5, 5):
         found.share_out()

@@ -6,30 +6,30 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cluster.actors.dispatch.queues.arrivals import (
+from cluster.actors.dispatch.queues.lane_heaps import LaneHeaps
+from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN
+from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.actors.dispatch.queues.newly_ready_buffer import (
     KINDS_AT_ONCE,
     PLACED_AT_ONCE,
     PLAIN_AT_ONCE,
     Arrivals,
 )
-from cluster.actors.dispatch.queues.headroom import Headroom
-from cluster.actors.dispatch.queues.lane_heaps import LaneHeaps
-from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN
-from cluster.actors.dispatch.queues.ready import KEPT_MIN, Entry, Lane, ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import KEPT_MIN, Entry, Lane, ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
+from cluster.machine.command_results import Settled
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import JobKeys, KeyJobs, KeySet, KeyUsage
+from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyJobs, KeySet, KeyUsage
 from cluster.machine.jobs.storage import blocks
-from cluster.machine.jobs.storage.spans import Span
+from cluster.machine.jobs.storage.waiting_job_ranges import Span
 from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.model import JobSpec, WorkerSpec
 from cluster.machine.queues import SetControl
-from cluster.machine.results import Settled
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.placement import Wants
+from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workers.table import RemoveWorker
 
 NAMES = ("mail", "report")

@@ -8,13 +8,13 @@ from typing import cast
 from actor_rig import SPEC, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.release_expiry import ReleaseWatch
+from cluster.actors.dispatch.app_release_expiry import ReleaseWatch
+from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.table import KeyJobs, KeySet
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Submitted
-from cluster.machine.workers.placement import with_release
-from quorate.wire.parsing.releases import RELEASE
+from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.workers.job_requirements import with_release
+from quorate.wire.parsing.app_release_label import RELEASE
 
 HOUR_S = 3600.0
 LOOK_S = 61.0

@@ -7,17 +7,17 @@ from typing import Any
 
 import pytest
 
-from cluster.actors.dispatch.queues.headroom import Headroom
-from cluster.actors.dispatch.queues.ready import ReadyQueues
+from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.levels import HIGHEST_LEVEL, RELAYS
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.time.shift import unnamed
+from cluster.machine.time.timestamp_shift import unnamed
 from cluster.machine.undo.log import BeginUndo, Undo
 
 CUSTOMERS = [KeySet((JobKey("customer", name),)) for name in ("ann", "bob", "eve")]

@@ -10,9 +10,9 @@ import pytest
 from actor_rig import Rig, virtual
 from test_dispatched_limits import WORKER, submit
 
-from cluster.machine.access.keys import AddKey, Key, OpenAccess
+from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.commands import CompleteJobs, JobGroup, SetLimit, SubmitJobs
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.policy.dispatch.fair_sharing import Shares
 
 

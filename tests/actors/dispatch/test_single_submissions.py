@@ -9,7 +9,8 @@ from actor_rig import Rig, virtual
 from test_immediate import free_worker, leading, work
 
 from cluster.actors.proposals.commit_delay import CLIENTS_MIN, DELAY_S
-from cluster.actors.services import NotLeader
+from cluster.actors.services_for_api import NotLeader
+from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
     AssignNew,
     AssignSubmitted,
@@ -18,8 +19,7 @@ from cluster.machine.commands import (
     decode_batch,
 )
 from cluster.machine.levels import COMMAND_LEVELS
-from cluster.machine.model import WorkerSpec
-from cluster.machine.results import Rejected, Result, Submitted
+from cluster.machine.shared_value_types import WorkerSpec
 
 
 def single(rig: Rig, key: str, name: str = "work", fingerprint: int = 0) -> asyncio.Future[Result]:

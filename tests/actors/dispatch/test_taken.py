@@ -11,17 +11,17 @@ import pytest
 from actor_rig import FakeSink, Rig
 from msgspec import to_builtins
 
-from cluster.actors.dispatch.assigned_jobs import Assigned, AssignedSlices
+from cluster.actors.dispatch.assignment_encoding import Assigned, AssignedSlices
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import ChangeJob, HoldJobs
-from cluster.machine.jobs.storage import spans
-from cluster.machine.jobs.storage.spans import Taken, joined
+from cluster.machine.jobs.storage import waiting_job_ranges
+from cluster.machine.jobs.storage.waiting_job_ranges import Taken, joined
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobChanges, JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
-from quorate.testing.simulation.loop import run_virtual
+from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 SPEC = WorkerSpec("w", 400, ("default",), ("work", "play"))
 
@@ -132,14 +132,14 @@ def test_jobs_without_rows_take_the_same_ways(monkeypatch: pytest.MonkeyPatch) -
         told, count = play(seed)
         together += count
         with monkeypatch.context() as patch:
-            patch.setattr(spans, "taken_of", lambda runs, _: [*Taken(runs)])
+            patch.setattr(waiting_job_ranges, "taken_of", lambda runs, _: [*Taken(runs)])
             assert play(seed)[0] == told, seed
     assert together > 60
 
 
 def test_parts_of_what_was_taken_are_in_order() -> None:
     rig_ids = [range(1, 9), range(20, 31), range(40, 41)]
-    jobs: Any = Taken([spans.Run(None, ids) for ids in rig_ids])  # type: ignore[arg-type]
+    jobs: Any = Taken([waiting_job_ranges.Run(None, ids) for ids in rig_ids])  # type: ignore[arg-type]
     every = [job_id for ids in rig_ids for job_id in ids]
     assert len(jobs) == len(every)
     for start in range(len(every) + 1):
@@ -153,7 +153,7 @@ def test_a_block_keeps_what_befell_those_that_were_taken_and_nothing_of_others()
     submit = SubmitJobs([JobGroup(JobSpec("work"), [b"null"] * 40)])
     apply(state, Batch(1, 1_000, [submit]))
     (block,) = state.tables.jobs.blocks.values()
-    taken = spans.Span(block).take(10, block.end)
+    taken = waiting_job_ranges.Span(block).take(10, block.end)
     assert isinstance(taken, Taken)
     apply(state, Batch(1, 1_001, [CancelJobs([5, 30])]))
     assert [*block.left] == [5]

@@ -11,8 +11,8 @@ from actor_rig import SPEC, Rig, virtual
 from msgspec.structs import replace
 
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
-from cluster.machine.jobs.keys.table import JobKey, KeyJobs, KeySet
-from cluster.machine.model import JobSpec
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
+from cluster.machine.shared_value_types import JobSpec
 
 
 @pytest.mark.parametrize("is_keyed", [False, True])

@@ -13,6 +13,7 @@ from cluster.history import History, PastEvent
 from cluster.machine import views
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.audit.trail import Signed
+from cluster.machine.command_results import Numbered, PerJob
 from cluster.machine.commands import (
     CancelJobs,
     JobGroup,
@@ -23,8 +24,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.effects import UNDONE, Finished
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Numbered, PerJob
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.log import BeginUndo, Undo
 
 

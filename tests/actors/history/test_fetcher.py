@@ -10,13 +10,13 @@ from typing import Any, cast
 
 from actor_rig import virtual
 
-from cluster.actors.history import fetcher as fetching
-from cluster.actors.history.fetcher import AskError, AskLaterError, Fetcher, MemberHistory
+from cluster.actors.history import gap_fetcher as fetching
+from cluster.actors.history.gap_fetcher import AskError, AskLaterError, Fetcher, MemberHistory
 from cluster.actors.supervisor import Supervisor
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
-from cluster.history.transfer.exchange import StoreResult
 from cluster.history.transfer.gaps import Gap, LogPlace, subtract
+from cluster.history.transfer.peer_exchange_thread import StoreResult
 from cluster.history.transfer.transfer_message import PieceCodec, PieceError
 
 PIECE_BYTES = 1_000

@@ -14,7 +14,7 @@ from backup_scheduler_rig import STORE, Rig, lived
 
 from cluster.actors.maintenance import backup_scheduler as keeping
 from cluster.backup.log_archive import KeptLog, kept_files, read_entries
-from cluster.backup.take import Taken
+from cluster.backup.take_backup import Taken
 from quorate.testing.simulation.node_clock import SimClock
 
 

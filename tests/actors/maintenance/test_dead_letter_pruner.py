@@ -14,9 +14,9 @@ from cluster.actors.maintenance.dead_letter_pruner import (
     DeadLetterPruner,
     tenant_shares,
 )
-from cluster.actors.services import AttemptError
+from cluster.actors.services_for_api import AttemptError
 from cluster.machine import snapshot
-from cluster.machine.model import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
 
 async def bury(rig: Rig, queue: str, count: int) -> list[int]:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from actor_rig import Rig, virtual
 
-from cluster.actors.maintenance.leader_watch import AGAIN_S, PATIENCE_S, LeaderWatch
+from cluster.actors.maintenance.missing_leader_logging import AGAIN_S, PATIENCE_S, LeaderWatch
 from cluster.consensus import PeerStatus, Role
 from cluster.raft_state import RaftState
 

@@ -8,11 +8,17 @@ from typing import Any
 import pytest
 from actor_rig import LATENCY_S, Rig, virtual
 
-from cluster.actors.dispatch import dispatcher, immediate
-from cluster.actors.maintenance.upgrader import HURRIED_S, HURRY_S, LOOK_S, Upgrader, UpgradeRefused
+from cluster.actors.dispatch import dispatcher, immediate_dispatch
+from cluster.actors.maintenance.feature_level_upgrader import (
+    HURRIED_S,
+    HURRY_S,
+    LOOK_S,
+    Upgrader,
+    UpgradeRefused,
+)
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.actors.services import LevelTooLow
-from cluster.actors.workers import completions
+from cluster.actors.services_for_api import LevelTooLow
+from cluster.actors.workers import completion_merging
 from cluster.consensus import PeerStatus
 from cluster.machine import commands as c
 from cluster.machine import snapshot
@@ -25,7 +31,7 @@ from cluster.machine.levels import (
     PROMPT,
     Support,
 )
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.templates import TagTemplate
 
@@ -240,6 +246,6 @@ async def test_a_snapshot_above_the_level_is_refused_and_one_within_it_is_taken_
 
 
 def test_the_table_says_what_is_asked_for() -> None:
-    assert immediate.LEVEL == COMMAND_LEVELS[c.AssignNew] == PROMPT
+    assert immediate_dispatch.LEVEL == COMMAND_LEVELS[c.AssignNew] == PROMPT
     assert dispatcher.LEVEL == COMMAND_LEVELS[c.AssignMany] == MANY
-    assert completions.LEVEL == COMMAND_LEVELS[c.CompleteMany] == MANY
+    assert completion_merging.LEVEL == COMMAND_LEVELS[c.CompleteMany] == MANY

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from cluster.actors.proposals.leadership_proof import LeadershipProof
-from cluster.actors.services import NotLeader, OutcomeUnknown
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown
 
 
 class Raft:

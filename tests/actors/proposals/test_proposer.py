@@ -8,11 +8,11 @@ import pytest
 from actor_rig import Rig, virtual
 
 from cluster.actors.proposals import proposer as proposer_module
-from cluster.actors.services import DiskFull, NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import DiskFull, NotLeader, OutcomeUnknown, Overloaded
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome, Role
+from cluster.machine.command_results import PerJob, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobGroup, PauseSchedule, SubmitJobs, decode_batch
-from cluster.machine.model import JobSpec
-from cluster.machine.results import PerJob, Rejected, Submitted
+from cluster.machine.shared_value_types import JobSpec
 
 
 def submission(count: int) -> SubmitJobs:

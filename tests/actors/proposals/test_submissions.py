@@ -7,13 +7,13 @@ import asyncio
 import pytest
 from actor_rig import Rig, virtual
 
-from cluster.actors.proposals import submissions as submissions_module
-from cluster.actors.proposals.submissions import Submissions, may_gather
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.proposals import submission_merging as submissions_module
+from cluster.actors.proposals.submission_merging import Submissions, may_gather
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.consensus import Role
+from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs, decode_batch
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Submitted
+from cluster.machine.shared_value_types import JobSpec
 
 MAIL, WORK = JobSpec("mail"), JobSpec("work")
 

@@ -13,8 +13,8 @@ from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import AssignRun, FireSchedule, PutSchedule
 from cluster.machine.levels import HIGHEST_LEVEL, REPAIRS
-from cluster.machine.model import JobSpec
-from cluster.plan import Plan, Trigger
+from cluster.machine.shared_value_types import JobSpec
+from cluster.schedule_plan import Plan, Trigger
 
 EVERY_MS = 60_000
 

@@ -15,9 +15,9 @@ from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.access.tenants import SetQuotas, Tenant
 from cluster.machine.commands import CancelJobs, FireSchedule, PutSchedule, decode_batch
-from cluster.machine.model import JobSpec
-from cluster.plan import Missed, Plan, Span, Trigger
+from cluster.machine.shared_value_types import JobSpec
 from cluster.policy.timing import TimingError
+from cluster.schedule_plan import Missed, Plan, Span, Trigger
 
 HOUR_MS = 3_600_000
 

@@ -10,11 +10,11 @@ import pytest
 from actor_rig import ManualLog, virtual
 
 from cluster.actors.supervisor import Supervisor
-from cluster.actors.time.clock_watch import SETTLE_MS, AskError, ClockWatch
+from cluster.actors.time.clock_skew_monitor import SETTLE_MS, AskError, ClockWatch
 from cluster.actors.time.peer_clocks import FRESH_MS, ROUND_TRIP_MS_MAX, ClockAnswer, PeerClocks
 from cluster.clock import WAIT_MS, GuardedClock, Trust, Votes
 from cluster.consensus import ConsensusConfig, PeerStatus, Role
-from cluster.consensus.members.members import MemberList, first_members
+from cluster.consensus.members.member_list import MemberList, first_members
 from cluster.raft_state import RaftState
 from quorate.testing.simulation.node_clock import SimClock
 

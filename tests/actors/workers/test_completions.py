@@ -7,12 +7,12 @@ import asyncio
 import pytest
 from actor_rig import Rig, virtual
 
-from cluster.actors.services import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.workers import completions as completions_module
-from cluster.actors.workers.completions import LEVEL, Report
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.workers import completion_merging as completions_module
+from cluster.actors.workers.completion_merging import LEVEL, Report
 from cluster.consensus import Role
+from cluster.machine.command_results import Rejected
 from cluster.machine.commands import CompleteJobs, CompleteMany
-from cluster.machine.results import Rejected
 
 
 async def leading(workers: int, rig: Rig | None = None) -> Rig:

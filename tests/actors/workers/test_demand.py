@@ -7,8 +7,8 @@ import asyncio
 from bench.micro.leader import Leader
 from cluster.insight.scaling.waiting_jobs import waiting
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.jobs.keys.table import KeyColumns
-from cluster.machine.model import JobSpec
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns
+from cluster.machine.shared_value_types import JobSpec
 
 
 async def test_others_may_run_after_each_look_at_the_keys_of_a_lane() -> None:

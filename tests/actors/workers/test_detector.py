@@ -6,11 +6,12 @@ import asyncio
 
 from actor_rig import GRACE_MS, SPEC, TTL_MS, FakeSink, Rig, virtual
 
-from cluster.actors.services import AttemptError
+from cluster.actors.services_for_api import AttemptError
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.failure_detector import HELD_MAX_MS, TOGETHER_MAX
 from cluster.actors.workers.registry import TELL_MS
 from cluster.actors.workers.session import Session
+from cluster.machine.command_results import Registered
 from cluster.machine.commands import (
     CancelJobs,
     FailJobs,
@@ -20,10 +21,9 @@ from cluster.machine.commands import (
     decode_batch,
 )
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import JobSpec
-from cluster.machine.results import Registered
 from cluster.machine.schedules.overlap import STOP_GRACE_MS
-from cluster.machine.time.wheel import OVERDUE_GRACE_MS
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
 
 SLACK_S = 0.3  # a round of the detector and a commit
 

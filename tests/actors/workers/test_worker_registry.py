@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from actor_rig import GRACE_MS, SPEC, FakeSink, Rig, virtual
 
-from cluster.actors.services import AttemptError, NotLeader
+from cluster.actors.services_for_api import AttemptError, NotLeader
 from cluster.actors.workers.registry import SEND_AWAY_S
 from cluster.consensus import PeerStatus, Role
 from cluster.machine.commands import (
@@ -18,8 +18,8 @@ from cluster.machine.commands import (
     TriggerSchedule,
 )
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import JobSpec, RetrySpec
-from cluster.plan import Plan, Trigger
+from cluster.machine.shared_value_types import JobSpec, RetrySpec
+from cluster.schedule_plan import Plan, Trigger
 
 
 async def leading() -> Rig:

@@ -12,10 +12,10 @@ import pytest
 from acceptor_rig import JOB, Served, post
 from api_fakes import Api
 
-from cluster.actors.services import AttemptError
-from cluster.api.access import guard, key_expiry
+from cluster.actors.services_for_api import AttemptError
+from cluster.api.access import auth_middleware, expired_key_disconnect
 from cluster.api.access.principals import Keyring
-from cluster.api.nodes.peer_history import PeerHistoryClient
+from cluster.api.nodes.peer_history_client import PeerHistoryClient
 from quorate import AccessDenied, Client
 from quorate.clients.resources.workflows import Run
 
@@ -117,7 +117,7 @@ async def test_a_revoked_key_and_an_expired_one_end_at_once(api: Api) -> None:
 async def test_what_waits_and_streams_end_with_their_key(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(key_expiry, "LOOK_S", 0.01)
+    monkeypatch.setattr(expired_key_disconnect, "LOOK_S", 0.01)
     admin = await opened(api)
     made = (await api("POST", "/v1/keys", {"name": "w", "role": "worker"}, **admin)).json
     mine = bearer(made["key"])
@@ -131,13 +131,13 @@ async def test_what_waits_and_streams_end_with_their_key(
         except aiohttp.ClientError:
             return True
 
-    begun, watched = asyncio.Semaphore(0), guard.close_when_key_ends
+    begun, watched = asyncio.Semaphore(0), auth_middleware.close_when_key_ends
 
     def watch(*request: Any) -> Any:
         begun.release()
         return watched(*request)
 
-    monkeypatch.setattr(guard, "close_when_key_ends", watch)
+    monkeypatch.setattr(auth_middleware, "close_when_key_ends", watch)
     ways = [
         ("GET", "/v1/stats/stream"),
         ("GET", f"/v1/jobs/{job}/events"),
@@ -204,7 +204,7 @@ async def test_wrong_keys_are_slowed_down_and_right_ones_are_not(
 
     admin = await opened(api)
     index = api.node.raft.applied_index
-    monkeypatch.setattr(guard.asyncio, "sleep", sleep)
+    monkeypatch.setattr(auth_middleware.asyncio, "sleep", sleep)
     for _ in range(9):
         assert (await api("GET", "/v1/jobs", **bearer("qrt_k_guess"))).status == 401
     assert pauses == [0.25, 0.5, 1.0, 2.0, 4.0, 4.0]

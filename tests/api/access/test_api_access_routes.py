@@ -10,11 +10,11 @@ from typing import Any, get_args
 import pytest
 from api_fakes import Api, serving
 
-from cluster.api.access import guard
-from cluster.api.access.rights import ROLES, Need
-from cluster.api.dashboard import stream
+from cluster.api.access import auth_middleware
+from cluster.api.access.role_permissions import ROLES, Need
+from cluster.api.dashboard import live_counts
 from cluster.api.route_table import TABLE
-from cluster.machine.access.keys import Role
+from cluster.machine.access.api_keys import Role
 
 HIDDEN = "a secret payload"
 NEEDS = {f"{row.method} {row.path}": row.need for row in TABLE}
@@ -41,7 +41,7 @@ async def closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[Api, dict[str, str]]]:
     """A node that asks for keys, with something in it, and a key of each role."""
-    monkeypatch.setattr(stream, "LIFE_SECONDS", 0.0)
+    monkeypatch.setattr(live_counts, "LIFE_SECONDS", 0.0)
     async with serving(tmp_path) as api:
         await api.submit(payload=HIDDEN)
         await api.bury(payload=HIDDEN)
@@ -88,7 +88,7 @@ def allowed(need: Need, role: str) -> bool:
 async def test_nothing_is_answered_that_the_table_does_not_allow(
     closed: tuple[Api, dict[str, str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(guard, "PAUSE_FIRST_S", 0.0)
+    monkeypatch.setattr(auth_middleware, "PAUSE_FIRST_S", 0.0)
     api, keys = closed
     state = api.node.raft.state
     refused = 0

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import WSMsgType, WSServerHandshakeError
 from api_fakes import Api, until
 
-from cluster.api.access import guard
+from cluster.api.access import auth_middleware
 from quorate.wire.frames import SUBPROTOCOL
 
 OFFER = {"name": "w", "slots": 4, "queues": ["default"], "tasks": ["t"], "labels": {}}
@@ -153,7 +153,7 @@ async def test_workers_without_a_key_are_named_and_slowed_down(
         if seconds:
             pauses.append(seconds)
 
-    monkeypatch.setattr(guard.asyncio, "sleep", sleep)
+    monkeypatch.setattr(auth_middleware.asyncio, "sleep", sleep)
     for _ in range(5):
         assert (await api("POST", f"/v1/workers/{polls}/poll")).code == "unauthorized"
     assert pauses == [0.25, 0.5]

@@ -9,7 +9,7 @@ import pytest
 from api_fakes import Api
 
 from quorate.clients.resources.access import AuditEntry
-from quorate.clients.resources.audit import faults
+from quorate.clients.resources.audit_verification import faults
 
 
 async def opened(api: Api) -> dict[str, str]:
@@ -79,7 +79,7 @@ async def test_what_workers_do_and_what_strangers_try_is_no_part_of_it(api: Api)
 async def test_a_request_about_many_jobs_is_one_entry(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.jobs.submission.PART_JOBS", 2)
+    monkeypatch.setattr("cluster.api.jobs.proposal_helpers.PART_JOBS", 2)
     dead = [await api.bury(payload={"n": n}) for n in range(5)]
     admin = await opened(api)
     asked = {"ids": ["999", *dead], "payload_merge": {"fixed": True}}
@@ -97,7 +97,7 @@ async def test_a_request_about_many_jobs_is_one_entry(
 async def test_it_counts_all_jobs_of_a_request_also_where_their_payloads_are_equal(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.jobs.many.payload_merge.PART_JOBS", 2)
+    monkeypatch.setattr("cluster.api.jobs.many.replay_payload_patch.PART_JOBS", 2)
     dead = [await api.bury(payload={"n": 1}) for _ in range(5)]
     admin = await opened(api)
     await api("POST", "/v1/dlq/replay", {"ids": dead, "payload_merge": {"n": 2}}, **admin)

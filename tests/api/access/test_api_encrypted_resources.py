@@ -11,11 +11,11 @@ import pytest
 from api_fakes import serving
 from tenants_rig import Tenants
 
-from cluster.actors.alerts.measurements import describe_checkin
+from cluster.actors.alerts.watched_values import describe_checkin
 from cluster.machine import snapshot
 from cluster.machine.checkins import checkins
+from cluster.machine.event_rules import rules
 from cluster.machine.levels import BILLS, ISOLATION
-from cluster.machine.rules import rules
 from tests.outside.receivers import Hook, receiving
 
 PRIVATE = "card-4111-1111"

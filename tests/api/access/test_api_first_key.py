@@ -9,7 +9,7 @@ import pytest
 from acceptor_rig import Served, post
 from api_fakes import serving
 
-from cluster.api.access.first_key import RECOVERY, ask_for_keys, read_first_key, recover
+from cluster.api.access.bootstrap_admin_key import RECOVERY, ask_for_keys, read_first_key, recover
 from cluster.machine.levels import SHARING
 from cluster.preflight import NodeStartError
 

@@ -9,7 +9,7 @@ import pytest
 from acceptor_rig import Served, post
 from tenants_rig import Tenants
 
-from cluster.api.access import usage
+from cluster.api.access import quota_enforcement
 
 
 async def test_quotas_are_refused_by_their_name(tenants: Tenants) -> None:
@@ -74,13 +74,13 @@ async def test_quotas_hold_for_what_arrives_together(
     asked = {"pending": asyncio.Queue[str](), "scheduled": asyncio.Queue[str]()}
 
     def note(name: str) -> None:
-        count = getattr(usage, name)
+        count = getattr(quota_enforcement, name)
 
         def noted(services: Any, tenant: str) -> int:
             asked[name].put_nowait(tenant)
             return int(count(services, tenant))
 
-        monkeypatch.setattr(usage, name, noted)
+        monkeypatch.setattr(quota_enforcement, name, noted)
 
     every = {"name": "t", "every_seconds": 60}
     jobs = [("POST", "/v1/jobs", {"name": "t"})] * 5
@@ -186,8 +186,8 @@ async def test_everybody_may_submit_so_often_a_minute(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also by the fast way, and unless an admin says otherwise."""
-    assert usage.SUBMISSIONS_MAX == 1_000
-    monkeypatch.setattr(usage, "SUBMISSIONS_MAX", 3)
+    assert quota_enforcement.SUBMISSIONS_MAX == 1_000
+    monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 3)
     lane = await served.connect()
 
     async def ask(body: bytes, path: str, key: str = "", method: str = "POST") -> Any:

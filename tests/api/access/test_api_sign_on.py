@@ -28,8 +28,8 @@ from joserfc.jwk import RSAKey
 from joserfc.jws import JWSRegistry
 from joserfc.registry import HeaderParameter
 
-from cluster.api.access import guard
-from cluster.api.access.issuers import Issuers
+from cluster.api.access import auth_middleware
+from cluster.api.access.oidc_token_verification import Issuers
 from cluster.machine.access.sign_ons import SignOn
 
 PROVIDER = Path(__file__).parent / "provider"
@@ -156,7 +156,7 @@ async def test_a_token_is_good_for_a_key_of_its_role(
 async def test_what_is_wrong_with_a_token_gets_nobody_in(
     api: Api, closed: dict[str, str], issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(guard, "PAUSE_FIRST_S", 0.0)
+    monkeypatch.setattr(auth_middleware, "PAUSE_FIRST_S", 0.0)
     stranger = Issuer()
     stranger.server = issuer.server
     head, body, _ = issuer.token(groups=["ops"]).split(".")
@@ -194,7 +194,7 @@ async def test_new_keys_of_the_issuer_are_found_and_cannot_be_used_to_flood_it(
     for _ in range(3):
         assert (await api("POST", "/v1/access/login", asked)).status == 401
     assert issuer.asked == 1
-    monkeypatch.setattr("cluster.api.access.issuers.AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr("cluster.api.access.oidc_token_verification.AGAIN_SECONDS", 0.0)
     assert (await api("POST", "/v1/access/login", asked)).status == 201
     assert issuer.asked == 2
 
@@ -212,7 +212,7 @@ async def test_what_a_token_says_beyond_the_standard_is_passed_over(
 async def test_a_key_that_nobody_here_can_read_takes_nothing_from_the_others(
     api: Api, closed: dict[str, str], issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.access.issuers.FRESH_SECONDS", 0.0)
+    monkeypatch.setattr("cluster.api.access.oidc_token_verification.FRESH_SECONDS", 0.0)
     rsa = issuer.keys["k1"].as_dict(private=False)
     issuer.odd_keys = [
         {"kty": "AKP", "alg": "ML-DSA-65", "pub": "x"}, {"kty": "EC", "crv": "P-999"},

@@ -14,7 +14,7 @@ import pytest
 from api_fakes import Api, serving
 from route_bodies import BODIES
 
-from cluster.api.access import usage
+from cluster.api.access import quota_enforcement
 
 VICTIMS = [f"t{n}" for n in range(9)]
 SECRET = "their-own-business"
@@ -133,7 +133,7 @@ async def api(tmp_path: Path) -> AsyncIterator[Api]:
 async def test_names_of_others_are_like_names_of_nobody(
     api: Api, requests: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(usage, "SUBMISSIONS_MAX", 1_000_000)
+    monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 1_000_000)
     admin = bearer(await api("POST", "/v1/access/init", {"grace_seconds": 0}))
     keys, owned = {}, {}
     for tenant in VICTIMS:

@@ -10,7 +10,7 @@ from aiohttp.test_utils import TestServer
 from browser import browsing, needs_chromium
 
 from cluster.actors.alerts import evaluator as watch
-from cluster.history import maintenance as upkeep
+from cluster.history import pruning_and_merging as upkeep
 from quorate import Client
 from quorate.testing import local_node
 

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from cluster.api.dashboard.page import PARTS, STATIC
+from cluster.api.dashboard.static_pages import PARTS, STATIC
 
 BROWSER = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
 BYTES_MAX = 120_000

@@ -13,7 +13,7 @@ from browser import browsing, needs_chromium
 from dashboard_shop import ask
 
 from cluster import Node, Settings
-from cluster.actors.services import AttemptError
+from cluster.actors.services_for_api import AttemptError
 from quorate import Client
 from quorate.testing import free_port
 

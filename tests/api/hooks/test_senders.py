@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from multidict import CIMultiDict
 
-from cluster.api.hooks.bodies import data_of
 from cluster.api.hooks.provider_signatures import Received, Refused, read
+from cluster.api.hooks.webhook_body_parsing import data_of
 
 SLACK = (
     "token=xyzz0WbapA4vBCDEFasx0q6G&team_id=T1DC2JH3J&team_domain=testteamnow&"

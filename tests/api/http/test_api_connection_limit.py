@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from api_fakes import FakeNode
 
-from cluster.api.http.acceptor import Acceptor
+from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.vitals import Vitals
 
 JOB = {"name": "t"}

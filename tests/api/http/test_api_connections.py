@@ -10,7 +10,7 @@ import pytest
 from acceptor_rig import JOB, Served, post
 from api_fakes import until
 
-from cluster.api.http import connection
+from cluster.api.http import connection_timeouts
 from cluster.api.http.fast_connection import KEEP_ALIVE_S
 from cluster.api.route_table import TABLE
 from quorate.wire.frames import SUBPROTOCOL
@@ -36,7 +36,7 @@ HALVES = {
 async def test_half_a_request_is_not_waited_for_without_end(
     served: Served, monkeypatch: pytest.MonkeyPatch, half: str
 ) -> None:
-    monkeypatch.setattr(connection, "SILENT_S", 0.02)
+    monkeypatch.setattr(connection_timeouts, "SILENT_S", 0.02)
     silent, done = await served.connect(), await served.connect()
     done.send(GET)
     assert (await done.answer())[0] == 200
@@ -154,7 +154,7 @@ async def test_a_worker_may_be_silent_between_its_frames(served: Served) -> None
         await worker.send_bytes(msgspec.msgpack.encode(["register", offer]))
         assert msgspec.msgpack.decode(await worker.receive_bytes())[0] == "registered"
         (there,) = served.server.connections
-        assert isinstance(there, connection.Connection)
+        assert isinstance(there, connection_timeouts.Connection)
         await worker.send_bytes(msgspec.msgpack.encode(["credit", 1]))
         for _ in range(3):
             there._check_stalled()

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from cluster.api.endpoint_framework import ReadQuery
 from cluster.api.route_table import TABLE
-from cluster.api.routing import ReadQuery
 from cluster.consensus import PeerStatus, ReadFailure
 from cluster.history import HistoryError
 

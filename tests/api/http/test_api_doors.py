@@ -15,7 +15,7 @@ from acceptor_rig import JOB, RawClient, Served, post
 from aiohttp import web
 from api_fakes import FakeNode
 
-from cluster.api.access import usage
+from cluster.api.access import quota_enforcement
 from cluster.history import HistoryError
 
 BATCH = "/v1/jobs/batch"
@@ -185,7 +185,7 @@ async def test_a_repeated_batch_is_counted_once_on_every_way(
     doors: Doors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await doors.ask_for_keys()
-    monkeypatch.setattr(usage, "SUBMISSIONS_MAX", 4)
+    monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 4)
     for door in DOORS:
         key = await doors.key(role="submitter")
         request = post(b"[%b]" % JOB, key, KEY, path=BATCH) * 4
@@ -201,7 +201,9 @@ async def test_an_accepted_job_is_never_said_to_be_refused(
     async def unreadable(*asked: object) -> None:
         raise HistoryError("the disk fails")
 
-    monkeypatch.setattr("cluster.api.http.acceptor.plain_answer", lambda *asked: None)
+    monkeypatch.setattr(
+        "cluster.api.http.fast_connection_acceptor.plain_answer", lambda *asked: None
+    )
     monkeypatch.setattr("cluster.api.jobs.lookup.find_job", unreadable)
     for door in ("ordinary", "fast", "follower"):
         ((status, _, body),) = await doors.through(door, post())

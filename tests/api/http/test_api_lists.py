@@ -2,9 +2,9 @@
 
 import pytest
 
-from cluster.actors.services import AttemptError, Overloaded
-from cluster.api.jobs import submission
-from cluster.api.jobs.many import bulk, selection
+from cluster.actors.services_for_api import AttemptError, Overloaded
+from cluster.api.jobs import proposal_helpers
+from cluster.api.jobs.many import bulk_cancel_retry_status, selection
 from cluster.machine import views
 from cluster.machine.undo.log import BeginUndo
 
@@ -145,7 +145,7 @@ async def test_bulk_by_ids_answers_each(api):
 
 @pytest.mark.usefixtures("amount")
 async def test_bulk_by_filter_works_in_rounds(api, monkeypatch):
-    monkeypatch.setattr(bulk, "IDS_MAX", 3)
+    monkeypatch.setattr(bulk_cancel_retry_status, "IDS_MAX", 3)
     monkeypatch.setattr(selection, "IDS_MAX", 3)
     for _ in range(5):
         await api.submit(tags=["old"])
@@ -247,7 +247,7 @@ async def test_stats_of_many_queues_are_those_of_few(api, monkeypatch):
 
 
 async def test_what_ends_in_the_middle_does_not_say_that_nothing_was_done(api, monkeypatch):
-    monkeypatch.setattr(submission, "PART_JOBS", 1)
+    monkeypatch.setattr(proposal_helpers, "PART_JOBS", 1)
     ids = [await api.submit(), await api.submit()]
     propose, asked = api.node.proposer.propose, []
 

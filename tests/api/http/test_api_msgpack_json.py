@@ -11,7 +11,7 @@ import pytest
 from cluster.api import msgpack_json
 from cluster.api.errors import ProblemError
 from cluster.api.msgpack_json import to_json
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 
 
 def some_value(rng: random.Random, depth: int) -> Any:

@@ -11,7 +11,7 @@ import pytest
 from acceptor_rig import RawClient, Served, post
 from api_fakes import until
 
-from cluster.api.http import acceptor, job_waits
+from cluster.api.http import fast_connection_acceptor, fast_result_waits
 from cluster.api.jobs import cached_plans as one
 from quorate import Client
 
@@ -132,7 +132,7 @@ async def test_a_new_declaration_applies_to_the_very_next_job(served: Served) ->
 async def test_a_connection_becomes_fast_again_after_a_refusal(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acceptor, "REQUESTS_AFTER_REFUSAL", 2)
+    monkeypatch.setattr(fast_connection_acceptor, "REQUESTS_AFTER_REFUSAL", 2)
     client = await served.connect()
     await submit(client, b'{"name":"t","unique_key":"u"}')
     for _ in range(5):
@@ -151,7 +151,7 @@ async def waiting(served: Served, *more: str, seconds: float = 200) -> RawClient
 async def test_a_wait_is_answered_as_by_the_ordinary_server(
     served: Served, end: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(job_waits, "LOOK_S", 0.005 if end == "late timeout" else 0.5)
+    monkeypatch.setattr(fast_result_waits, "LOOK_S", 0.005 if end == "late timeout" else 0.5)
     client = await served.connect()
     await submit(client, b'{"name":"t","payload":[1]}')
     if end == "cancelled":
@@ -185,7 +185,7 @@ async def test_a_wait_shows_no_more_than_the_key_may_see(served: Served, query: 
 async def test_a_wait_tells_nothing_after_its_key_was_revoked(
     served: Served, look_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(job_waits, "LOOK_S", look_s)
+    monkeypatch.setattr(fast_result_waits, "LOOK_S", look_s)
     admin = await open_access(served)
     key, key_id = await new_key(served, admin)
     await submit(await served.connect(), b'{"name":"t"}', key)
@@ -228,7 +228,9 @@ async def test_a_key_is_remembered_for_as_long_as_its_client_asks(
 async def test_the_keys_that_the_sdk_makes_up_do_not_pile_up_for_a_day(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(acceptor.Acceptor, "pass_on", None)  # The fast connection takes them.
+    monkeypatch.setattr(
+        fast_connection_acceptor.Acceptor, "pass_on", None
+    )  # The fast connection takes them.
     url = f"http://127.0.0.1:{served.acceptor.port}"
     async with Client(url, retry_seconds=100, follow_members=False) as client:
         await client.submit("t")

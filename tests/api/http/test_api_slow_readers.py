@@ -12,7 +12,7 @@ import pytest
 from acceptor_rig import Served, post
 from api_fakes import until
 
-from cluster.api.http import connection
+from cluster.api.http import connection_timeouts
 from cluster.api.route_table import TABLE
 
 READERS = 16
@@ -72,12 +72,12 @@ async def test_slow_readers_of_any_list_cost_a_page_each(
 async def test_who_reads_nothing_is_not_waited_for_without_end(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "UNREAD_S", 3_600)
+    monkeypatch.setattr(connection_timeouts, "UNREAD_S", 3_600)
     _, writer = await slow_reader(served.acceptor.port)
     writer.write(b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n")
     await until(lambda: served.server.connections)
     (there,) = served.server.connections
-    assert isinstance(there, connection.Connection) and there.transport is not None
+    assert isinstance(there, connection_timeouts.Connection) and there.transport is not None
     there.transport.write(b"x" * (32 << 20))  # more than any socket takes
     assert there._unread_timer is not None
     there._check_unread()

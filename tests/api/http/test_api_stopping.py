@@ -9,8 +9,8 @@ from acceptor_rig import RawClient, Served, post
 from aiohttp.test_utils import unused_port
 from api_fakes import FakeNode, until
 
+from cluster.api_server import Serving
 from cluster.consensus import ProposalOutcome
-from cluster.serving import Serving
 
 
 async def test_submissions_go_to_the_next_leader_when_a_node_stops(

@@ -9,17 +9,17 @@ import msgspec
 import pytest
 from api_fakes import serving, until
 
-from cluster.actors.services import DiskFull, LevelTooLow, Overloaded
+from cluster.actors.services_for_api import DiskFull, LevelTooLow, Overloaded
 from cluster.actors.time_slicing import SLICE_STEPS
+from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import KINDS, REJECTED, ProblemError, problem_of, refusal
 from cluster.api.http import forwarding
-from cluster.api.http.codec import BodyDecoder, pointer_of
+from cluster.api.http.request_body_decoding import BodyDecoder, pointer_of
 from cluster.api.route_table import TABLE
-from cluster.api.routing import BODY_BYTES_MAX
 from cluster.consensus import ProposalOutcome
 from cluster.machine.alerts.channels import SetChannel
 from cluster.machine.calendars import DeleteCalendar
-from cluster.machine.results import Rejected
+from cluster.machine.command_results import Rejected
 from quorate.wire.jobs import JobRequest
 
 T = {"name": "t"}

@@ -12,8 +12,8 @@ from aiohttp import ClientPayloadError, web
 from aiohttp.test_utils import TestClient, TestServer
 
 from cluster.api.http import file_streaming as extents
-from cluster.backup.bundle import Extent
 from cluster.backup.errors import BackupError
+from cluster.backup.tar_format import Extent
 
 
 def _served(

@@ -6,7 +6,7 @@ from api_fakes import serving
 
 from cluster.api.jobs.intake import group_jobs
 from cluster.api.jobs.many import batch_body
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.levels import HIGHEST_LEVEL, REPAIRS
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from api_fakes import Api
 
-from cluster.actors.services import AttemptError
-from cluster.history.finished_batch import needs_bytes
-from cluster.machine.jobs.ending.finished_side_data import needs_of
-from cluster.machine.jobs.links.requests import Needs
+from cluster.actors.services_for_api import AttemptError
+from cluster.history.finished_job_conversion import needs_bytes
+from cluster.machine.jobs.ending.side_data_for_history import needs_of
+from cluster.machine.jobs.links.commands import Needs
 
 NEEDS = {
     "locks": ["db:42", "tape"],

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from cluster.actors.services import AttemptError
+from cluster.actors.services_for_api import AttemptError
 from cluster.actors.time_slicing import SLICE_MS
-from cluster.api.jobs.dead_letters.groups import OLD_MS, Scans, cleaned
-from cluster.api.jobs.many import payload_merge
-from cluster.api.jobs.many.payload_merge import merged, merged_payload
-from cluster.clock.system import ManualClock
+from cluster.api.jobs.dead_letters.grouping_by_cause import OLD_MS, Scans, cleaned
+from cluster.api.jobs.many import replay_payload_patch
+from cluster.api.jobs.many.replay_payload_patch import merged, merged_payload
+from cluster.clock.clock_interface import ManualClock
 from cluster.machine.state import State
-from quorate.wire.parsing.payload_flags import ALONE, NAMED
+from quorate.wire.parsing.payload_whitespace_flags import ALONE, NAMED
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ async def test_a_payload_that_would_be_too_large_is_refused_before_anything_is_d
 
 
 async def test_a_change_is_not_copied_into_payloads_without_bound(api, causes, monkeypatch):
-    monkeypatch.setattr(payload_merge, "GROWTH_BYTES_MAX", 5_000)
+    monkeypatch.setattr(replay_payload_patch, "GROWTH_BYTES_MAX", 5_000)
     change = {"payload_merge": {"text": "x" * 1_000}}
     answer = await api("POST", "/v1/dlq/replay", {"all": True, **change})
     assert (answer.code, answer.pointer) == ("payload_too_large", "/payload_merge")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from api_fakes import Api
 
-from cluster.actors.services import AttemptError
+from cluster.actors.services_for_api import AttemptError
 from cluster.machine.levels import HIGHEST_LEVEL, HOLDS
 
 NOTES = {"description": "Invoice of May, über 5 €", "metadata": {"order": "42", "a b": 'x"=:&\n'}}

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from cluster.actors.workers import stream_chunks as pieces
-from cluster.api.jobs import events
+from cluster.api.jobs import job_event_stream
 from cluster.machine.commands import ReleaseJobs
 from quorate.wire.frames.from_worker import PiecesItem
 
@@ -69,7 +69,7 @@ async def test_readers_go_on_where_they_were_and_hear_of_what_is_gone(api, node,
 
 
 async def test_a_reader_who_takes_nothing_is_cut_off_and_holds_up_nobody(api, node, monkeypatch):
-    monkeypatch.setattr(events, "LATE_SECONDS", 0.1)
+    monkeypatch.setattr(job_event_stream, "LATE_SECONDS", 0.1)
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
     path, text = f"/v1/jobs/{job_id}/events", b'"%b"' % (b"x" * 200_000)

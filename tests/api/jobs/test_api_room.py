@@ -96,7 +96,7 @@ async def test_nothing_is_booked_behind_a_refusal_when_a_request_takes_two_comma
 ) -> None:
     (job_id,) = await functions(api, 1)
     await api("PATCH", "/v1/queues/red.few", {"jobs_max": 2})
-    monkeypatch.setattr("cluster.machine.durable.applying_moves.STEPS_MAX", 1)
+    monkeypatch.setattr("cluster.machine.durable.step_and_wait_reducers.STEPS_MAX", 1)
     closes = {"job_id": job_id, "attempt": 1, "number": 4, "kind": "close"}
     codes = await say(api, *(call(job_id, number) for number in (1, 2, 3)), closes)
     assert codes == ["", "too_many_steps", "again", "again"]

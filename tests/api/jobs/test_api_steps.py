@@ -93,7 +93,7 @@ async def test_what_comes_again_is_booked_once_whatever_was_refused(
     too_long = steps.move("completed", name="x" * wire.NAME_BYTES_MAX)
     for move in (too_large, too_long):
         assert await steps.say(move) == ["payload_too_large"]
-    monkeypatch.setattr("cluster.machine.durable.applying_moves.STEPS_MAX", 3)
+    monkeypatch.setattr("cluster.machine.durable.step_and_wait_reducers.STEPS_MAX", 3)
     assert await steps.say(steps.move("completed", name="c")) == ["too_many_steps"]
     assert await steps.say(small, {**small, "attempt": 2}) == ["", "stale_attempt"]
 

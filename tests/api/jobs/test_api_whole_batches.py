@@ -4,7 +4,7 @@ import pytest
 from api_fakes import serving
 from tenants_rig import Tenants
 
-from cluster.machine.jobs.keys import relays
+from cluster.machine.jobs.keys import outbox_deduplication
 from cluster.machine.levels import HIGHEST_LEVEL, HOLDS
 
 JOBS = [{"name": "t", "payload": i} for i in range(3)]
@@ -79,9 +79,9 @@ async def test_a_key_ends_in_its_number(api):
 
 
 async def test_the_last_number_says_all_and_silent_relays_are_forgotten(tmp_path, monkeypatch):
-    monkeypatch.setattr(relays, "RELAYS_MAX", 2)
+    monkeypatch.setattr(outbox_deduplication, "RELAYS_MAX", 2)
     async with serving(tmp_path) as api:
-        table = api.node.raft.state.tables[relays.Relays]
+        table = api.node.raft.state.tables[outbox_deduplication.Relays]
 
         async def submit(number, name="r1"):
             return await api("POST", "/v1/jobs/batch", JOBS[:1], **numbered(number, name))
@@ -104,5 +104,5 @@ async def test_relays_of_a_tenant_may_have_different_keys(tmp_path):
         for who, ids in (("red", ["1"]), ("other", ["1"]), ("blue", ["2"]), ("cluster", ["3"])):
             answer = await tenants(who, "POST", "/v1/jobs/batch", JOBS[:1], **numbered(1))
             assert (answer.status, answer.json["ids"]) == (201, ids)
-        table = api.node.raft.state.tables[relays.Relays]
+        table = api.node.raft.state.tables[outbox_deduplication.Relays]
         assert [row.name for row in table.rows()] == ["red.r1", "blue.r1", "r1"]

@@ -12,7 +12,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http import chunked_json as pieces
 from cluster.api.jobs.many import batch_body
 from cluster.api.jobs.many.batch_body import decode_batch
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from quorate.wire.jobs import JobRequest
 
 JSON, LINES = "application/json", "application/x-ndjson"

@@ -13,15 +13,15 @@ import pytest
 from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.errors import ProblemError
 from cluster.api.jobs import intake
+from cluster.api.jobs.description_and_metadata import Noted, text_of
+from cluster.api.jobs.keys_and_worker_requirements import job_keys_of
 from cluster.api.jobs.many import homogeneous_batch as alike
-from cluster.api.jobs.many.batch import accepted
 from cluster.api.jobs.many.batch_body import decode_batch
+from cluster.api.jobs.many.batch_submission import accepted
 from cluster.api.jobs.many.homogeneous_batch import Grouped
-from cluster.api.jobs.notes import Noted, text_of
-from cluster.api.jobs.placement import job_keys_of
-from cluster.machine.base.steps import at_once
-from cluster.machine.jobs.keys.table import KeySet
-from cluster.machine.results import Submitted
+from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.command_results import Submitted
+from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.settings import Settings
 
 NOW_MS = 1_700_000_000_000

@@ -19,14 +19,14 @@ from api_fakes import Api
 
 from cluster.backup import open_bundle
 from cluster.backup.__main__ import main as offline
-from cluster.backup.source import Source
-from cluster.consensus.members.members import first_members
+from cluster.backup.node_interface import Source
+from cluster.consensus.members.member_list import first_members
 from cluster.consensus.snapshots.file import SnapshotFile, write_content
 from cluster.history import History
 from cluster.history.transfer.gaps import Gap
 from cluster.machine import snapshot
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from quorate import Client, QuorateError
 from quorate.cli import main as quorate
 

@@ -7,9 +7,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from api_fakes import NOW_MS, Api, FakeNode
 
-from cluster.actors.time.clock_watch import AskError
+from cluster.actors.time.clock_skew_monitor import AskError
 from cluster.actors.time.peer_clocks import ClockAnswer
-from cluster.api.nodes.peer_clock import READING_PATH, PeerClockClient
+from cluster.api.nodes.peer_clock_client import READING_PATH, PeerClockClient
 from cluster.clock import Trust
 from cluster.machine.levels import REPAIRS
 

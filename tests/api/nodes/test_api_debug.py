@@ -12,7 +12,7 @@ from api_fakes import Api, FakeNode, serving
 
 from cluster.api.nodes import debug
 from cluster.settings import HIDDEN, Settings
-from cluster.settings.layers import is_secret
+from cluster.settings.file_env_and_flags import is_secret
 
 SECRET = 'quote" and \\ slash and ümlaut'
 

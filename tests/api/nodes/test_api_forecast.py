@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tenants_rig import Tenants
 
 from cluster.api.forecast import _queue
-from cluster.history import maintenance as upkeep
+from cluster.history import pruning_and_merging as upkeep
 from cluster.insight.forecast.simulation_results import QueueResult
 from cluster.insight.forecast.uncertainties import COMING, WORKERS
 from quorate import Client, Scheduler, Worker

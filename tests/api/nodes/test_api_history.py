@@ -10,9 +10,9 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from api_fakes import Api
 
-from cluster.actors.history.fetcher import AskError, AskLaterError, Fetcher
-from cluster.api.nodes.peer_history import HISTORY_PATH, PIECE_PATH, PeerHistoryClient
-from cluster.api.routing import HISTORY_HEADER
+from cluster.actors.history.gap_fetcher import AskError, AskLaterError, Fetcher
+from cluster.api.endpoint_framework import HISTORY_HEADER
+from cluster.api.nodes.peer_history_client import HISTORY_PATH, PIECE_PATH, PeerHistoryClient
 from cluster.consensus import PeerStatus
 from cluster.history.transfer.gaps import LogPlace
 from cluster.history.transfer.transfer_message import PieceCodec

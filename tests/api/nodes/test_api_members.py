@@ -6,7 +6,7 @@ import pytest
 from api_fakes import serving, until
 from test_api_worker_stream import linked
 
-from cluster.api.nodes.member_changes import MEMBER_CHANGES
+from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.consensus import ConsensusStartError, MembershipError
 
 NEW = "10.0.0.4:7001"
@@ -116,7 +116,7 @@ async def test_bodies_are_checked(api, node, body):
 
 
 async def test_a_client_may_wait_for_other_members(api, node, monkeypatch):
-    monkeypatch.setattr("cluster.api.nodes.member_changes.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("cluster.api.nodes.member_change_notifications.LOOK_SECONDS", 0.01)
     path = "/v1/cluster/members?consistency=stale"
     assert (await api.get(f"{path}&epoch=5&wait=60"))["epoch"] == 0  # others already
     assert (await api.get(f"{path}&epoch=0&wait=0.03"))["epoch"] == 0
@@ -138,7 +138,7 @@ async def test_a_node_that_stops_keeps_nobody_waiting(api, node):
 
 
 async def test_workers_that_speak_of_members_hear_of_them_on_their_stream(api, node, monkeypatch):
-    monkeypatch.setattr("cluster.api.nodes.member_changes.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("cluster.api.nodes.member_change_notifications.LOOK_SECONDS", 0.01)
     own = [node.raft.node_id, f"http://{node.raft.node_id}"]
     async with linked(api) as link, linked(api) as old:
         await link.register(speaks=["members"])

@@ -11,10 +11,10 @@ from msgspec import Struct
 from openapi_spec_validator import validate
 
 from cluster.api.app import build_app
-from cluster.api.docs import FILES, STATIC
 from cluster.api.route_table import TABLE
+from cluster.api.swagger_ui import FILES, STATIC
 from cluster.consensus import ReadFailure
-from cluster.consensus.observe import Health
+from cluster.consensus.read_only_views import Health
 from cluster.machine.commands import PutCalendar
 from cluster.machine.levels import BASE_LEVEL, COMMAND_LEVELS, MemberLevels, Support
 from cluster.machine.levels import HIGHEST_LEVEL as TOP

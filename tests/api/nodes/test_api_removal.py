@@ -10,9 +10,9 @@ import pytest
 from api_fakes import Api
 from test_api_history import fetched, finish, knows
 
-from cluster.actors.history.fetcher import Fetcher
-from cluster.actors.history.removal_check import RemovalCheck
-from cluster.api.nodes.peer_history import PeerHistoryClient
+from cluster.actors.history.gap_fetcher import Fetcher
+from cluster.actors.history.member_removal_check import RemovalCheck
+from cluster.api.nodes.peer_history_client import PeerHistoryClient
 
 MEMBERS = "/v1/cluster/members"
 

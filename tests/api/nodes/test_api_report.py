@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.nodes.report import _notes, as_text
-from cluster.history import maintenance as upkeep
-from cluster.history.totals import Total
-from cluster.machine.workers.prices import Spent
+from cluster.api.nodes.finished_job_report import _notes, as_text
+from cluster.history import pruning_and_merging as upkeep
+from cluster.history.hourly_and_daily_totals import Total
+from cluster.machine.workers.attempt_cost import Spent
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node
 

@@ -4,8 +4,8 @@ import pytest
 
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, BeginLife
-from cluster.machine.incarnation.numbers import await_life
-from cluster.plan import COUNT_MAX
+from cluster.machine.incarnation.restored_counters import await_life
+from cluster.schedule_plan import COUNT_MAX
 
 NOON = {"name": "t", "schedule": "0 12 * * *"}
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.backup import BackupError
-from cluster.backup.log_export import NodeLog, is_log, unpack_log
+from cluster.backup.raft_log_download import NodeLog, is_log, unpack_log
 from cluster.insight.replay.__main__ import main
 from quorate.clients.client import Client
 from quorate.testing import local_node

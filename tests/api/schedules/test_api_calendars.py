@@ -11,8 +11,8 @@ import pytest
 from api_fakes import Api, FakeNode
 
 from cluster.machine.commands import PutCalendar, PutSchedule
-from cluster.machine.model import JobSpec
-from cluster.plan import Plan, Trigger
+from cluster.machine.shared_value_types import JobSpec
+from cluster.schedule_plan import Plan, Trigger
 
 EVE, DAY, BOXING = "2026-12-24", "2026-12-25", "2026-12-26"
 

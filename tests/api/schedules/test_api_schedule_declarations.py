@@ -9,8 +9,8 @@ import pytest
 from api_fakes import Api, serving
 from tenants_rig import Tenants
 
-from cluster.api.schedules import inherited_options as omissions
-from cluster.api.schedules.declaration_follower import DeclarationFollower
+from cluster.api.schedules import inherited_task_options as omissions
+from cluster.api.schedules.task_defaults_sync import DeclarationFollower
 from cluster.machine.levels import BILLS, ISOLATION
 
 PATH = "/v1/schedules/s"

@@ -6,12 +6,12 @@ import pytest
 from api_fakes import serving
 
 from cluster.actors.schedules.scheduler import command_of, decision_of
-from cluster.actors.services import AttemptError
+from cluster.actors.services_for_api import AttemptError
 from cluster.machine import snapshot
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.commands import CompleteJobs
 from cluster.machine.invariants import check
-from cluster.machine.time import upcoming
+from cluster.machine.time import soon_due_estimate
 from quorate.cli.schedules.definition_file import ANSWERED
 
 X = "/v1/schedules/x"
@@ -392,5 +392,5 @@ async def test_an_encrypted_workflow_is_stored_once_and_its_placeholders_are_fil
 async def test_scaling_expects_the_first_steps_and_not_a_job_named_like_the_workflow(api):
     await store(api)
     state = api.node.raft.state
-    expected = upcoming._runs(state, "x", state.tables.schedules["x"].next_fire_ms)
+    expected = soon_due_estimate._runs(state, "x", state.tables.schedules["x"].next_fire_ms)
     assert [(kind[:2], count) for kind, count in expected] == [(("default", "t"), 1)]

@@ -10,14 +10,14 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from cluster.actors.dispatch.assigned_jobs import Assigned
+from cluster.actors.dispatch.assignment_encoding import Assigned
 from cluster.actors.schedules.scheduler import command_of, decision_of
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.base.steps import at_once
-from cluster.machine.model import WorkerSpec
-from cluster.machine.results import Rejected
+from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.command_results import Rejected
+from cluster.machine.shared_value_types import WorkerSpec
 
 ZONE = ZoneInfo("Europe/Berlin")
 HOUR_MS = 3_600_000

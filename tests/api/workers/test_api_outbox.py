@@ -7,9 +7,9 @@ import functools
 from collections.abc import Callable, Coroutine
 from typing import Any, cast
 
-from cluster.api.workers import frames
+from cluster.api.workers import frame_codec
 from cluster.api.workers.frame_queue import AT_ONCE_BYTES, PULSE_MOMENTS, FrameQueue
-from quorate.testing.simulation.loop import run_virtual
+from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 TTL_S = 3.0
 
@@ -65,7 +65,7 @@ async def test_heartbeats_fill_silence_and_nothing_else() -> None:
     assert [frame for _, frame in wire.taken] == [b"x"] * 6
     await asyncio.sleep(2.1)
     outbox.heard()
-    assert [frame for _, frame in wire.taken[6:]] == [frames.HEARTBEAT] * 2
+    assert [frame for _, frame in wire.taken[6:]] == [frame_codec.HEARTBEAT] * 2
     outbox.close(b"last")
     await running
     assert wire.taken[-1][1] == b"last" and wire.closed

@@ -11,7 +11,7 @@ import yaml
 from api_fakes import Api
 from tenants_rig import Tenants
 
-from cluster.insight.scaling import run_times
+from cluster.insight.scaling import run_time_estimates
 
 KEDA = Path(__file__).parents[3] / "config" / "kubernetes" / "keda.yaml"
 
@@ -19,7 +19,7 @@ KEDA = Path(__file__).parents[3] / "config" / "kubernetes" / "keda.yaml"
 @pytest.fixture(autouse=True)
 def two_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each job takes so long, as far as anybody knows."""
-    monkeypatch.setattr(run_times, "ASSUMED_S", 2.0)
+    monkeypatch.setattr(run_time_estimates, "ASSUMED_S", 2.0)
 
 
 async def scaling(

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from api_fakes import Api
 
-from cluster.history import totals
-from cluster.history.store import Store, transaction
-from cluster.history.totals import DAY_MS, HOUR_MS, Key, Total
+from cluster.history import hourly_and_daily_totals
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total
+from cluster.history.sqlite_store import Store, transaction
 from cluster.history.totals_writer import write_totals
-from cluster.insight.scaling.arrival_patterns import DAY, STEP_MS, expected_jobs
+from cluster.insight.scaling.arrival_prediction import DAY, STEP_MS, expected_jobs
 
 NOW = 100 * DAY
 WEEKDAYS_BEFORE_MONDAY = (3, 4, 5, 6, 7, 10, 11, 12, 13, 14)
@@ -87,9 +87,11 @@ def test_hourly_totals_of_tasks_outlive_those_of_tags(tmp_path: Path) -> None:
     for hour in range(16 * 24):
         keys = (Key(kind, "", "t", "completed") for kind in ("task", "tag"))
         write_totals(db, 0, 0, {(hour * HOUR_MS, key): Total(1) for key in keys}, [])
-    assert [len(totals.stored(db, HOUR_MS, 0, kind)) for kind in ("task", "tag")] == [360, 49]
-    totals.prune(db, 16 * DAY_MS)
-    assert len(totals.stored(db, HOUR_MS, 0, "task")) == 49
+    assert [
+        len(hourly_and_daily_totals.stored(db, HOUR_MS, 0, kind)) for kind in ("task", "tag")
+    ] == [360, 49]
+    hourly_and_daily_totals.prune(db, 16 * DAY_MS)
+    assert len(hourly_and_daily_totals.stored(db, HOUR_MS, 0, "task")) == 49
 
 
 async def test_a_minimum_raises_workers_and_slots(api: Api) -> None:

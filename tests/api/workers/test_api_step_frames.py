@@ -9,10 +9,10 @@ import pytest
 from api_fakes import Api
 from test_api_worker_stream import linked
 
-from cluster.actors.services import Overloaded
+from cluster.actors.services_for_api import Overloaded
 from quorate.clients.views import read
 from quorate.wire.durable import StepsAnswer
-from quorate.worker.step_frames import _fresh
+from quorate.worker.durable_step_frames import _fresh
 
 
 async def test_steps_are_saved_by_frames(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,7 @@ import pytest
 from api_fakes import serving, until
 from test_api_worker_stream import linked
 
-from cluster.api.workers import reports, stream
+from cluster.api.workers import result_commits, stream
 
 
 async def test_like_jobs_come_under_one_head_and_the_rest_in_rows(api):
@@ -77,9 +77,9 @@ async def test_rows_and_columns_share_a_commit(api, node):
 async def test_a_frame_with_many_results_is_booked_in_parts_and_answered_once(
     api, node, monkeypatch, kind
 ):
-    monkeypatch.setattr(reports, "FRAME_RESULTS_MAX", 2)
-    monkeypatch.setattr(reports, "RESULTS_MERGED_MAX", 2)
-    monkeypatch.setattr(reports, "ENDS_MAX", 2)
+    monkeypatch.setattr(result_commits, "FRAME_RESULTS_MAX", 2)
+    monkeypatch.setattr(result_commits, "RESULTS_MERGED_MAX", 2)
+    monkeypatch.setattr(result_commits, "ENDS_MAX", 2)
     ids = [int(await api.submit(max_retries=0)) for _ in range(5)]
     async with linked(api) as link:
         await link.register(speaks=["columns"])
@@ -108,7 +108,7 @@ DEEP = b"[" * 700 + b"]" * 700
 async def test_an_output_that_is_nested_too_deeply_fails_its_job_alone(
     api, monkeypatch, speaks, at_once
 ):
-    monkeypatch.setattr(reports, "LOOKED_AT_ONCE_BYTES", at_once)
+    monkeypatch.setattr(result_commits, "LOOKED_AT_ONCE_BYTES", at_once)
     ids = [int(await api.submit()) for _ in range(4)]
     async with linked(api) as link:
         await link.register(speaks=speaks)

@@ -10,9 +10,9 @@ import pytest
 from aiohttp import WSMsgType
 from api_fakes import serving, until
 
-from cluster.actors.services import Overloaded
-from cluster.api.workers import frame_queue, reports, stream
-from cluster.api.workers.frames import REGISTER_BYTES_MAX, BadFrame, decode
+from cluster.actors.services_for_api import Overloaded
+from cluster.api.workers import frame_queue, result_commits, stream
+from cluster.api.workers.frame_codec import REGISTER_BYTES_MAX, BadFrame, decode
 from cluster.consensus import ProposalOutcome
 from quorate.wire.frames import SUBPROTOCOL
 from quorate.wire.frames.from_worker import Done
@@ -159,7 +159,7 @@ async def test_cancel_and_drain_reach_the_worker(api):
 async def test_jobs_that_are_large_together_come_in_frames_that_a_worker_reads(
     api, monkeypatch, speaks
 ):
-    monkeypatch.setattr("cluster.api.workers.frames.JOBS_BYTES_MAX", 1_000)
+    monkeypatch.setattr("cluster.api.workers.frame_codec.JOBS_BYTES_MAX", 1_000)
     payload = "x" * 398
     ids = [int(await api.submit(payload=payload)) for _ in range(7)]
     async with linked(api) as link:
@@ -394,8 +394,8 @@ async def test_too_many_results_stop_the_reading(api, node, monkeypatch):
 
 
 async def test_results_wait_while_the_leader_has_too_much_to_do(api, node, monkeypatch):
-    monkeypatch.setattr(reports, "OVERLOAD_PAUSE_SECONDS", 0.001)
-    monkeypatch.setattr(reports, "OVERLOAD_TRIES_MAX", 3)
+    monkeypatch.setattr(result_commits, "OVERLOAD_PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr(result_commits, "OVERLOAD_TRIES_MAX", 3)
     add, calls = node.registry.completions.add, []
 
     def busy(report):

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from cluster.consensus import ConsensusStartError, FatalError
-from cluster.consensus.log.disk import Batch, SegmentFiles
-from cluster.consensus.log.durable_mark import COMMITTED, read_mark
+from cluster.consensus.log.disk_writer_thread import Batch, SegmentFiles
+from cluster.consensus.log.durable_position_file import COMMITTED, read_mark
+from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.journal import NO_OP, Journal
 from cluster.consensus.log.recovery import Recovered, read_journal, settle
-from cluster.consensus.log.storage import FILES
 from cluster.consensus.snapshots.file import SnapshotFile
 from cluster.consensus.snapshots.install import align
 

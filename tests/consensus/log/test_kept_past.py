@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from consensus_helpers import SMALL, entries, running
 
-from cluster.consensus.log import archive as past
-from cluster.consensus.log.archive import FOLDER, LogArchive, kept_in
+from cluster.consensus.log import compacted_log_archive as past
+from cluster.consensus.log.compacted_log_archive import FOLDER, LogArchive, kept_in
 from cluster.consensus.log.offline_reader import read_folder
 
 KEEPS = {**SMALL, "past_bytes": 1 << 30, "past_age_s": 3600.0}

@@ -13,9 +13,9 @@ from consensus_world import World
 from lives_net import LivesNet
 
 from cluster.consensus.members.incarnation import UNNAMED, are_different_incarnations
-from cluster.consensus.members.members import MemberList, binding, config_entry, first_members
+from cluster.consensus.members.member_list import MemberList, binding, config_entry, first_members
 from cluster.consensus.network.mesh import Connected, Refused
-from cluster.consensus.network.wire import (
+from cluster.consensus.network.message_format import (
     AppendReply,
     Hello,
     PreVote,
@@ -23,7 +23,7 @@ from cluster.consensus.network.wire import (
     RequestVote,
     VoteReply,
 )
-from cluster.consensus.snapshots.bootstrap import bootstrap, new_folder
+from cluster.consensus.snapshots.restored_data_folder import bootstrap, new_folder
 
 ABC = ("a:1", "b:1", "c:1")
 FOLDERS = {"a:1": "fa", "b:1": "fb", "c:1": "fc"}

@@ -9,7 +9,8 @@ import pytest
 from consensus_world import World
 
 from cluster.consensus import MembershipError, ProposalOutcome, Role
-from cluster.consensus.members.members import (
+from cluster.consensus.members.current_configuration import Roster
+from cluster.consensus.members.member_list import (
     CONFIG,
     Member,
     MemberList,
@@ -23,9 +24,14 @@ from cluster.consensus.members.members import (
     promoting,
     removing,
 )
-from cluster.consensus.members.roster import Roster
 from cluster.consensus.network.mesh import Refused
-from cluster.consensus.network.wire import Append, PreVote, PreVoteReply, RequestVote, VoteReply
+from cluster.consensus.network.message_format import (
+    Append,
+    PreVote,
+    PreVoteReply,
+    RequestVote,
+    VoteReply,
+)
 
 MakeWorld = Callable[..., World]
 

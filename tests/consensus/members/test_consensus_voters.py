@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from consensus_world import World
 
-from cluster.consensus.interface import MembershipError
-from cluster.consensus.members.members import binding, first_members
-from cluster.consensus.members.roster import Roster
+from cluster.consensus.members.current_configuration import Roster
+from cluster.consensus.members.member_list import binding, first_members
 from cluster.consensus.network.mesh import Received
-from cluster.consensus.network.wire import AppendReply
+from cluster.consensus.network.message_format import AppendReply
+from cluster.consensus.public_types import MembershipError
 
 MakeWorld = Callable[..., World]
 

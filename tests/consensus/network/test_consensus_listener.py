@@ -30,7 +30,7 @@ from cluster.consensus.counters import Counters
 from cluster.consensus.network.handshake import MAGIC, PROOF_BYTES, Handshake
 from cluster.consensus.network.listener import Listener, is_loopback
 from cluster.consensus.network.mesh import PENDING_MAX, PendingConnections, source_of
-from cluster.consensus.network.wire import FRAME, encode_frame
+from cluster.consensus.network.message_format import FRAME, encode_frame
 
 # Pending connections ---------------------------------------------------------------------------
 
@@ -145,7 +145,7 @@ async def test_before_its_hello_nobody_may_send_a_large_frame() -> None:
 
 
 async def test_a_large_frame_right_behind_the_hello_is_read() -> None:
-    from cluster.consensus.network.wire import Append, Blob
+    from cluster.consensus.network.message_format import Append, Blob
 
     a, b = free_addresses(2)
     mesh = make_mesh(a, b)

@@ -23,9 +23,9 @@ from mesh_helpers import (
 )
 
 from cluster.consensus.network.handshake import GREETING_BYTES, MAGIC
-from cluster.consensus.network.link import FULL_READ_BYTES
 from cluster.consensus.network.mesh import Mesh, Refused
-from cluster.consensus.network.wire import PROTOCOL, VoteReply, encode_frame
+from cluster.consensus.network.message_format import PROTOCOL, VoteReply, encode_frame
+from cluster.consensus.network.peer_connection import FULL_READ_BYTES
 
 
 async def claim(mesh: Mesh, node_id: str, boot_id: bytes) -> Stream:
@@ -126,7 +126,7 @@ async def test_a_link_ends_when_its_folder_turns_out_to_be_another() -> None:
 
 
 async def test_a_frame_before_the_hello_is_refused() -> None:
-    from cluster.consensus.network.wire import HigherTerm
+    from cluster.consensus.network.message_format import HigherTerm
 
     (a,) = free_addresses(1)
     mesh = make_mesh(a)

@@ -30,8 +30,8 @@ from mesh_helpers import (
 
 from cluster.consensus import ConsensusStartError, TlsFiles
 from cluster.consensus.network.mesh import Disconnected, Mesh
+from cluster.consensus.network.message_format import Append, Blob
 from cluster.consensus.network.tls import EXPIRY_WARNING, Certificates, node_ids, node_uri
-from cluster.consensus.network.wire import Append, Blob
 from quorate.cli.access import certificates
 
 

@@ -8,7 +8,7 @@ import struct
 import pytest
 
 from cluster.consensus.network.handshake import Handshake, HandshakeError
-from cluster.consensus.network.wire import (
+from cluster.consensus.network.message_format import (
     FRAME_BYTES_MAX,
     Append,
     Blob,

@@ -9,7 +9,7 @@ import pytest
 from consensus_world import World, command
 
 from cluster.consensus import ProposalOutcome, Role
-from cluster.consensus.network.wire import (
+from cluster.consensus.network.message_format import (
     HigherTerm,
     PreVote,
     PreVoteReply,

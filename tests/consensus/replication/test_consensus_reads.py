@@ -9,7 +9,7 @@ import pytest
 from consensus_world import World, command
 
 from cluster.consensus import ProposalOutcome, ReadError, ReadFailure, Role
-from cluster.consensus.network.wire import (
+from cluster.consensus.network.message_format import (
     HigherTerm,
     ReadAnswer,
     ReadAsk,

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from consensus_net import Net, NetNode
 
-from cluster.consensus import core as core_module
-from cluster.consensus.core import Core
+from cluster.consensus import raft_protocol as core_module
 from cluster.consensus.members import incarnation
+from cluster.consensus.raft_protocol import Core
 
 STEPS = 400
 PAIRS = ("ab", "ba", "ac", "ca", "bc", "cb")

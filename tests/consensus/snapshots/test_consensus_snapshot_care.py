@@ -13,12 +13,12 @@ from consensus_helpers import SMALL, ListMachine, TestNode, entries, running, un
 
 from chaos.sim.disk import MemoryStorage
 from cluster.consensus import SnapshotError
-from cluster.consensus.interface import Adopt
+from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.records import BASE, ENTRY, HARD_STATE, record
 from cluster.consensus.log.recovery import Recovered
 from cluster.consensus.log.segments import Batch, SegmentFiles
-from cluster.consensus.log.storage import FILES
-from cluster.consensus.network.wire import FrameDecoder, SnapshotReply, encode_frame
+from cluster.consensus.network.message_format import FrameDecoder, SnapshotReply, encode_frame
+from cluster.consensus.public_types import Adopt
 from cluster.consensus.snapshots import snapshotter as snapshotter_module
 from cluster.consensus.snapshots.file import SnapshotFile
 from cluster.consensus.snapshots.send import SnapshotSender

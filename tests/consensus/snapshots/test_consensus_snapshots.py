@@ -12,9 +12,9 @@ import pytest
 from consensus_helpers import SMALL, TestNode, entries, running, until
 
 from cluster.consensus import ConsensusStartError, ProposalOutcome, SnapshotError
-from cluster.consensus.log.storage import FILES
-from cluster.consensus.members.members import first_members
-from cluster.consensus.network.wire import SnapshotChunk, SnapshotReply
+from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.members.member_list import first_members
+from cluster.consensus.network.message_format import SnapshotChunk, SnapshotReply
 from cluster.consensus.snapshots.file import (
     SnapshotFile,
     SnapshotFileError,

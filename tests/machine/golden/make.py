@@ -27,11 +27,11 @@ from test_golden_log import BYTES, SAMPLES
 
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
+from cluster.machine.command_results import Registered, Result, Settled, Submitted
 from cluster.machine.limits.table import rate_of
-from cluster.machine.model import JobSpec, WorkerSpec
-from cluster.machine.results import Registered, Result, Settled, Submitted
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows import map_items as items
+from cluster.machine.workflows import map_item_payloads as items
 
 HERE = Path(__file__).parent
 LIVES = 40

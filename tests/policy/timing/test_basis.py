@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.plan import Plan, Trigger
-from cluster.policy.timing.version_basis import Basis, Change
+from cluster.policy.timing.replan_detection import Basis, Change
+from cluster.schedule_plan import Plan, Trigger
 
 RELEASES = "tzdata 2026.2, croniter 7.0.0"
 BASIS = Basis.of(RELEASES, {"de": 3, "a: b%": 1})

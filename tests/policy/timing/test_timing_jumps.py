@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from cluster.plan import Plan, Span, Trigger, Window
 from cluster.policy.timing import (
     Occurrence,
     TimingError,
@@ -21,6 +20,7 @@ from cluster.policy.timing import (
     walk_in_steps,
 )
 from cluster.policy.timing.catchup import Decision, decide
+from cluster.schedule_plan import Plan, Span, Trigger, Window
 from quorate.wire.parsing.cron.errors import GaveUp
 
 EVERY_SECOND = Trigger(cron="* * * * * *")

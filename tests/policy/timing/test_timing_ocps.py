@@ -8,7 +8,7 @@ import pytest
 from timing_helpers import NO_CALENDARS, at, cron, shown
 
 from cluster.policy.timing import TimingError, check, is_recent
-from cluster.policy.timing.explain import explain
+from cluster.policy.timing.plan_in_english import explain
 
 
 @pytest.mark.parametrize(

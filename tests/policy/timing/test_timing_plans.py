@@ -9,9 +9,9 @@ import pytest
 from timing_helpers import DAY_MS, HOUR_MS, MINUTE_MS, NO_CALENDARS, ahead, at, cron, days, shown
 from timing_helpers import steps as walked
 
-from cluster.plan import Plan, Span, Trigger, Window
 from cluster.policy.timing import OFF_PEAK, Occurrence, TimingError, check, next_occurrence
-from cluster.policy.timing.calendars import group_of
+from cluster.policy.timing.holiday_rules import group_of
+from cluster.schedule_plan import Plan, Span, Trigger, Window
 from quorate.wire.parsing.cron.days import weekday
 
 BERLIN = "Europe/Berlin"

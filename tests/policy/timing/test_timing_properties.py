@@ -9,8 +9,8 @@ import pytest
 import random_crons
 from timing_helpers import DAY_MS, HOUR_MS, NO_CALENDARS
 
-from cluster.plan import Plan, Span, Trigger, Window
 from cluster.policy.timing import Occurrence, TimingError, next_occurrence, walk
+from cluster.schedule_plan import Plan, Span, Trigger, Window
 
 PLANS = 120
 STEPS = 12

@@ -7,8 +7,8 @@ from datetime import UTC, date, datetime
 from itertools import islice
 from typing import Any
 
-from cluster.plan import Plan, Trigger
 from cluster.policy.timing import Occurrence, Omitted, local_text, next_occurrence, walk
+from cluster.schedule_plan import Plan, Trigger
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS

@@ -15,9 +15,9 @@ import pytest
 from docker_server import DockerServer, docker_at
 
 from quorate.contrib.engines import base
-from quorate.contrib.engines.containers.api import EngineApi, require_engine
+from quorate.contrib.engines.containers.docker_api_client import EngineApi, require_engine
 from quorate.contrib.engines.containers.engine import DOCKER_HUB, login_headers
-from quorate.contrib.engines.containers.spec import ContainerRules
+from quorate.contrib.engines.containers.task_payload import ContainerRules
 from quorate.errors import NonRetryable, PayloadInvalid, QuorateError, RetryLater
 from quorate.executors import BUILT_IN, Tools
 from quorate.testing import ContextStub
@@ -30,7 +30,7 @@ RULES = ContainerRules(("python", "shop:*"), ("/data:ro", "models"))
 async def docker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[DockerServer]:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/docker.sock")
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
-    monkeypatch.setattr("quorate.contrib.engines.output_parser.FIRST_SECONDS", 0)
+    monkeypatch.setattr("quorate.contrib.engines.program_output_parser.FIRST_SECONDS", 0)
     monkeypatch.delenv("DOCKER_API_VERSION", raising=False)
     monkeypatch.setattr(base, "PAUSE_SECONDS", 0)
     async with docker_at(tmp_path / "docker.sock") as server:

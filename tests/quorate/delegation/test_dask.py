@@ -12,7 +12,7 @@ import pytest
 
 import quorate
 from quorate.contrib.engines import base
-from quorate.contrib.engines.dask.spec import DaskPayload
+from quorate.contrib.engines.dask.task_payload import DaskPayload
 from quorate.testing import ContextStub
 
 pytest.importorskip("distributed")
@@ -28,8 +28,8 @@ async def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncItera
     from quorate.contrib.engines.dask.engine import DaskCluster
 
     monkeypatch.setenv("PYTHONPATH", str(Path(quorate.__file__).parents[1]))
-    monkeypatch.setattr("quorate.contrib.engines.output_parser.INTERVAL_SECONDS", 1e-6)
-    monkeypatch.setattr("quorate.contrib.engines.output_parser.FIRST_SECONDS", 0)
+    monkeypatch.setattr("quorate.contrib.engines.program_output_parser.INTERVAL_SECONDS", 1e-6)
+    monkeypatch.setattr("quorate.contrib.engines.program_output_parser.FIRST_SECONDS", 0)
     async with LocalCluster(
         n_workers=1,
         threads_per_worker=2,

@@ -25,8 +25,8 @@ PROGRAM = Path(quorate.__file__).with_name("attached.py")
 
 @pytest.fixture(autouse=True)
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.contrib.engines.output_parser.INTERVAL_SECONDS", 1e-6)
-    monkeypatch.setattr("quorate.contrib.engines.output_parser.FIRST_SECONDS", 0)
+    monkeypatch.setattr("quorate.contrib.engines.program_output_parser.INTERVAL_SECONDS", 1e-6)
+    monkeypatch.setattr("quorate.contrib.engines.program_output_parser.FIRST_SECONDS", 0)
     monkeypatch.setattr(base, "PAUSE_SECONDS", 0)
 
 

@@ -15,7 +15,7 @@ import remote_tasks
 from docker_server import DockerServer, docker_at
 
 from quorate import RetryLater, Scheduler, TaskDefinitionError
-from quorate.contrib.engines.containers.spec import ContainerRules
+from quorate.contrib.engines.containers.task_payload import ContainerRules
 from quorate.executors import Tools, executors_for
 from quorate.testing import ContextStub, run_task
 

@@ -18,8 +18,8 @@ from quorate.contrib.engines.kubernetes import engine as engines
 from quorate.contrib.engines.kubernetes.api import KubernetesApi
 from quorate.contrib.engines.kubernetes.credentials import Access, find_access
 from quorate.contrib.engines.kubernetes.engine import KubernetesEngine, names_of_all
-from quorate.contrib.engines.kubernetes.spec import KubernetesPayload, manifest_of
-from quorate.contrib.engines.output_parser import GAP_NOTICE
+from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, manifest_of
+from quorate.contrib.engines.program_output_parser import GAP_NOTICE
 from quorate.errors import RetryLater
 from quorate.testing import ContextStub
 
@@ -69,8 +69,8 @@ class Rig:
 @pytest.fixture
 async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    monkeypatch.setattr("quorate.contrib.engines.output_parser.INTERVAL_SECONDS", 1e-6)
-    monkeypatch.setattr("quorate.contrib.engines.output_parser.FIRST_SECONDS", 0)
+    monkeypatch.setattr("quorate.contrib.engines.program_output_parser.INTERVAL_SECONDS", 1e-6)
+    monkeypatch.setattr("quorate.contrib.engines.program_output_parser.FIRST_SECONDS", 0)
     monkeypatch.setattr(base, "PAUSE_SECONDS", 0.01)
     monkeypatch.setattr(engines, "TAIL_SECONDS", 0.01)
     monkeypatch.setattr(engines, "STOP_SECONDS", 0.01)
@@ -160,7 +160,7 @@ async def test_it_is_told_why_a_pod_did_not_do_it(
 
 
 async def test_a_silent_connection_is_made_anew(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.contrib.engines.http_api.SILENT_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.contrib.engines.shared_http_client.SILENT_SECONDS", 0.05)
     code = "import time; print('one'); time.sleep(0.3); print('two')"
     assert (await rig.run(ContextStub(), code))["stdout"] == "one\ntwo\n"
 

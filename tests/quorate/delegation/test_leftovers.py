@@ -15,7 +15,7 @@ from quorate.application.context import GetContext
 from quorate.clients.connection.credentials import Credentials
 from quorate.contrib.engines import orphan_cleanup as leftovers
 from quorate.contrib.engines.executors.delegated import Delegated
-from quorate.contrib.engines.external_runs import Name, StartRecord, job_mark
+from quorate.contrib.engines.run_records import Name, StartRecord, job_mark
 from quorate.errors import NotFound
 from quorate.executors import Tools
 

@@ -15,7 +15,7 @@ from chaos.live.delegated.rigs import RAY_TOKEN, let_programs_attach, ray
 from quorate.contrib.engines import base
 from quorate.contrib.engines.ray.api import RayApi
 from quorate.contrib.engines.ray.engine import RayEngine, names_of_all
-from quorate.contrib.engines.ray.spec import RayPayload, submission_of
+from quorate.contrib.engines.ray.task_payload import RayPayload, submission_of
 from quorate.testing import ContextStub
 
 OURS = {"QUORATE_JOB_ID": "17", "QUORATE_PAYLOAD_0": '{"text":"$HOME ${PATH}"}'}

@@ -10,9 +10,9 @@ from typing import Any
 from quorate import Context, Scheduler
 from quorate.application.durable.stream_chunks import DONE
 from quorate.executors import Tools, executors_for
-from quorate.testing.memory_store import MemoryStore
+from quorate.testing.memory_step_store import MemoryStore
 from quorate.wire.frames.from_node import Assignment
-from quorate.worker.frames import Key
+from quorate.worker.frame_decoding import Key
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
 from quorate.worker.running_attempt import RunningAttempt

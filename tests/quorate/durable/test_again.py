@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from quorate import Client, Context, NonRetryable, QuorateError, Scheduler, Worker
-from quorate.application.durable.step_store import Store, SuspendTimeouts
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.cli import main
 from quorate.testing import local_node
 

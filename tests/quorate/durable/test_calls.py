@@ -10,7 +10,7 @@ import pytest
 from msgspec import Struct
 
 from quorate import Client, Context, EndedJob, JobFailed, Scheduler, SyncContext, Worker
-from quorate.application.durable.step_store import Store, SuspendTimeouts
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.testing import local_node
 
 LEAVES = SuspendTimeouts(0.01, 0.01, 0.0)

@@ -22,7 +22,7 @@ from quorate import (
     SyncContext,
     Worker,
 )
-from quorate.application.durable import cleanup_detection as clean_up
+from quorate.application.durable import cancel_handler_detection as clean_up
 from quorate.errors import Conflict
 from quorate.testing import local_node, simulated
 

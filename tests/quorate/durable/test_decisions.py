@@ -14,7 +14,7 @@ from attempts import Attempts
 
 from quorate import Context, Scheduler, SyncContext
 from quorate.testing import run_task, simulated, survives_interruptions
-from quorate.testing.memory_store import MemoryStore
+from quorate.testing.memory_step_store import MemoryStore
 from quorate.testing.simulation.world import World
 
 Limit = Callable[[Awaitable[Any], float], Awaitable[Any]]

@@ -14,7 +14,7 @@ from attempts import Attempts
 from pydantic import BaseModel, ValidationError
 
 from quorate import BeginAgain, Context, NonRetryable, RetryLater, current
-from quorate.testing.memory_store import MemoryStore
+from quorate.testing.memory_step_store import MemoryStore
 
 
 @dataclass

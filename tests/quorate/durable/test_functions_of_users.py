@@ -9,8 +9,8 @@ from attempts import Attempts
 from functions_of_users import MAY_REPEAT, RETURNS, Function, Steps
 
 from quorate import Context
-from quorate.application.durable.step_store import StepMove
-from quorate.testing.memory_store import MemoryStore
+from quorate.application.durable.step_store_interface import StepMove
+from quorate.testing.memory_step_store import MemoryStore
 from quorate.wire.durable import MoveAnswer
 
 each = pytest.mark.parametrize(

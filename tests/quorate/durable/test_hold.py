@@ -11,9 +11,9 @@ from attempts import Attempts
 from test_step_frames import Stream
 
 from quorate import Context
-from quorate.application.durable.step_store import StepMove, held
-from quorate.executors.process_steps import PipeStore, ProcessSteps
-from quorate.testing.memory_store import MemoryStore
+from quorate.application.durable.step_store_interface import StepMove, held
+from quorate.executors.durable_step_relay import PipeStore, ProcessSteps
+from quorate.testing.memory_step_store import MemoryStore
 from quorate.wire.durable import MoveAnswer
 
 

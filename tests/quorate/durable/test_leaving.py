@@ -11,8 +11,8 @@ import pytest
 from attempts import Attempts
 
 from quorate import Context
-from quorate.application.durable.step_store import StepMove, SuspendTimeouts
-from quorate.testing.memory_store import MemoryStore
+from quorate.application.durable.step_store_interface import StepMove, SuspendTimeouts
+from quorate.testing.memory_step_store import MemoryStore
 from quorate.wire.durable import MoveAnswer
 
 Function = Callable[[Context], Awaitable[Any]]

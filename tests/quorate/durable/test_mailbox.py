@@ -31,7 +31,7 @@ from quorate import (
     SyncContext,
     Worker,
 )
-from quorate.application.durable.step_store import Store, SuspendTimeouts
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.cli.command_line import run
 from quorate.testing import ContextStub, eager, local_node, run_task, survives_interruptions
 

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from quorate import Context, Scheduler, SyncContext, Worker, current
-from quorate.application.durable.step_store import SuspendTimeouts
-from quorate.application.durable.waits import Waits
+from quorate.application.durable.step_store_interface import SuspendTimeouts
+from quorate.application.durable.waits_and_suspension import Waits
 from quorate.executors import JobLimits
 from quorate.executors.command import require_limits
 from quorate.testing import local_node

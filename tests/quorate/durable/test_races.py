@@ -10,8 +10,8 @@ import pytest
 from attempts import Attempts
 
 from quorate import Context
-from quorate.application.durable.step_store import StepMove
-from quorate.testing.memory_store import MemoryStore
+from quorate.application.durable.step_store_interface import StepMove
+from quorate.testing.memory_step_store import MemoryStore
 from quorate.wire.durable import MoveAnswer, StepsAnswer
 
 

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from cluster import scratch, step_store
+from cluster import scratch_files, step_result_spilling
 from cluster.backup.__main__ import main
-from cluster.history import maintenance as upkeep
+from cluster.history import pruning_and_merging as upkeep
 from quorate import Client, Context, NotFound, QuorateError, Scheduler, Worker
-from quorate.application.durable.step_store import Store, SuspendTimeouts
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.testing import free_port, local_node
 
 SECRET = "their-own-business " * 100
@@ -26,7 +26,7 @@ KEY = {"encryption_key": f"red={'ab' * 32}"}
 
 @pytest.fixture(autouse=True)
 def spills_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(step_store, "RESIDENT_BYTES", 1)
+    monkeypatch.setattr(step_result_spilling, "RESIDENT_BYTES", 1)
     monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(0.01, 0.01, 0.0))
 
 
@@ -60,14 +60,14 @@ class Talks:
 
 
 def on_disk(besides: set[int]) -> bytes:
-    return b"".join(os.pread(each, 1 << 20, 0) for each in scratch.DESCRIPTORS - besides)
+    return b"".join(os.pread(each, 1 << 20, 0) for each in scratch_files.DESCRIPTORS - besides)
 
 
 async def test_results_are_encrypted_on_disk_and_survive_a_restart_and_a_restore(
     tmp_path: Path,
 ) -> None:
     gc.collect()  # Files of earlier tests go now, and not while their numbers are remembered.
-    paid, others = list[int](), {*scratch.DESCRIPTORS}
+    paid, others = list[int](), {*scratch_files.DESCRIPTORS}
     listen = f"127.0.0.1:{free_port()}"
     async with local_node(tmp_path / "data", listen=listen, **KEY) as url:
         talks = Talks(url, paid)
@@ -104,7 +104,7 @@ async def test_the_results_of_a_deleted_tenant_are_gone(
 ) -> None:
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     gc.collect()  # Files of earlier tests go now, and not while their numbers are remembered.
-    others, listen = {*scratch.DESCRIPTORS}, f"127.0.0.1:{free_port()}"
+    others, listen = {*scratch_files.DESCRIPTORS}, f"127.0.0.1:{free_port()}"
     async with local_node(tmp_path, listen=listen, **KEY) as url:
         async with Client(url) as anybody:
             key = (await anybody.access.init(grace=0)).key
@@ -119,7 +119,7 @@ async def test_the_results_of_a_deleted_tenant_are_gone(
         await talks.ask("DELETE", "/v1/tenants/red")
         await assert_gone(talks, finished, dead.id)
         async with asyncio.timeout(30):
-            while scratch.DESCRIPTORS - others or functions_in_history(tmp_path):
+            while scratch_files.DESCRIPTORS - others or functions_in_history(tmp_path):
                 gc.collect()
                 await asyncio.sleep(0.05)
         await talks.app.close()
@@ -146,12 +146,12 @@ async def test_a_node_that_cannot_read_a_result_stops_and_a_restart_repairs_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     gc.collect()  # Files of earlier tests go now, and not while their numbers are remembered.
-    paid, others = list[int](), {*scratch.DESCRIPTORS}
+    paid, others = list[int](), {*scratch_files.DESCRIPTORS}
     listen = f"127.0.0.1:{free_port()}"
     async with local_node(tmp_path, listen=listen, **KEY) as url:
         talks = Talks(url, paid)
         job_id = await talks.asleep()
-        for descriptor in scratch.DESCRIPTORS - others:
+        for descriptor in scratch_files.DESCRIPTORS - others:
             os.pwrite(descriptor, b"rot", 100)
         with pytest.raises(QuorateError):
             await talks.ask("GET", f"/v1/jobs/{job_id}/steps")

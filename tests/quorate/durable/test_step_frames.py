@@ -11,11 +11,11 @@ import msgspec
 import pytest
 from test_step_link import Cluster
 
-from quorate.application.durable.step_store import StepMove
+from quorate.application.durable.step_store_interface import StepMove
 from quorate.clients.connection.credentials import Credentials
 from quorate.wire.frames.from_node import Begun, Saved
-from quorate.worker import step_frames
-from quorate.worker.step_frames import StepOutbox
+from quorate.worker import durable_step_frames
+from quorate.worker.durable_step_frames import StepOutbox
 from quorate.worker.step_store import StepLink
 
 
@@ -82,8 +82,8 @@ async def test_what_is_not_saved_is_asked_for_with_its_number() -> None:
 
 
 async def test_frames_have_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(step_frames, "FRAME_BYTES_MAX", 100)
-    monkeypatch.setattr(step_frames, "RESULT_BYTES_MAX", 90)
+    monkeypatch.setattr(durable_step_frames, "FRAME_BYTES_MAX", 100)
+    monkeypatch.setattr(durable_step_frames, "RESULT_BYTES_MAX", 90)
     cluster = Stream()
     sizes = (60, 60, 60, 91)
     stores = [cluster.link.store_of((number, 1)) for number in range(4)]

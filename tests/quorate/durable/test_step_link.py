@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from quorate.application.durable.step_store import StepMove
+from quorate.application.durable.step_store_interface import StepMove
 from quorate.clients.connection.credentials import Credentials
 from quorate.errors import (
     Conflict,

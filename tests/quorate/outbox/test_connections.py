@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import pytest
 from consensus_helpers import until
 
-from quorate.contrib.outbox.databases import database_at
+from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.row_claims import Claims
 from quorate.outbox import Relay, connection, databases
 

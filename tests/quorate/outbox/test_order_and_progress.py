@@ -14,7 +14,7 @@ from consensus_helpers import until
 
 from quorate import Client, Scheduler, Unavailable
 from quorate.clients.transport import Transport
-from quorate.contrib.outbox.databases import database_at
+from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.row_claims import Claims, Outcome
 from quorate.errors import error_from_problem
 from quorate.outbox import Relay, claims, connection, lanes, relay

@@ -11,7 +11,7 @@ import pytest
 from consensus_helpers import until
 
 from quorate import Scheduler
-from quorate.contrib.outbox.databases import database_at
+from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.table import create_table
 from quorate.outbox import Relay, claims, relay
 from quorate.testing import local_node

@@ -13,7 +13,7 @@ from quorate.contrib.engines import base
 from quorate.contrib.engines.kubernetes.api import KubernetesApi
 from quorate.contrib.engines.kubernetes.credentials import Access
 from quorate.contrib.engines.kubernetes.engine import KubernetesEngine
-from quorate.contrib.engines.kubernetes.spec import KubernetesPayload, manifest_of
+from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, manifest_of
 from quorate.contrib.importers import dkron, go_cron, kubernetes
 from quorate.contrib.importers.import_plan import CannotCarry, Entry, Planned, Refused
 from quorate.contrib.importers.yaml_documents import Document, json_documents, yaml_documents

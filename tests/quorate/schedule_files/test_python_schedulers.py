@@ -16,8 +16,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from cluster.plan import Plan, Trigger
 from cluster.policy.timing import Occurrence, TimingError, walk
+from cluster.schedule_plan import Plan, Trigger
 from quorate import Scheduler
 from quorate.contrib.importers import celery_beat
 from quorate.contrib.importers import safe_pickle as pickled

@@ -14,8 +14,8 @@ import pytest
 
 from quorate import Client
 from quorate.cli import main
-from quorate.contrib.importers.cli import import_formats, importing
-from quorate.contrib.importers.cli.importing import Refusal, Row, _checked
+from quorate.contrib.importers.cli import format_detection, import_runner
+from quorate.contrib.importers.cli.import_runner import Refusal, Row, _checked
 from quorate.contrib.importers.import_plan import Planned
 from quorate.contrib.importers.reimport_matching import Step
 from quorate.testing import local_node
@@ -135,8 +135,8 @@ async def test_a_machine_in_another_zone_moves_no_times(
     words = ["schedules", "import", str(file), "--nodes", url]
 
     async def zones(zone: str, *flags: str) -> tuple[int, set[str]]:
-        monkeypatch.setattr(importing, "machine_zone", lambda: (zone, "TZ"))
-        monkeypatch.setattr(import_formats, "machine_zone", lambda: (zone, "TZ"))
+        monkeypatch.setattr(import_runner, "machine_zone", lambda: (zone, "TZ"))
+        monkeypatch.setattr(format_detection, "machine_zone", lambda: (zone, "TZ"))
         code = await asyncio.to_thread(main, [*words, *flags])
         return code, {view.timezone for view in await node.schedules.list()}
 
@@ -291,7 +291,9 @@ async def test_what_the_cluster_refuses_is_not_told_as_done(
     (tmp_path / "crontab").write_text("0 1 * * * x\n0 2 * * * y\n")
     code, done, told = await run(tmp_path / "crontab")
     assert (code, done, told.count("viewer")) == (1, {}, 1)
-    monkeypatch.setattr(importing, "Lock", lambda *_: nullcontext())  # as if only schedules were
+    monkeypatch.setattr(
+        import_runner, "Lock", lambda *_: nullcontext()
+    )  # as if only schedules were
     code, done, told = await run(tmp_path / "crontab")
     assert (code, set(done.values()), told.count("viewer")) == (1, {"failed"}, 1)
 
@@ -312,9 +314,9 @@ def test_a_dry_run_counts_in_what_people_have_changed() -> None:
     )
     step = Step(does="keep", id="a", body={"schedule": "0 1 * * *"}, before=before)
     stored = {"timezone": "UTC", "calendars": ["closed"], "on_holiday": "skip"}
-    assert importing._timing(step) == {"schedule": "0 2 * * *", **stored}
+    assert import_runner._timing(step) == {"schedule": "0 2 * * *", **stored}
     step = msgspec.structs.replace(step, does="change", changes={"schedule": "0 3 * * *"})
-    assert importing._timing(step) == {"schedule": "0 3 * * *", **stored}
+    assert import_runner._timing(step) == {"schedule": "0 3 * * *", **stored}
 
 
 @pytest.mark.parametrize(

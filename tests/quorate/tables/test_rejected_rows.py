@@ -10,7 +10,7 @@ import pytest
 from tables_rig import Shop, warnings_in
 
 from quorate.application.context import CURRENT, Context, Port
-from quorate.contrib.tables.table_addresses import open_store
+from quorate.contrib.tables.table_urls import open_store
 from quorate.tables import LoadRefused, copy, start_anew
 
 STRICT = "CREATE TABLE orders (id INTEGER, amount DECIMAL(10, 2) CHECK (amount >= 0))"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from tables_rig import Shop
 
-from quorate.contrib.tables.table_addresses import open_store
+from quorate.contrib.tables.table_urls import open_store
 from quorate.tables import CSV, LoadRefused, copy, writing
 
 if TYPE_CHECKING:

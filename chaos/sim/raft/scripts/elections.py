@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.raft.scripts.stage import MEMBERS_FOR_TWO_SIDES, GiveUp, Script, Stage
 from cluster.consensus import TransferError
-from cluster.consensus.network.wire import Message, RequestVote, VoteReply
+from cluster.consensus.network.message_format import Message, RequestVote, VoteReply
 
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life

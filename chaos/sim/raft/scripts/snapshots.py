@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from chaos.sim.raft.scripts.stage import GiveUp, Overhear, Script, Stage
-from cluster.consensus.network.wire import (
+from cluster.consensus.network.message_format import (
     AppendReply,
     Message,
     SnapshotChunk,

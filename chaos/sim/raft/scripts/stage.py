@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life, Machine
     from chaos.sim.raft.world import World
-    from cluster.consensus.network.wire import Message
+    from cluster.consensus.network.message_format import Message
 
 Script = Callable[[], Awaitable[None]]
 Overhear = Callable[["Life", str, "Message"], None]

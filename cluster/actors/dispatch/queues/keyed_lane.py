@@ -1,8 +1,8 @@
 """The lane for ready jobs with keys, in which a blocked key does not hold up other keys.
 
 Jobs are taken from a FIFO while their keys allow it. A blocked job at the head moves to the line
-for its keys (see `blocked_lanes`). In a fair-share queue, all jobs go into lines at once, because
-they do not start in order of age.
+for its keys (see `key_blocked_jobs`). In a fair-share queue, all jobs go into lines at once,
+because they do not start in order of age.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappop, heappush, heapreplace
 from itertools import chain
 
-from cluster.actors.dispatch.queues.blocked_lanes import BlockedLanes, KeyQueue, Standing, turns
-from cluster.actors.dispatch.queues.headroom import Headroom
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, ordered_anew
+from cluster.actors.dispatch.queues.key_blocked_jobs import BlockedLanes, KeyQueue, Standing, turns
 from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, due_ms
+from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.queue_position import jobs_before, stands_in
-from cluster.actors.dispatch.queues.ranked_lanes import Order, new_lane, ordered_anew
-from cluster.machine.jobs.keys.table import KeyRow
-from cluster.machine.jobs.storage.spans import Span, ids_of
+from cluster.machine.jobs.keys.limit_key_table import KeyRow
+from cluster.machine.jobs.storage.waiting_job_ranges import Span, ids_of
 from cluster.machine.tables import Job
-from cluster.machine.workers.placement import Wants
-from cluster.plan import COUNT_MAX
+from cluster.machine.workers.job_requirements import Wants
+from cluster.schedule_plan import COUNT_MAX
 
 STALE_MIN = 1_024
 

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING
 from cluster.actors.dispatch.queues.fair_share import Group
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lanes import HeadKey, Lane
-from cluster.machine.jobs.storage.spans import joined
+from cluster.machine.jobs.storage.waiting_job_ranges import joined
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.queues.headroom import Headroom
-    from cluster.actors.dispatch.queues.ready import ReadyQueues
+    from cluster.actors.dispatch.queues.limit_headroom import Headroom
+    from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 
 AnyLane = Lane | KeyedLane
 Place = tuple[HeadKey, int, AnyLane]

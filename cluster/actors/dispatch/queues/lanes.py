@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, cast
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.spans import MANY, Span, joined
+from cluster.machine.jobs.storage.waiting_job_ranges import MANY, Span, joined
 from cluster.machine.tables import Job, JobEntry
 
 READY = lifecycle.READY

@@ -7,9 +7,9 @@ from collections import deque
 from itertools import islice
 from math import sqrt
 
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import RankedLane
 from cluster.actors.dispatch.queues.lanes import READY, Entry, Lane, moment_of
-from cluster.actors.dispatch.queues.ranked_lanes import RankedLane
-from cluster.machine.jobs.storage.spans import Span
+from cluster.machine.jobs.storage.waiting_job_ranges import Span
 from cluster.machine.tables import Job
 
 LOOKED_AT_MAX = 2_000  # Entries examined per level. The rest is extrapolated.

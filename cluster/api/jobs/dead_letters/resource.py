@@ -5,15 +5,17 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import require_asked
-from cluster.api.access.rights import OPERATE_QUEUE, READ_QUEUE
-from cluster.api.access.tenants import own, shown
+from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import room_for_jobs
-from cluster.api.jobs.dead_letters import groups as failures
-from cluster.api.jobs.dead_letters.groups import filter_of
-from cluster.api.jobs.dead_letters.models import DeadLettersQuery
+from cluster.api.jobs.dead_letters import grouping_by_cause as failures
+from cluster.api.jobs.dead_letters.grouping_by_cause import filter_of
+from cluster.api.jobs.dead_letters.query_parameters import DeadLettersQuery
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup import (
     answer,
@@ -24,13 +26,11 @@ from cluster.api.jobs.lookup import (
     parse_job_id,
     unknown_job,
 )
-from cluster.api.jobs.many.bulk import items_of
-from cluster.api.jobs.many.payload_merge import replay_merged
+from cluster.api.jobs.many.bulk_cancel_retry_status import items_of
+from cluster.api.jobs.many.replay_payload_patch import replay_merged
 from cluster.api.jobs.many.selection import Selection, seen_by_ids
-from cluster.api.jobs.submission import MANY_PATIENCE_S, propose_in_parts
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Query, Routes
-from cluster.api.undo.undo_records import Opened, open_undo
+from cluster.api.jobs.proposal_helpers import MANY_PATIENCE_S, propose_in_parts
+from cluster.api.undo.record_creation import Opened, open_undo
 from cluster.machine import views
 from cluster.machine.commands import PurgeDead
 from cluster.machine.jobs import lifecycle

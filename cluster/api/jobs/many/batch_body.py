@@ -17,7 +17,8 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from cluster.api.errors import ProblemError
 from cluster.api.http.chunked_json import PIECE_BYTES, read_in_pieces
-from cluster.api.http.codec import (
+from cluster.api.http.json_item_count import has_far_more, has_more
+from cluster.api.http.request_body_decoding import (
     MSGPACK_TYPES,
     NDJSON_TYPES,
     as_utf8,
@@ -26,10 +27,9 @@ from cluster.api.http.codec import (
     media_type,
     unreadable,
 )
-from cluster.api.http.item_count import has_far_more, has_more
 from cluster.api.jobs.many.homogeneous_batch import CompactBatch
 from cluster.api.msgpack_json import to_json
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.yielding_generators import Steps
 from quorate.wire.bulk_operations import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE, BatchRequest
 from quorate.wire.jobs import JobRequest
 

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cluster.api.access.rights import SUBMIT_JOBS
-from cluster.api.access.tenants import own
+from cluster.api.access.role_permissions import SUBMIT_JOBS
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.jobs.description_and_metadata import extras_of_clone, search_of
 from cluster.api.jobs.job_routes import clone_group
 from cluster.api.jobs.lookup import decode_cursor, encode_cursor, fitting, page
-from cluster.api.jobs.notes import extras_of_clone, search_of
-from cluster.api.jobs.submission import IDEMPOTENCY_KEY, KEY_TTL, ids_of, request_key, submit
-from cluster.api.routing import Call, Query, Routes
+from cluster.api.jobs.proposal_helpers import IDEMPOTENCY_KEY, KEY_TTL, ids_of, request_key, submit
 from cluster.machine.jobs.lifecycle import FOR_JOBS_MS
-from cluster.machine.jobs.storage.groups import JobGroup
+from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.views import JobFilter, JobView
 from quorate.wire.bulk_operations import ClonedJob, ClonesAnswer, ClonesRequest
 from quorate.wire.jobs import JobChangesRequest

@@ -9,17 +9,17 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from cluster.actors.services import Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import only_own, require_asked
-from cluster.api.access.rights import READ_QUEUE
-from cluster.api.access.tenants import own, shown
-from cluster.api.jobs.dead_letters import groups
-from cluster.api.jobs.dead_letters.models import FailuresQuery
+from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, ReadQuery, Routes
+from cluster.api.jobs.dead_letters import grouping_by_cause
+from cluster.api.jobs.dead_letters.query_parameters import FailuresQuery
+from cluster.api.jobs.description_and_metadata import search_of
 from cluster.api.jobs.lookup import kinds_of, live_ids
-from cluster.api.jobs.notes import search_of
-from cluster.api.routing import Call, ReadQuery, Routes
 from cluster.machine import views
 from cluster.machine.views import JobFilter
 from cluster.machine.workers.requirement_checks import Places
@@ -62,15 +62,15 @@ async def _live(services: Services, wanted: JobFilter, status: str) -> int:
 
 
 async def _failed(call: Call[None, FailuresQuery]) -> int:
-    services, wanted = call.services, groups.filter_of(call.query)
+    services, wanted = call.services, grouping_by_cause.filter_of(call.query)
 
     async def count(slices: Slices) -> int:
         found = 0
-        async for _ in groups.fitting(services, wanted, slices=slices):
+        async for _ in grouping_by_cause.fitting(services, wanted, slices=slices):
             found += 1
         return found
 
-    return await call.kept(groups.Scans).find(
+    return await call.kept(grouping_by_cause.Scans).find(
         services,
         ("count", msgspec.json.encode(wanted, order="sorted")),
         count,

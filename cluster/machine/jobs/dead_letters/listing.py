@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.storage.rows import SpecRow

@@ -13,15 +13,21 @@ from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
 from cluster.machine.base.levels import RELAYS
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.snapshot_records import lists_by_weight
-from cluster.machine.base.steps import in_steps
-from cluster.machine.durable.retrying_steps import REFUSE, repeat, why_not_retryable
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.yielding_generators import in_steps
+from cluster.machine.command_results import PerJob, Rejected, Result
+from cluster.machine.durable.steps_kept_on_retry import REFUSE, repeat, why_not_retryable
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.releases import ask_release
-from cluster.machine.jobs.keys.unique import can_hold_again, hold_again, leave_cache
-from cluster.machine.jobs.links import watchers
-from cluster.machine.jobs.storage.columns import (
+from cluster.machine.jobs.keys.app_release_pinning import ask_release
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    can_hold_again,
+    hold_again,
+    leave_cache,
+)
+from cluster.machine.jobs.links import job_end_watchers
+from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, new_row
+from cluster.machine.jobs.storage.snapshot_columns import (
     JobColumns,
     at,
     columns_for_many,
@@ -32,19 +38,17 @@ from cluster.machine.jobs.storage.columns import (
     spread,
     weight,
 )
-from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, new_row
 from cluster.machine.mailboxes.mailbox_retention import retire as retire_mailbox
-from cluster.machine.model import JobChanges, JobSpec, changed_spec
-from cluster.machine.results import PerJob, Rejected, Result
-from cluster.machine.time.shift import is_named, set_extra_back
-from cluster.machine.time.wheel import DUE, EXPIRE
-from cluster.plan import Count, Id, Ms
+from cluster.machine.shared_value_types import JobChanges, JobSpec, changed_spec
+from cluster.machine.time.replicated_timers import DUE, EXPIRE
+from cluster.machine.time.timestamp_shift import is_named, set_extra_back
+from cluster.schedule_plan import Count, Id, Ms
 
 if TYPE_CHECKING:
-    from cluster.machine.base.steps import Steps
+    from cluster.machine.base.yielding_generators import Steps
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.shift import Shift
+    from cluster.machine.time.timestamp_shift import Shift
 
 LETTERS_AT_ONCE = 500
 REPLAY = lifecycle.transitions("replay")
@@ -88,7 +92,7 @@ class RetryJobs(Struct, array_like=True, frozen=True, gc=False, tag=7):
 
 class RetryFunctions(RetryJobs, array_like=True, frozen=True, gc=False, tag=246):
     """A `RetryJobs` that also says how to treat a failed step after which other steps ran. For the
-    values see `durable/retrying_steps.py`."""
+    values see `durable/steps_kept_on_retry.py`."""
 
     failed_steps: Count = REFUSE
 
@@ -269,7 +273,7 @@ def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) 
 def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | None:
     """Return the reason why a dead letter cannot be retried, or None if it can."""
     job_id, extra = dead.job.id, dead.job.extra
-    if state.tables.watched and watchers.must_stay_dead(state, job_id):
+    if state.tables.watched and job_end_watchers.must_stay_dead(state, job_id):
         return Rejected.UNDONE
     if extra is not None and not can_hold_again(state, extra, job_id):
         return Rejected.CONFLICT
@@ -343,7 +347,7 @@ def revive(
         effects.jobs_ready.append(job)
     tables.count(job, job.state, +1)
     if tables.watched:
-        watchers.revived(state, job.id)
+        job_end_watchers.revived(state, job.id)
 
 
 def go_on(state: State, job_id: int, effects: Effects) -> bool:
@@ -414,5 +418,5 @@ def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Steps[Resu
         gone = forget_dead(state, job_id)
         codes.append(0 if gone is not None else int(_why_not_dead(state, job_id)))
         if gone is not None and state.tables.watched:
-            watchers.purged(state, job_id, gone.job.payload)
+            job_end_watchers.purged(state, job_id, gone.job.payload)
     return PerJob(codes)

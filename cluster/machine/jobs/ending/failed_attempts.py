@@ -7,24 +7,24 @@ from __future__ import annotations
 
 import msgspec
 
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.commands import FailByOutage, FailJobs, JobFailure, PostponeJobs, ReleaseJobs
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.cost_accounting import WASTED, pay
+from cluster.machine.jobs.create_cancel_expire import extra_of
 from cluster.machine.jobs.ending.cancel_while_running import has_stopped
-from cluster.machine.jobs.job_transitions import extra_of
-from cluster.machine.jobs.keys.releases import ask_release
-from cluster.machine.jobs.spending import WASTED, pay
+from cluster.machine.jobs.keys.app_release_pinning import ask_release
 from cluster.machine.jobs.storage.rows import JobExtra
 from cluster.machine.levels import CORRECTIONS, RELAYS, REPAIRS
-from cluster.machine.limits import breakers
+from cluster.machine.limits import circuit_breakers
 from cluster.machine.limits.table import Subject
-from cluster.machine.model import Attempt
-from cluster.machine.results import NONE_REFUSED, Result, Settled
+from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.time.wheel import EXPIRE
+from cluster.machine.time.replicated_timers import EXPIRE
 
 ATTEMPTS_KEPT_MAX = 50
 LOG_CHARACTERS_KEPT_MAX = 65_536  # per job, over all attempts
@@ -66,12 +66,12 @@ def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Ste
         job = _held(state, failure.job_id, failure.attempt, command.worker_id, refused)
         if job is None:
             continue
-        if not breakers.fail_by_outage(state, job):
+        if not circuit_breakers.fail_by_outage(state, job):
             end_attempt(state, job, failure, effects)
             continue
         error = failure.error_type, failure.error_message, failure.log
         record_attempt(state, job, "postponed", *error)
-        _end_without_failure(state, job, breakers.deferred_until_ms(state, job), effects)
+        _end_without_failure(state, job, circuit_breakers.deferred_until_ms(state, job), effects)
     return Settled(refused) if refused else NONE_REFUSED
 
 

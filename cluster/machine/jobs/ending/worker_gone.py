@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from cluster.machine.base.registry import reduces
-from cluster.machine.base.steps import Steps
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.commands import JobFailure
 from cluster.machine.effects import Departure, Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.cost_accounting import share_slot, slots_shared
 from cluster.machine.jobs.ending.cancel_while_running import release_stopping_jobs
 from cluster.machine.jobs.ending.failed_attempts import (
     ENDED_AT_ONCE,
@@ -22,13 +24,11 @@ from cluster.machine.jobs.ending.failed_attempts import (
     made_progress,
     may_be_lost_again,
 )
-from cluster.machine.jobs.spending import share_slot, slots_shared
 from cluster.machine.levels import CORRECTIONS, HOLDS, REPAIRS
-from cluster.machine.model import Attempt
-from cluster.machine.results import DONE, Rejected, Result
+from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers import pools
+from cluster.machine.workers import remembered_pools
 from cluster.machine.workers.table import RemoveWorker
 
 INTERRUPTED = "interrupted"  # the error type of a lost attempt that had saved a step
@@ -40,7 +40,7 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Step
     if worker is None:
         return Rejected.UNKNOWN_WORKER
     state.tables.workers.drop(worker)
-    pools.remember(state, worker.spec)
+    remembered_pools.remember(state, worker.spec)
     departed = effects.workers_departed = effects.workers_departed or []
     departed.append(Departure(worker.spec, worker.registered_ms, command.lost))
     slotless_ms = slots_shared(state, worker)

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.model import JobSpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.time.wheel import DUE
+from cluster.machine.time.replicated_timers import DUE
 
 POSTPONE = lifecycle.transitions("postpone")
 POSTPONE_RETRY = lifecycle.transitions("postpone_retry")

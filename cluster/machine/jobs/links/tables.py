@@ -6,9 +6,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
-from cluster.machine.base.registry import Rows
-from cluster.machine.jobs.links.requests import Callback
-from cluster.machine.jobs.links.watchers import Watched, Watcher
+from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.jobs.links.commands import Callback
+from cluster.machine.jobs.links.job_end_watchers import Watched, Watcher
 
 DEPENDENTS, CALLBACKS, IN_ORDER = "dependents", "callbacks", "in_order"
 

@@ -9,8 +9,9 @@ The modules `blocks`, `slices` and `paged_dict` are private to this package. Oth
 
 * `table` to read jobs: `jobs[id]`, or `find` and `entries`, which return a `JobEntry` for one or
   more similar jobs. To change a job, get its row from `State.own`.
-* `bulk` to create, start, complete, cancel or restore many jobs at once.
-* `spans` to queue and take waiting jobs, `listing` to search them, and `snapshot` to store them.
+* `bulk_fast_paths` to create, start, complete, cancel or restore many jobs at once.
+* `waiting_job_ranges` to queue and take waiting jobs, `listing` to search them, and `snapshot` to
+  store them.
 
 Invariant: the form of a job never changes the result of a command.
 """

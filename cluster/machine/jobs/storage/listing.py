@@ -13,7 +13,7 @@ from heapq import merge
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.steps import at_once
+from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.table import JobTable

@@ -12,7 +12,7 @@ from typing import ClassVar
 
 from msgspec import Struct, field
 
-from cluster.machine.model import Attempt, JobSpec
+from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.timerwheel import Timer
 from quorate.wire.logical_time import LogicalTime
 

@@ -11,10 +11,12 @@ from itertools import islice
 from operator import le, lt
 from typing import Any
 
-from cluster.machine.base.snapshot_records import lists_by_weight
+from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.blocks import Block, BlockEntry
-from cluster.machine.jobs.storage.columns import (
+from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
+from cluster.machine.jobs.storage.slices import Ends
+from cluster.machine.jobs.storage.snapshot_columns import (
     Column,
     JobColumns,
     at,
@@ -24,11 +26,17 @@ from cluster.machine.jobs.storage.columns import (
     spread,
     weight,
 )
-from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
-from cluster.machine.jobs.storage.slices import Ends
 from cluster.machine.jobs.storage.table import JobTable
 from cluster.machine.state import State
-from cluster.machine.time.wheel import BLOCK_DUE, DEADLINE, DUE, EXPIRE, OVERDUE, STOP, Timers
+from cluster.machine.time.replicated_timers import (
+    BLOCK_DUE,
+    DEADLINE,
+    DUE,
+    EXPIRE,
+    OVERDUE,
+    STOP,
+    Timers,
+)
 
 LIVE_STATES = frozenset(state for state in lifecycle.STATUS if not lifecycle.is_finished(state))
 IS_NATIVE = struct.pack("=I", 1) == struct.pack("<I", 1) and array("I").itemsize == 4

@@ -15,7 +15,7 @@ from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.paged_dict import PAGE_BITS, Apart, Pages
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.slices import Slice
-from cluster.machine.time.wheel import DUE, Timers
+from cluster.machine.time.replicated_timers import DUE, Timers
 
 # One or more live jobs that differ only in id and payload. Code outside this package may use `id`,
 # `end`, `ids()`, `live` (the number of jobs), `kind`, `state`, `attempt`, `failures`, `created_ms`,

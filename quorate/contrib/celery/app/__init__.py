@@ -14,9 +14,9 @@ from functools import cached_property
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from ....application import django_project
+from ....application import django_setup
 from ....application.app import Scheduler
-from .. import canvas_jobs
+from .. import internal_canvas_jobs
 from ..canvas import MAP, STARMAP, Signature, signature
 from ..conf import Settings
 from ..connection import Connection
@@ -74,7 +74,7 @@ class Celery:
             self.set_current()
         make_task(self, _map, {"name": MAP, "base": BaseTask})
         make_task(self, _starmap, {"name": STARMAP, "base": BaseTask})
-        canvas_jobs.register(self, BaseTask)
+        internal_canvas_jobs.register(self, BaseTask)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.main or '__main__'}>"
@@ -227,7 +227,7 @@ class Celery:
         if self._is_finalized:
             return
         self._is_finalized = True
-        django_project.set_up()
+        django_setup.set_up()
         for name in (*(self.conf.imports or ()), *(self.conf.include or ())):
             importlib.import_module(name)
         self._discover()

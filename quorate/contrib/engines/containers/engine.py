@@ -18,10 +18,10 @@ from aiohttp import ClientResponse
 
 from ....executors.engine_settings import ContainerRules
 from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed
-from ..http_api import Reply, reply_of, retrying_server_errors
-from .api import ANSWER_SECONDS, EngineApi
+from ..shared_http_client import Reply, reply_of, retrying_server_errors
+from .docker_api_client import ANSWER_SECONDS, EngineApi
 from .logs import LogReader
-from .spec import ContainerPayload, creation_of, tagged
+from .task_payload import ContainerPayload, creation_of, tagged
 
 logger = logging.getLogger("quorate.worker")
 

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from ....errors import QuorateError
 from ..base import Ended, EngineAway, Line, restart_notice
 from . import remote_code
-from .spec import DaskPayload
+from .task_payload import DaskPayload
 
 CONNECT_SECONDS = 10.0
 ANSWER_SECONDS = 30.0

@@ -16,7 +16,7 @@ from ....application.context import GetContext
 from ....executors import Tools, read_payload
 from ..base import patiently
 from ..containers.engine import ContainerEngine, names_of_all, remove
-from ..containers.spec import ContainerPayload, check_allowed
+from ..containers.task_payload import ContainerPayload, check_allowed
 from .delegated import Delegated
 
 _decoder = msgspec.json.Decoder(ContainerPayload)

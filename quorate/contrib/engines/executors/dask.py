@@ -10,7 +10,7 @@ import msgspec
 
 from ....application.context import GetContext
 from ....executors import Tools, read_payload
-from ..dask.spec import DaskPayload
+from ..dask.task_payload import DaskPayload
 from .delegated import Delegated
 
 _decoder = msgspec.json.Decoder(DaskPayload)

@@ -11,7 +11,7 @@ import msgspec
 
 from ....application.context import GetContext
 from ....executors import Tools, read_payload
-from ..kubernetes.spec import KubernetesPayload
+from ..kubernetes.task_payload import KubernetesPayload
 from .delegated import Delegated
 
 _decoder = msgspec.json.Decoder(KubernetesPayload)

@@ -10,7 +10,7 @@ import msgspec
 
 from ....application.context import GetContext
 from ....executors import Tools, read_payload
-from ..ray.spec import RayPayload
+from ..ray.task_payload import RayPayload
 from .delegated import Delegated
 
 _decoder = msgspec.json.Decoder(RayPayload)

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from ..http_api import HttpApi, Query, Reply, lines_of, reply_of, wait_as_asked
+from ..shared_http_client import HttpApi, Query, Reply, lines_of, reply_of, wait_as_asked
 from .credentials import Access, RenewingToken
 
 WATCH_SECONDS = 300

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ....errors import QuorateError
-from ..http_api import tls_context
+from ..shared_http_client import tls_context
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TOKEN_SECONDS = 20.0  # How long a token file is cached. The token of a pod changes every hour.

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from ....errors import RetryLater
 from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed, restart_notice
 from ..containers.logs import Place, timed
-from ..http_api import Query, Reply
+from ..shared_http_client import Query, Reply
 from .api import KubernetesApi
-from .spec import LABELS, MAIN, KubernetesPayload, manifest_of
+from .task_payload import LABELS, MAIN, KubernetesPayload, manifest_of
 
 AGAIN_SECONDS = 5.0  # The delay before a disrupted pod is replaced.
 TAIL_SECONDS = 0.2  # The pause before a log that ended early is requested again. It doubles.

@@ -11,7 +11,7 @@ from pathlib import Path
 import aiohttp
 
 from ..base import EngineAway
-from ..http_api import HttpApi, Reply, reply_of
+from ..shared_http_client import HttpApi, Reply, reply_of
 
 JOBS = "/api/jobs/"
 LOG_SECONDS = 300.0  # For downloading a whole log.

@@ -10,9 +10,9 @@ from functools import partial
 from typing import Any
 
 from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed
-from ..http_api import retrying_server_errors
+from ..shared_http_client import retrying_server_errors
 from .api import JOBS, RayApi, brief
-from .spec import RayPayload, submission_of
+from .task_payload import RayPayload, submission_of
 
 logger = logging.getLogger("quorate.worker")
 

@@ -11,7 +11,7 @@ from ....extend import print_json, wants_json
 from ..import_plan import Planned, Refused
 
 if TYPE_CHECKING:
-    from .importing import Plan, Row
+    from .import_runner import Plan, Row
 
 DONE = {
     "create": "created", "change": "changed", "keep": "as before", "pause": "paused",

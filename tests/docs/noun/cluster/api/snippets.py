@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.api.access.rights import OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenants import own, shown
-from cluster.api.jobs.submission import propose
+from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
-from cluster.api.render import time_field
-from cluster.api.routing import Call, Query, ReadQuery, Routes
 from cluster.machine.snippets import DeleteSnippet, PutSnippet, Snippet, snippets
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label

@@ -1,0 +1,53 @@
+"""Builds the actors that evaluate alerts and send notifications."""
+
+from __future__ import annotations
+
+from cluster.actors.actor import Actor
+from cluster.actors.alerts.evaluator import AlertWatch
+from cluster.actors.alerts.notification_worker import Notifier
+from cluster.actors.alerts.question_reminders import QuestionNotifier
+from cluster.actors.alerts.send_attempt import MAIL_SECONDS, Sender
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.payloads.tenant_key_cache import DataKeys
+from cluster.actors.proposals.proposer import Proposer
+from cluster.actors.workers.long_polls import PollingWorkers
+from cluster.actors.workers.registry import WorkerRegistry
+from cluster.clock import Clock
+from cluster.encryption_at_rest import Encryption
+from cluster.history.background_writer import History
+from cluster.projections.outcome_counts_for_alerts import Outcomes
+from cluster.raft_state import RaftState
+from cluster.settings import Settings
+from quorate.wire.outgoing import AddressRules
+
+
+def sender_of(
+    settings: Settings,
+    raft: RaftState,
+    clock: Clock,
+    data_keys: DataKeys,
+    mail_seconds: float = MAIL_SECONDS,
+) -> Sender:
+    rules = AddressRules.parse(settings.alerts_to)
+    return Sender(raft, clock, Encryption.of(settings), data_keys, rules, mail_seconds)
+
+
+def alert_duties(
+    settings: Settings,
+    raft: RaftState,
+    proposer: Proposer,
+    clock: Clock,
+    registry: WorkerRegistry,
+    polls: PollingWorkers,
+    ready: ReadyQueues,
+    history: History,
+) -> list[Actor]:
+    """Return the leader's alert actors, and start counting job outcomes on this node."""
+    ended = Outcomes(lambda: raft.state)
+    raft.on_effects(lambda effects, _: ended.feed(effects), *ended.feeds_on)
+    sender = sender_of(settings, raft, clock, proposer.sealer.data_keys)
+    return [
+        AlertWatch(raft, proposer, clock, ready, ended, history),
+        QuestionNotifier(raft, proposer, clock),
+        Notifier(raft, proposer, registry, polls, sender, settings.dashboard_url),
+    ]

@@ -1,0 +1,133 @@
+"""Computes what is usual for each queue and task, for alerts that detect anomalies.
+
+The baseline comes from the history's totals, which every node has, so it survives failovers and
+restarts. It leaves out the last one to two hours, so that an anomaly is not compared with itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, EncodedTotals, Total, stored
+from cluster.history.record_types import HistoryError
+from cluster.projections.outcome_counts_for_alerts import Subject, subjects_of
+
+if TYPE_CHECKING:
+    from cluster.history.background_writer import History
+    from cluster.history.sqlite_store import Store
+
+log = logging.getLogger("quorate.alerts")
+
+DAYS = 14
+REFRESH_MS = 600_000
+RETRY_MS = 60_000
+
+USUAL_RUNS_MIN = 5  # A task with fewer completed jobs has no usual run time.
+USUAL_MS_MIN = 100.0  # Shorter run times consist mostly of network and commit latency.
+RUNS_MIN = 10  # The mean of fewer jobs counts only if it is also above the usual 99th percentile.
+USUAL_ENDED_MIN = 20  # A subject with fewer finished jobs has no usual failure rate.
+USUAL_RATE_MIN = 0.001  # The rate assumed for a subject that has hardly ever failed.
+FAILED_MIN = 5
+DEVIATIONS = 3  # Failures within this many standard deviations of the usual number are chance.
+
+
+class Baseline(NamedTuple):
+    """The usual outcomes of one subject. The run times are those of completed jobs."""
+
+    completed: int = 0
+    failed: int = 0
+    mean_ms: float = 0.0
+    p99_ms: float = 0.0
+
+    @property
+    def knows_run_time(self) -> bool:
+        return self.completed >= USUAL_RUNS_MIN
+
+    @property
+    def knows_failure_rate(self) -> bool:
+        return self.completed + self.failed >= USUAL_ENDED_MIN
+
+    @property
+    def failure_rate(self) -> float:
+        return self.failed / max(self.completed + self.failed, 1)
+
+    def slowdown(self, completed: int, busy_ms: int) -> float:
+        """Return how many times longer than usual these jobs ran, or 0 if that is not certain."""
+        if not completed or not self.knows_run_time:
+            return 0.0
+        mean_ms = busy_ms / completed
+        if completed < RUNS_MIN and mean_ms <= self.p99_ms:
+            return 0.0
+        return mean_ms / max(self.mean_ms, USUAL_MS_MIN)
+
+    def failure_spike(self, completed: int, failed: int) -> float:
+        """Return how many times more often than usual these jobs failed, or 0 if that is not
+        certain."""
+        if failed < FAILED_MIN or not self.knows_failure_rate:
+            return 0.0
+        expected = (completed + failed) * max(self.failure_rate, USUAL_RATE_MIN)
+        return failed / expected if failed > expected + DEVIATIONS * math.sqrt(expected) else 0.0
+
+
+def read_buckets(store: Store, now_ms: int) -> list[EncodedTotals]:
+    """Read whole days up to the start of yesterday, and from there whole hours that ended at least
+    an hour ago."""
+    yesterday_ms = now_ms - now_ms % DAY_MS - DAY_MS
+    return [
+        *stored(store.db, DAY_MS, now_ms - DAYS * DAY_MS, "task", before_ms=yesterday_ms),
+        *stored(store.db, HOUR_MS, yesterday_ms, "task", before_ms=now_ms - 2 * HOUR_MS),
+    ]
+
+
+def baselines_of(buckets: Iterable[EncodedTotals]) -> dict[Subject, Baseline]:
+    """Add up the totals of these buckets by subject."""
+    lanes = defaultdict[tuple[str, str, str], Total](Total)
+    for bucket in buckets:
+        for (queue, task, status), total in bucket.sums():
+            if task and status in ("completed", "failed"):
+                total.due = None  # Arrival times are not needed, and are slow to add up.
+                lanes[queue, task, status].add(total)
+    sums = defaultdict[Subject, tuple[Total, Total]](lambda: (Total(), Total()))
+    for (queue, task, status), total in lanes.items():
+        for subject in subjects_of(queue, task):
+            sums[subject][status == "failed"].add(total)
+    return {subject: _baseline(*totals) for subject, totals in sums.items()}
+
+
+def _baseline(completed: Total, failed: Total) -> Baseline:
+    # Like the recent run times, the usual ones cover only the successful attempt of each job.
+    busy_ms = completed.busy_ms - (completed.tries.busy_ms if completed.tries else 0)
+    return Baseline(
+        max(completed.jobs, 0),  # An undo can make a count negative for a moment.
+        max(failed.jobs, 0),
+        busy_ms / max(completed.ran, 1),
+        completed.quantile_ms(0.99) or 0.0,
+    )
+
+
+class Baselines:
+    """Caches the baselines. The history is read only while an alert needs them."""
+
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._found: Mapping[Subject, Baseline] | None = None
+        self._read_ms = self._valid_ms = 0
+
+    async def get(self, now_ms: int) -> Mapping[Subject, Baseline] | None:
+        """Return the baselines by subject, or None if the history could never be read."""
+        if not 0 <= now_ms - self._read_ms < self._valid_ms:
+            self._read_ms, self._valid_ms = now_ms, RETRY_MS
+            try:
+                buckets = await self._history.search(partial(read_buckets, now_ms=now_ms))
+            except HistoryError as error:
+                log.warning("alerts cannot read the usual run times and failure rates: %s", error)
+            else:
+                self._found = await asyncio.to_thread(baselines_of, buckets)
+                self._valid_ms = REFRESH_MS
+        return self._found

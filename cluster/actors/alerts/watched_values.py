@@ -1,0 +1,330 @@
+"""Measures the values that alerts watch, from the replicated state and the leader's counters."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Mapping
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from cluster.actors.alerts.incident_rules import Reading
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.payloads.encryption_envelopes import MARK
+from cluster.machine import views
+from cluster.machine.alerts.table import Alert
+from cluster.machine.checkins import WRONG, Checkin, checkins
+from cluster.machine.jobs import lifecycle
+from cluster.machine.queues import MESSAGES
+from cluster.machine.schedules.recent_history import outcomes
+from cluster.machine.state import State
+from cluster.machine.tables import QueueRow
+from cluster.projections.outcome_counts_for_alerts import Outcomes, Subject
+
+if TYPE_CHECKING:
+    from cluster.actors.alerts.anomaly_baselines import Baseline
+
+QUEUE, NOTIFY = MESSAGES  # The queue and task of notification jobs. See `notification_worker`.
+RATED_MIN = 10  # With fewer finished jobs, the failure rate is reported as 0.
+NOTE_PART, NOTE_MIN_MS = 0.02, 10_000
+RUN_FAILED = "its last run failed"
+NAMED_MAX = 20
+WHY_CHARACTERS_MAX = 300
+TELL_MS = 30_000  # After a failover, check-in clients retry within this time.
+UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
+
+
+class Measures:
+    """The measurements for one round of alert evaluation. Values that several alerts need are
+    computed once. `before_ms` is the time of the previous round."""
+
+    def __init__(
+        self, state: State, ready: ReadyQueues, ended: Outcomes, now_ms: int, before_ms: int
+    ) -> None:
+        self._state = state
+        self._ready = ready
+        self._ended = ended
+        self._now_ms = now_ms
+        self._before_ms = before_ms
+        self.led_since_ms = -TELL_MS
+        self.baselines: Mapping[Subject, Baseline] | None = None  # None while they are unknown.
+
+    def names(self, alert: Alert) -> list[str]:
+        """Return the names of all subjects that a wildcard alert could match."""
+        if alert.scope == "schedule":
+            return list(self._state.tables.schedules)
+        if alert.scope == "checkin":
+            return list(checkins(self._state).by_name)
+        if alert.watch in ("waiting", "oldest"):
+            return list(self._queues)
+        return [name for name in self._ended.subjects(alert.scope) if name not in (QUEUE, NOTIFY)]
+
+    @cached_property
+    def _queues(self) -> dict[str, QueueRow]:
+        """All queues except the notification queue, whose jobs would trigger further alerts."""
+        return {name: row for name, row in self._state.tables.queues.items() if name != QUEUE}
+
+    def read(self, alert: Alert, subject: str) -> Reading | None:
+        """Measure the alert's value for one subject. Return None if the value is unknown."""
+        reading: Reading | None = getattr(self, f"_{alert.watch}")(alert, subject)
+        return reading
+
+    def succeeded_ms(self, alert: Alert) -> int:
+        """Return the time of the last success that this node knows of, or 0."""
+        if alert.scope != "schedule":
+            return self._ended.find((alert.scope, alert.subject)).succeeded_ms
+        row = self._state.tables.schedules.get(alert.subject)
+        ended = () if row is None else outcomes(row)
+        return max((at_ms for _, how, _, at_ms in ended if how == lifecycle.COMPLETED), default=0)
+
+    def _failures(self, alert: Alert, subject: str) -> Reading | None:
+        if alert.scope == "schedule":
+            return self._failed_runs(subject)
+        record = self._ended.find((alert.scope, subject))
+        if not (record.row or record.succeeded_ms):
+            return None
+        # On a busy queue, a success may already have ended the failure streak. So use the longest
+        # streak since the last round, unless the alert requires the condition to last.
+        row = record.row if alert.for_ms else record.longest_row(self._before_ms)
+        if not row:
+            return Reading(0, "the last job succeeded")
+        return Reading(row, f"{_jobs(row)} failed without a success in between")
+
+    def _failed_runs(self, schedule_id: str) -> Reading | None:
+        row = self._state.tables.schedules.get(schedule_id)
+        if row is None:
+            return Reading(0, "the schedule no longer exists")
+        if row.recent is None:
+            return None
+        failed: list[int] = []  # newest first
+        for job_id, how, _, _ in reversed(list(outcomes(row))):
+            if how == lifecycle.COMPLETED:
+                break
+            if how == lifecycle.FAILED:
+                failed.append(job_id)
+        if not failed:
+            return Reading(0, "the last run succeeded")
+        runs = "run" if len(failed) == 1 else f"{len(failed)} runs"
+        return Reading(len(failed), f"the last {runs} failed{self._why(failed[0])}")
+
+    def _why(self, job_id: int) -> str:
+        """Describe a job's failure. The error is left out if the dead letter no longer exists."""
+        letter = self._state.tables.dead.get(job_id)
+        why = " ".join(letter.error_message.split()) if letter else ""
+        return f": {why[:WHY_CHARACTERS_MAX]} (job {job_id})" if why else f" (job {job_id})"
+
+    def _failure_rate(self, alert: Alert, subject: str) -> Reading:
+        record = self._ended.find((alert.scope, subject))
+        completed, failed = record.since(self._now_ms - alert.window_ms)
+        ended = completed + failed
+        rate = failed / ended if ended >= RATED_MIN else 0.0
+        return Reading(rate, f"{failed} of {ended} jobs failed in {span(alert.window_ms / 1000)}")
+
+    def _slowdown(self, alert: Alert, subject: str) -> Reading | None:
+        if self.baselines is None:
+            return None
+        usual = self.baselines.get((alert.scope, subject))
+        if usual is None or not usual.knows_run_time:
+            return Reading(0, "too few jobs have completed to know the usual run time")
+        record, from_ms = self._ended.find((alert.scope, subject)), self._now_ms - alert.window_ms
+        (completed, _), busy_ms = record.since(from_ms), record.busy_ms_since(from_ms)
+        window = span(alert.window_ms / 1000)
+        if not completed:
+            return Reading(0, f"no job has completed in the last {window}")
+        return Reading(
+            usual.slowdown(completed, busy_ms),
+            f"{_jobs(completed)} in the last {window} ran for {_run_time(busy_ms / completed)} on "
+            f"average; the usual run time is {_run_time(usual.mean_ms)}",
+        )
+
+    def _failure_spike(self, alert: Alert, subject: str) -> Reading | None:
+        if self.baselines is None:
+            return None
+        usual = self.baselines.get((alert.scope, subject))
+        if usual is None or not usual.knows_failure_rate:
+            return Reading(0, "too few jobs have finished to know the usual failure rate")
+        record = self._ended.find((alert.scope, subject))
+        completed, failed = record.since(self._now_ms - alert.window_ms)
+        return Reading(
+            usual.failure_spike(completed, failed),
+            f"{failed} of {completed + failed} jobs failed in {span(alert.window_ms / 1000)}; "
+            f"usually {usual.failure_rate * 100:.1f} % fail",
+        )
+
+    def _workers_lost(self, alert: Alert, subject: str) -> Reading:
+        """Measure the largest share of the workers of one moment in the window that has been lost
+        since. Replacements therefore do not hide a loss, and a worker that crashes again and again
+        counts once."""
+
+        def is_watched(queues: tuple[str, ...], tasks: tuple[str, ...]) -> bool:
+            if alert.scope == "queue":
+                return (subject in queues or "*" in queues) and tasks != (NOTIFY,)
+            return subject in tasks if alert.scope else tasks != (NOTIFY,)
+
+        from_ms, window = self._now_ms - alert.window_ms, span(alert.window_ms / 1000)
+        gone = [
+            (left_ms, each)
+            for left_ms, each in self._ended.departures
+            if left_ms > from_ms and is_watched(each.spec.queues, each.spec.tasks)
+        ]
+        lost_ms = sorted(left_ms for left_ms, each in gone if each.is_lost)
+        if not lost_ms:
+            return Reading(0, f"no worker was lost in the last {window}")
+        left_ms = sorted(at_ms for at_ms, _ in gone)
+        lost_joined_ms = sorted(each.registered_ms for _, each in gone if each.is_lost)
+        joined_ms = [each.registered_ms for _, each in gone]
+        for offer, times_ms in self._registered_ms.items():
+            joined_ms += times_ms if is_watched(*offer) else ()
+        joined_ms.sort()
+
+        def present(joined: list[int], left: list[int], at_ms: int) -> int:
+            return max(bisect_right(joined, at_ms) - bisect_left(left, at_ms), 1)
+
+        counts = (
+            (present(lost_joined_ms, lost_ms, at_ms), present(joined_ms, left_ms, at_ms))
+            for at_ms in dict.fromkeys(lost_ms)
+        )
+        lost, workers = max(counts, key=lambda count: count[0] / count[1])
+        return Reading(lost / workers, f"lost {lost} of {workers} workers in the last {window}")
+
+    @cached_property
+    def _registered_ms(self) -> dict[tuple[tuple[str, ...], tuple[str, ...]], list[int]]:
+        """The registration times of the current workers, by their queues and tasks."""
+        found: dict[tuple[tuple[str, ...], tuple[str, ...]], list[int]] = {}
+        for row in self._state.tables.workers.values():
+            found.setdefault((row.spec.queues, row.spec.tasks), []).append(row.registered_ms)
+        return found
+
+    def _waiting(self, alert: Alert, subject: str) -> Reading:
+        if subject:
+            count = views.queue(self._state, subject).ready
+        else:
+            count = sum(queue.ready for queue in self._queues.values())
+        return Reading(count, f"{_jobs(count)} {'waits' if count == 1 else 'wait'} for a worker")
+
+    @cached_property
+    def due_ms(self) -> dict[str, int]:
+        """The due time of each queue's oldest ready job. This is slow with thousands of queues, so
+        a caller may compute it in a thread and assign it."""
+        return self._ready.oldest()()
+
+    def _oldest(self, alert: Alert, subject: str) -> Reading:
+        others = (at_ms for name, at_ms in self.due_ms.items() if name != QUEUE)
+        due_ms = self.due_ms.get(subject) if subject else min(others, default=None)
+        seconds = 0.0 if due_ms is None else max(self._now_ms - due_ms, 0) / 1000
+        return Reading(seconds, f"the oldest job that is due has waited for {span(seconds)}")
+
+    def _workers(self, alert: Alert, subject: str) -> Reading:
+        force = self._state.tables.workers.force
+        queue = subject if alert.scope == "queue" else ""
+        count = force.takers(queue, subject if alert.scope == "task" else "")
+        if not alert.scope:
+            count -= force.takers("", NOTIFY)
+        are_there = "1 worker is there" if count == 1 else f"{count} workers are there"
+        return Reading(count, f"{are_there}, {alert.limit:g} should be")
+
+    def _utilisation(self, alert: Alert, subject: str) -> Reading:
+        slots = views.slots(self._state) - self._own_slots
+        running = sum(queue.running for queue in self._queues.values())
+        part = running / slots if slots else 0.0
+        return Reading(part, f"{running} of {slots} slots are taken")
+
+    @cached_property
+    def _own_slots(self) -> int:
+        """The slots of the leader's temporary notification worker."""
+        if not self._state.tables.workers.force.takers("", NOTIFY):
+            return 0
+        rows = self._state.tables.workers.values()
+        return sum(row.spec.slots for row in rows if row.spec.tasks == (NOTIFY,))
+
+    def _undos(self, alert: Alert, subject: str) -> Reading:
+        """Count the workflows with a failed undo whose dead letter was not yet retried or
+        deleted."""
+        tables = self._state.tables
+        flows = map(tables.workflows.by_id.__getitem__, tables.workflows.half_undone)
+        rows = [
+            flow
+            for flow in flows
+            if any(i in tables.dead for step in flow.steps for i in (step.undo_id, *step.undo_bad))
+        ]
+        if not rows:
+            return Reading(0, "all failed workflows have been undone")
+        last, count = rows[-1], len(rows)
+        text = "1 workflow is" if count == 1 else f"{count} workflows are"
+        return Reading(
+            count, f"{text} not completely undone; the latest is {last.id} ({last.name})"
+        )
+
+    def _checkins(self, alert: Alert, subject: str) -> Reading | None:
+        """Measure whether one check-in is unhealthy or, without a subject, how many are."""
+        table = checkins(self._state)
+        if subject:
+            row = table.find(subject)
+            if row is None:
+                return Reading(0, "the check-in no longer exists")
+            is_wrong = row.condition(self._now_ms) in WRONG
+            return (
+                None
+                if self._may_retry_soon(row)
+                else Reading(is_wrong, describe_checkin(row, self._now_ms))
+            )
+        if any(map(self._may_retry_soon, table.rows())):
+            return None
+        wrong = [row.name for row in table.rows() if row.condition(self._now_ms) in WRONG]
+        text = "1 check-in is" if len(wrong) == 1 else f"{len(wrong)} check-ins are"
+        names = f": {', '.join(wrong[:NAMED_MAX])}" if wrong else ""
+        return Reading(len(wrong), f"{text} late, failed or running for too long{names}")
+
+    def _may_retry_soon(self, row: Checkin) -> bool:
+        """Return whether the check-in may be late only because there was no leader. In that case
+        its client will retry shortly."""
+        if self._now_ms >= self.led_since_ms + TELL_MS or row.due_ms >= self.led_since_ms:
+            return False
+        return row.condition(self._now_ms) in ("late", "overrunning")
+
+    def _silence(self, alert: Alert, subject: str) -> Reading:
+        last_ms = self.succeeded_ms(alert)
+        # The replicated time is coarse, so the success may have been slightly later.
+        if last_ms < alert.succeeded_ms:
+            last_ms = alert.succeeded_ms + note_step_ms(alert)
+        last_ms = last_ms or alert.changed_ms
+        seconds = max(self._now_ms - last_ms, 0) / 1000
+        return Reading(seconds, f"no job has succeeded for {span(seconds)}")
+
+
+def note_step_ms(alert: Alert) -> int:
+    """Return how far the replicated time of the last success may lag behind the real one."""
+    return max(round(alert.limit * 1000 * NOTE_PART), NOTE_MIN_MS)
+
+
+def describe_checkin(row: Checkin, now_ms: int) -> str:
+    """Describe the condition of a check-in in one sentence."""
+    condition = row.condition(now_ms)
+    if condition == "overrunning":
+        return f"it has run for {span((now_ms - row.began_ms) / 1000)} and has not ended"
+    if condition == "late" and row.began_ms:
+        return f"it began {span((now_ms - row.began_ms) / 1000)} ago and has not reported its end"
+    if condition == "late":
+        last = f"last heard of {span((now_ms - row.heard_ms) / 1000)} ago"
+        expected = span((now_ms - row.due_ms) / 1000)
+        return f"it was expected {expected} ago, and {last if row.heard_ms else 'never heard of'}"
+    if condition == "failed":
+        if MARK.decode() in row.message:  # An incident is stored unencrypted.
+            return f"{RUN_FAILED}; `quorate checkins show` has its message"
+        return f"{RUN_FAILED}: {row.message}" if row.message else RUN_FAILED
+    return "it checks in on time"
+
+
+def _jobs(count: int) -> str:
+    return "1 job" if count == 1 else f"{count} jobs"
+
+
+def _run_time(duration_ms: float) -> str:
+    return f"{duration_ms:.0f} ms" if duration_ms < 10_000 else span(duration_ms / 1000)
+
+
+def span(seconds: float) -> str:
+    """Format a duration for people, rounded to one unit."""
+    for unit, name in UNITS:
+        if seconds >= 2 * unit:
+            return f"{seconds / unit:.0f} {name}"
+    return f"{seconds:.0f} s"

@@ -1,0 +1,112 @@
+"""A leader duty that gives up on jobs whose application release has had no worker for too long.
+
+The waiting time is kept only in memory, so a new leader starts it again. Only lanes of jobs that
+are pinned to a release are checked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+from cluster.actors.actor import Actor
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
+from cluster.actors.dispatch.queues.lanes import Lane
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.proposals.proposer import Proposer
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.time_slicing import Slices
+from cluster.clock import Clock
+from cluster.machine.command_results import PerJob
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.commands import ExpireOfRelease
+from cluster.machine.levels import is_known
+from cluster.machine.workers.job_requirements import release_of, with_release
+from cluster.machine.workers.requirement_checks import Places
+from cluster.raft_state import RaftState
+
+LOOKS = 60  # Checks per waiting period.
+LOOK_S_MIN = 0.25
+JOBS_AT_ONCE = 1_000
+
+Kind = tuple[str, str, str]  # (queue, task, release)
+
+
+class ReleaseWatch(Actor):
+    """Expires jobs after their release has had no worker for `wait_s` seconds."""
+
+    name = "releases"
+
+    def __init__(
+        self, raft: RaftState, proposer: Proposer, clock: Clock, ready: ReadyQueues, wait_s: float
+    ) -> None:
+        super().__init__()
+        self._raft = raft
+        self._proposer = proposer
+        self._clock = clock
+        self._ready = ready
+        self._wait_s = wait_s
+        self._missing: dict[Kind, int] = {}  # Since when the release has had no worker.
+
+    async def on_start(self) -> None:
+        self._missing.clear()
+        self._schedule_check()
+
+    def _schedule_check(self) -> None:
+        self._call_in(max(self._wait_s / LOOKS, LOOK_S_MIN), self.tell, "look")
+
+    async def receive(self, message: Any) -> None:
+        if self._ready.has_placed and is_known(ExpireOfRelease, self._raft.feature_level):
+            await self._check()
+        else:
+            self._missing.clear()
+        self._schedule_check()
+
+    async def _check(self) -> None:
+        slices, before, now_ms = Slices(self._clock), self._missing, self._clock.monotonic_ms()
+        self._missing = {}
+        # Copy, because lanes change while this loop yields.
+        for lane in list(self._ready.all_placed()):
+            release = release_of(lane.wants)
+            if not release or lane.is_empty:
+                continue
+            await slices.step()
+            kind = (*lane.key, release)
+            places = Places(self._raft.state, *lane.key)
+            wanted = with_release(None, release)
+            if wanted is None or not places.find(wanted)[0]:
+                continue
+            since_ms = self._missing[kind] = before.get(kind, now_ms)
+            if now_ms - since_ms >= self._wait_s * 1000:
+                await self._give_up(lane, release)
+
+    async def _give_up(self, lane: KeyedLane, release: str) -> None:
+        message = (
+            f"no worker of release {release} was connected for {self._wait_s / 60:g} min: "
+            "`quorate jobs retry ID` runs the job on any release"
+        )
+        due_ms = self._clock.now_ms() - round(self._wait_s * 1000)
+        while job_ids := [*islice(_due_by(lane, due_ms), JOBS_AT_ONCE)]:
+            try:
+                result = await self._proposer.propose(ExpireOfRelease(release, job_ids, message))
+            except (NotLeader, OutcomeUnknown, Overloaded):
+                return  # The next check finds these jobs again.
+            if not isinstance(result, PerJob) or 0 not in result.codes:
+                return
+
+
+def _due_by(lane: KeyedLane, due_ms: int) -> Iterator[int]:
+    for line in lane.lines():
+        yield from _first_of(line, due_ms)
+
+
+def _first_of(line: Lane, due_ms: int) -> Iterator[int]:
+    """Yield the ids of ready jobs that were due by `due_ms`. Each priority is ordered by due
+    time."""
+    for _, entries in line.levels:
+        for entry in entries:
+            if entry.run_at_ms > due_ms:
+                break
+            if entry.state == lifecycle.READY:
+                yield from entry.ids()

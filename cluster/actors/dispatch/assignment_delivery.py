@@ -1,0 +1,147 @@
+"""Sends committed assignments to workers, and releases those that cannot be sent."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any
+
+from cluster.actors.dispatch.assignment_encoding import Assigned, AssignedSlices
+from cluster.actors.payloads.command_encryption import AWAITS_KEY
+from cluster.actors.payloads.tenant_key_cache import DataKeys
+from cluster.actors.proposals.proposer import Proposer
+from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.workers.registry import WorkerRegistry
+from cluster.actors.workers.session import Session
+from cluster.actors.workers.stopping_attempts import cancelled_since, is_stopping
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.waiting_job_ranges import Taken, ids_of, rows_of
+from cluster.machine.tables import Job
+from cluster.raft_state import RaftState
+
+KEY_WAIT_MS = 10_000  # The delay for jobs whose payloads this node cannot decrypt.
+RETRY_S = 0.01  # The pause after a rejected proposal, which prevents a busy loop.
+RUNNING = lifecycle.RUNNING
+
+
+class Delivery:
+    """Delivers assigned jobs. `spawn` runs follow-up work in a task, and `look_again` wakes the
+    dispatcher when credit was not used."""
+
+    def __init__(
+        self,
+        raft: RaftState,
+        proposer: Proposer,
+        registry: WorkerRegistry,
+        spawn: Callable[[Coroutine[Any, Any, None]], None],
+        wake_dispatcher: Callable[[], None],
+    ) -> None:
+        self._raft = raft
+        self._proposer = proposer
+        self._registry = registry
+        self._spawn = spawn
+        self._wake_dispatcher = wake_dispatcher
+        self.total = 0  # jobs that were sent
+
+    def deliver(self, session: Session, jobs: Sequence[Job], reserved: int) -> None:
+        """Send the jobs that are still assigned to this worker, and refund the unused part of
+        `reserved`.
+
+        A job may have been cancelled since. Jobs that cannot be sent, or were already asked to
+        stop, are released.
+        """
+        if isinstance(jobs, Taken) and self.pass_on(session, jobs.runs, reserved):
+            return
+        held = self._held(session, rows_of(jobs, self._raft.state))
+        if len(held) < len(jobs) and (changed := self._changed(session, jobs)):
+            self._spawn(self._hand_back(session.worker_id, changed))
+        have_extras = [job.extra for job in held].count(None) < len(held)
+        if have_extras and (stopping := [*filter(is_stopping, held)]):
+            held = [job for job in held if not is_stopping(job)]
+            self._spawn(self._hand_back(session.worker_id, stopping))
+        data_keys = self._proposer.sealer.data_keys
+        if data_keys.is_on:
+            held = self._readable(data_keys, session, held)
+        if len(held) < reserved:
+            session.refund(reserved - len(held))
+            self._wake_dispatcher()
+        if not held:
+            return
+        if session.sink is None or self._registry.sessions.get(session.worker_id) is not session:
+            # The worker reconnected or left between the proposal and the commit.
+            self._spawn(self._hand_back(session.worker_id, held))
+            return
+        self.total += len(held)
+        tables, opener = self._raft.state.tables, data_keys if data_keys.is_on else None
+        work = tables.checkpoints, opener, tables.functions
+        session.sink.send_jobs(Assigned(held, *work, have_extras=have_extras))
+
+    def pass_on(self, session: Session, runs: Sequence[range], reserved: int) -> bool:
+        """The fast path of `deliver`: send jobs that started together without creating rows.
+        Return False, and send nothing, if the fast path does not apply."""
+        jobs, count = self._raft.state.tables.jobs, sum(map(len, runs))
+        found = jobs.started_together(runs, session.worker_id)
+        is_here = self._registry.sessions.get(session.worker_id) is session
+        if found is None or count < reserved or self._proposer.sealer.data_keys.is_on:
+            return False
+        if session.sink is None or not is_here:
+            return False
+        self.total += count
+        session.sink.send_jobs(AssignedSlices(found))
+        return True
+
+    def _readable(
+        self, data_keys: DataKeys, session: Session, jobs: Sequence[Job]
+    ) -> Sequence[Job]:
+        """Return the jobs whose payloads this node can decrypt. The others are postponed until the
+        leader has their tenant's key."""
+        closed = [job for job in jobs if data_keys.lacks(job.kind.spec.queue)]
+        if closed:
+            self._spawn(self._postpone(session.worker_id, closed))
+        return [job for job in jobs if job not in closed] if closed else jobs
+
+    def _held(self, session: Session, jobs: Sequence[Job]) -> Sequence[Job]:
+        """Return those of the jobs that the state shows as running on this worker."""
+        table, worker_id = self._raft.state.tables.jobs, session.worker_id
+        if len(jobs) > 1 and table.all_run_at(worker_id, jobs):  # The common case.
+            return jobs
+        return [
+            job
+            for job in jobs
+            if job.state == RUNNING and job.worker_id == worker_id and table.row(job.id) is job
+        ]
+
+    def _changed(self, session: Session, jobs: Sequence[Job]) -> list[Job]:
+        """Return assigned jobs that were cancelled or edited after the dispatcher took them. An
+        edited job may now need a different worker."""
+        state, worker_id = self._raft.state, session.worker_id
+        row = state.tables.jobs.row
+        rows = [row(job.id) for job in rows_of(jobs, state) if job.state == lifecycle.SKIPPED]
+        now = [now for now in rows if now and now.state == RUNNING and now.worker_id == worker_id]
+        return now + cancelled_since(state, ids_of(jobs))
+
+    async def _postpone(self, worker_id: int, jobs: Sequence[Job]) -> None:
+        errors = [
+            AttemptError(
+                job.id, job.attempt, "", AWAITS_KEY, retry_after_ms=KEY_WAIT_MS, postpones=True
+            )
+            for job in jobs
+        ]
+        while self._raft.is_leader:
+            with suppress(NotLeader, OutcomeUnknown, Overloaded):
+                await self._registry.fail(worker_id, errors)
+                return
+            await asyncio.sleep(RETRY_S)
+
+    async def _hand_back(self, worker_id: int, jobs: Sequence[Job]) -> None:
+        """Release jobs, and retry while this node leads. After a failover, the worker's
+        registration releases them."""
+        while jobs and self._raft.is_leader:
+            try:
+                await self._registry.release(
+                    worker_id, [job.id for job in jobs], [job.attempt for job in jobs]
+                )
+                return
+            except (NotLeader, OutcomeUnknown, Overloaded):
+                await asyncio.sleep(RETRY_S)

@@ -1,0 +1,188 @@
+"""Converts the jobs that one commit assigned to a worker into their wire format.
+
+Jobs with the same spec are sent as columns under one header. Jobs with a deadline, a logical time,
+a checkpoint or saved steps, and small groups, are sent as individual rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import repeat
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from cluster.machine.jobs.lifecycle import RUNNING
+from quorate.wire.frames.from_node import Assignment, Like
+
+if TYPE_CHECKING:
+    from cluster.actors.payloads.tenant_key_cache import DataKeys
+    from cluster.machine.durable.table import Functions
+    from cluster.machine.jobs.checkpoints import Checkpoints
+    from cluster.machine.jobs.storage.slices import Slice
+    from cluster.machine.tables import Job, SpecRow
+
+LIKE_MIN = 4  # Smaller groups are not worth a header.
+
+
+class Assigned:
+    """Newly assigned jobs. They are live rows of the state, so read them before the next entry is
+    applied."""
+
+    def __init__(
+        self,
+        jobs: Sequence[Job],
+        checkpoints: Checkpoints | None = None,
+        data_keys: DataKeys | None = None,
+        functions: Functions | None = None,
+        *,
+        have_extras: bool = True,
+    ) -> None:
+        """Pass `data_keys` to decrypt payloads for the worker. `have_extras=False` promises that no
+        job has an `extra`."""
+        self._jobs = jobs
+        self._functions = functions or None  # None if the table is empty, as it usually is.
+        self._have_extras = have_extras
+        self._data_keys = data_keys
+        self._checkpoints = checkpoints or None  # None if the table is empty, as it usually is.
+
+    def rows(self) -> list[Assignment]:
+        return [self._row(job) for job in self._jobs]
+
+    def columns(self) -> tuple[list[Like], list[Assignment]]:
+        """Return columns for the groups of jobs with the same spec, and rows for all other jobs."""
+        jobs: Sequence[Job] = self._jobs
+        rest: list[Job] = []
+        if len(jobs) < LIKE_MIN:
+            return [], self.rows()
+        if self._may_be_special():
+            rest = [job for job in jobs if self._is_special(job)]
+            jobs = [job for job in jobs if not self._is_special(job)]
+        like, few = _by_kind(jobs)
+        rows = [self._row(job) for job in rest + few]
+        columns = [_columns(kind, jobs) for kind, jobs in like]
+        if self._data_keys is not None:
+            columns = [
+                replace(each, payloads=[self._opened(text, each.queue) for text in each.payloads])
+                for each in columns
+            ]
+        return columns, rows
+
+    def _may_be_special(self) -> bool:
+        """Return whether any job may need its own row. This is one check for the whole batch."""
+        if self._have_extras:
+            return True
+        saved: list[Mapping[int, object]] = []
+        if self._checkpoints is not None:
+            saved.append(self._checkpoints.states)
+        if self._functions is not None:
+            saved.append(self._functions.by_job)
+        ids = {job.id for job in self._jobs} if saved else set[int]()
+        return any(not each.keys().isdisjoint(ids) for each in saved)
+
+    def _is_special(self, job: Job) -> bool:
+        return _has_own_times(job) or bool(self._checkpoint(job)) or self._has_steps(job)
+
+    def _has_steps(self, job: Job) -> bool:
+        return self._functions is not None and self._functions.find(job.id) is not None
+
+    def _checkpoint(self, job: Job) -> bytes:
+        return self._checkpoints.find(job.id) if self._checkpoints is not None else b""
+
+    def _row(self, job: Job) -> Assignment:
+        row = _row(job, self._checkpoint(job), has_steps=self._has_steps(job))
+        if self._data_keys is not None:
+            row = replace(row, payload=self._opened(row.payload, row.queue))
+            if row.checkpoint:
+                row = replace(row, checkpoint=self._opened(row.checkpoint, row.queue))
+        if job.extra is not None and (logical := job.extra.logical) is not None:
+            row = replace(row, payload=logical.filled(row.payload), logical=logical)
+        return row
+
+    def _opened(self, text: bytes, queue: str) -> bytes:
+        assert self._data_keys is not None
+        return self._data_keys.opened(text, self._data_keys.owner_of(queue))
+
+
+class AssignedSlices(Assigned):
+    """Newly assigned jobs that the state stores as slices, which are already in columns."""
+
+    def __init__(self, slices: Sequence[Slice]) -> None:
+        super().__init__([])
+        self._slices = slices
+
+    def rows(self) -> list[Assignment]:
+        jobs = [job for some in self._slices for job in some.rows(some.ids, RUNNING)]
+        return Assigned(jobs, have_extras=False).rows()
+
+    def columns(self) -> tuple[list[Like], list[Assignment]]:
+        kinds: dict[int, list[Slice]] = {}
+        for some in self._slices:
+            kinds.setdefault(id(some.like.kind), []).append(some)
+        many = {at: of for at, of in kinds.items() if sum([len(s.ids) for s in of]) >= LIKE_MIN}
+        few = [some for some in self._slices if id(some.like.kind) not in many]
+        return [*map(_together, many.values())], AssignedSlices(few).rows() if few else []
+
+
+def _by_kind(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:
+    """Return the large groups of jobs with the same spec, and the remaining jobs."""
+    if len(jobs) >= LIKE_MIN and [job.kind for job in jobs].count(jobs[0].kind) == len(jobs):
+        return [(jobs[0].kind, [*jobs])], []
+    groups: dict[int, list[Job]] = {}
+    for job in jobs:
+        groups.setdefault(id(job.kind), []).append(job)
+    like = [(group[0].kind, group) for group in groups.values() if len(group) >= LIKE_MIN]
+    return like, [job for job in jobs if len(groups[id(job.kind)]) < LIKE_MIN]
+
+
+def _has_own_times(job: Job) -> bool:
+    extra = job.extra
+    return extra is not None and (extra.deadline_ms != 0 or extra.logical is not None)
+
+
+def _columns(kind: SpecRow, jobs: Sequence[Job]) -> Like:
+    spec, failures = kind.spec, [job.failures for job in jobs]
+    return Like(
+        spec.name,
+        spec.queue,
+        spec.timeout_ms,
+        spec.max_retries,
+        [job.id for job in jobs],
+        [job.attempt for job in jobs],
+        [job.payload for job in jobs],
+        failures if any(failures) else None,
+    )
+
+
+def _together(same_spec: Sequence[Slice]) -> Like:
+    spec, job_ids, attempts = same_spec[0].like.kind.spec, list[int](), list[int]()
+    payloads: list[bytes] = []
+    for some in same_spec:
+        job_ids += some.ids
+        attempts += repeat(some.like.attempt, len(some.ids))
+        payloads += some.payloads_of(some.ids)
+    return Like(
+        spec.name, spec.queue, spec.timeout_ms, spec.max_retries, job_ids, attempts, payloads
+    )
+
+
+def _row(job: Job, checkpoint: bytes, *, has_steps: bool) -> Assignment:
+    """Build one job's assignment. The timeout is capped at the time left until the job's deadline,
+    so that the worker needs no wall clock."""
+    spec, timeout_ms = job.kind.spec, job.kind.spec.timeout_ms
+    deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
+    if deadline_ms:
+        left_ms = max(deadline_ms - job.started_ms, 1)
+        timeout_ms = min(timeout_ms or left_ms, left_ms)
+    fields = (
+        job.id,
+        job.attempt,
+        spec.name,
+        spec.queue,
+        job.payload,
+        timeout_ms,
+        deadline_ms,
+        job.failures,
+        spec.max_retries,
+    )
+    return Assignment(*fields, checkpoint, has_steps)

@@ -1,0 +1,334 @@
+"""Isolates jobs that may be crashing workers (poison pills).
+
+A job that lost two workers in a row is a *suspect*. It waits until a worker runs nothing else that
+could crash it. That worker gets no other job until the suspect ends or outlasts its earlier
+attempts, so another crash identifies the culprit. At most half of the workers are reserved, but
+always at least one.
+
+If all jobs of a lost worker prove harmless, the crashes have another cause, and all waiting
+suspects are released.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from cluster.actors.dispatch.placement import Placement
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.worker_capacity import Share
+from cluster.actors.workers.registry import WorkerRegistry
+from cluster.actors.workers.session import Session
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.worker_gone import (
+    could_explain,
+    is_suspect,
+    lasted_ms,
+    lost_workers,
+    was_lost_before,
+)
+from cluster.machine.jobs.storage.waiting_job_ranges import Taken
+from cluster.machine.tables import Job, JobEntry, single_jobs
+from cluster.machine.workers.job_requirements import suits
+from cluster.raft_state import RaftState
+
+log = logging.getLogger("quorate.dispatcher")
+
+PATIENCE_MS = 60_000  # How long to wait for a worker to empty. Then suspects run with other jobs.
+TRIAL_MS_MAX = 60_000  # Limits a trial, because with a single worker all other jobs wait.
+SIGN_MS = 500  # The interval between checks for a worker's heartbeat.
+LOOKED_AT_ONCE = 5_000  # More jobs than one pass assigns.
+
+
+@dataclass
+class Trial:
+    """The reservation of a worker for one suspect."""
+
+    job: Job
+    since_ms: int
+    has_begun: bool = False
+    is_decided: bool = False  # Whether the state shows the outcome of the assignment.
+
+
+class Quarantine:
+    """Tracks suspects and their trials. `opens_ms` is when a trial needs its next check, or 0."""
+
+    def __init__(
+        self, raft: RaftState, registry: WorkerRegistry, ready: ReadyQueues, placement: Placement
+    ) -> None:
+        self._raft = raft
+        self._registry = registry
+        self._ready = ready
+        self._placement = placement
+        self._returned: deque[Job] = deque()  # Jobs of lost workers, not yet examined.
+        self._waiting: dict[int, Job] = {}
+        self._taken: set[int] = set()  # The waiting suspects that were removed from their queues.
+        self._trials: dict[Session, Trial] = {}
+        self._excused: set[int] = set()  # Suspects that may start like other jobs.
+        self._harmless: dict[int, set[int]] = {}  # By lost worker, its jobs that proved harmless.
+        self.opens_ms = 0
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether some jobs of lost workers have not been examined yet."""
+        return bool(self._returned)
+
+    @property
+    def is_trying(self) -> bool:
+        """Whether a trial is in progress, so that the dispatcher must wake when a job ends."""
+        return bool(self._trials)
+
+    @property
+    def aside(self) -> frozenset[int]:
+        """The ids of ready jobs that wait here instead of in a queue."""
+        return frozenset(self._taken)
+
+    def forget(self) -> None:
+        """End all reservations, and return waiting suspects to their queues."""
+        self._returned.clear()
+        for session in list(self._trials):
+            self._release(session)
+        self._give_back()
+        self._excused.clear()
+        self._harmless.clear()
+
+    def _give_back(self) -> None:
+        waiting, self._waiting = self._waiting, {}
+        taken, self._taken = self._taken, set()
+        back = [job for job in waiting.values() if job.id in taken]
+        self._ready.settle([job.id for job in back])
+        self._ready.give_back([job for job in back if self._is_ready(job)])
+
+    def see(self, entries: Iterable[JobEntry]) -> None:
+        """Note the jobs of a lost worker, so that suspects are found before they are dispatched. A
+        suspect that started late on the next worker could be blamed for another job's crash."""
+        self._returned.extend(single_jobs(entries))
+
+    def _find_suspects(self) -> None:
+        """Find the suspects in the next batch of returned jobs. A worker may leave 100,000."""
+        for _ in range(min(len(self._returned), LOOKED_AT_ONCE)):
+            job = self._returned.popleft()
+            if job.extra is not None and is_suspect(job):
+                self._waiting[job.id] = job
+
+    def sift(self, shares: list[Share]) -> list[Share]:
+        """Remove the shares that contain suspects, and requeue their other jobs. If such a worker
+        is empty, reserve it for the suspect."""
+        if not self._raft.state.totals.lost_workers:
+            return shares
+        others = []
+        for session, jobs in shares:
+            if isinstance(jobs, Taken):
+                aside = {}  # These jobs have never started, so they cannot be suspects.
+            else:
+                some = [job for job in jobs if job.extra is not None]
+                aside = {job.id: job for job in some if self._is_held(job)}
+            if not aside:
+                others.append(Share(session, jobs))
+                continue
+            rest = [job for job in jobs if job.id not in aside]
+            self._placement.settle([job.id for job in jobs])
+            session.credit += len(jobs)
+            going = [trial for trial in self._trials.values() if trial.has_begun]
+            begun = {trial.job.id for trial in going if not trial.is_decided}
+            suspects = [job for job in aside.values() if job.id not in begun]
+            self._waiting.update((job.id, job) for job in suspects)
+            self._taken.update(job.id for job in suspects)
+            if suspects and self._has_room() and not self._runs_at(session):
+                self._keep(session, suspects[0])
+            self._ready.settle([job.id for job in rest])
+            self._ready.give_back(rest)
+        return others
+
+    def settle(self, job_ids: Sequence[int]) -> None:
+        """Record that the state now shows the outcome of these assignments."""
+        if self._trials:
+            ids = {*job_ids}
+            for trial in self._trials.values():
+                trial.is_decided = trial.is_decided or (trial.has_begun and trial.job.id in ids)
+
+    def _is_held(self, job: Job) -> bool:
+        if job.id in self._excused:
+            self._excused.discard(job.id)
+            return False
+        return is_suspect(job)
+
+    def share_out(self) -> list[Share]:
+        """Update the trials, and return the suspects that start now."""
+        self.opens_ms = 0
+        if self._returned:
+            self._find_suspects()
+        if not self._waiting and not self._trials:
+            self._harmless.clear()
+            return []
+        for job in [job for job in self._waiting.values() if not self._is_ready(job)]:
+            self._drop(job)
+        for session, trial in list(self._trials.items()):
+            if self._is_over(session, trial):
+                self._release(session)
+                if trial.has_begun and self._is_harmless(session, trial.job):
+                    self._clear(trial.job)
+        self._choose()
+        return [
+            Share(session, [trial.job])
+            for session, trial in list(self._trials.items())
+            if not trial.has_begun and self._begins(session, trial)
+        ]
+
+    def _drop(self, job: Job) -> None:
+        del self._waiting[job.id]
+        if job.id in self._taken:
+            self._taken.discard(job.id)
+            self._ready.settle([job.id])
+
+    # -- who waits -------------------------------------------------------------------------------
+
+    def _is_ready(self, job: Job) -> bool:
+        """Return whether the job is ready and its row is current. Each attempt has its own row
+        object."""
+        return job.state == lifecycle.READY and self._raft.state.tables.jobs.row(job.id) is job
+
+    def _has_room(self) -> bool:
+        return len(self._trials) < max(len(self._registry.sessions) // 2, 1)
+
+    def _choose(self) -> None:
+        """Reserve the least busy suitable workers for waiting suspects."""
+        kept = {trial.job.id: session for session, trial in self._trials.items()}
+        for job in sorted(self._waiting.values(), key=lambda job: not was_lost_before(job)):
+            old = kept.get(job.id)
+            if not self._may_start(job) or (old is None and not self._has_room()):
+                continue
+            free = self._registry.capacity.free_for(*job.kind.lane)
+            able = [session for session in free if self._suits(session, job)]
+            best = min(able, key=lambda session: len(self._runs_at(session)), default=None)
+            if best is None or (old is not None and self._runs_at(best)):
+                continue
+            if old is not None and self._runs_at(old):
+                self._release(old)  # An empty worker has become available.
+                self._keep(best, job)
+            elif old is None:
+                self._keep(best, job)
+
+    def _may_start(self, job: Job) -> bool:
+        """Return whether the suspect may start. A job under a limit must first have been taken from
+        its queue, which checks the limit."""
+        lane, room = job.kind.lane, self._ready.room
+        is_limited = room is not None and bool(room.limits(lane))
+        has_keys = job.id in self._raft.state.tables.job_keys.jobs
+        is_free = job.id in self._taken or not (is_limited or has_keys)
+        held_from = self._ready.held_from
+        if held_from is not None and job.kind.spec.priority >= held_from:
+            return False
+        return is_free and self._ready.may_start(*lane)
+
+    def _suits(self, session: Session, job: Job) -> bool:
+        tables = self._raft.state.tables
+        wants, row = tables.job_keys.wants(job.id), tables.workers.get(session.worker_id)
+        if wants is None or row is None:
+            return row is not None
+        labels = row.spec.labels
+        has_room = tables.job_keys.bookings.room(session.worker_id, labels, wants) > 0
+        return has_room and suits(labels, wants)
+
+    def _runs_at(self, session: Session) -> Sequence[int]:
+        row = self._raft.state.tables.workers.get(session.worker_id)
+        return list(row.running) if row is not None else []
+
+    # -- workers ---------------------------------------------------------------------------------
+
+    def _keep(self, session: Session, job: Job) -> None:
+        self._trials[session] = Trial(job, self._raft.now_ms)
+        session.is_kept = True
+        self._registry.follow_offer(session)
+
+    def _release(self, session: Session) -> None:
+        del self._trials[session]
+        session.is_kept = False
+        self._registry.follow_offer(session)
+
+    def _begins(self, session: Session, trial: Trial) -> bool:
+        """Start the trial if no other job on the worker could crash it. Return whether it
+        started."""
+        state, job, now_ms = self._raft.state, trial.job, self._raft.now_ms
+        seen_ms = self._seen_ms(session)
+        running = self._runs_at(session)
+        row = state.tables.workers.get(session.worker_id)
+        if row is None or session.credit <= 0:
+            return False
+        is_settled = session.polls or session.credit + len(running) >= row.spec.slots
+        others = (other for i in running if (other := state.tables.jobs.row(i)) is not None)
+        if not is_settled or any(could_explain(other, seen_ms) for other in others):
+            if now_ms < trial.since_ms + PATIENCE_MS:
+                self._check_at(trial.since_ms + PATIENCE_MS)
+            else:  # The worker's other jobs take too long.
+                self._excuse_all()
+            return False
+        log.info(
+            "job %d may crash workers, because two were lost while running it: it now runs "
+            "alone on w%d",
+            job.id,
+            session.worker_id,
+        )
+        trial.has_begun = True
+        del self._waiting[job.id]
+        self._taken.discard(job.id)
+        session.credit -= 1
+        return True
+
+    def _seen_ms(self, session: Session) -> int:
+        """Return the last time at which the worker was known to be alive."""
+        return self._registry.last_seen_ms(session.worker_id) or 0
+
+    def _is_harmless(self, session: Session, job: Job) -> bool:
+        """Return whether the attempt ended without losing its worker, or has outlasted its earlier
+        ones."""
+        if self._raft.state.tables.jobs.row(job.id) is job:
+            seen_ms = self._seen_ms(session)
+            return job.state == lifecycle.RUNNING and not could_explain(job, seen_ms)
+        attempts = job.extra.attempts if job.extra is not None else None
+        ends = [each.outcome for each in attempts or () if each.number == job.attempt]
+        return "lost" not in ends and "released" not in ends
+
+    def _clear(self, job: Job) -> None:
+        jobs = self._registry.outages.jobs
+        if len(self._harmless) > len(jobs):  # Some of these workers were lost long ago.
+            self._harmless.clear()
+        for worker_id in lost_workers(job) & jobs.keys():
+            harmless = self._harmless.setdefault(worker_id, set())
+            harmless.add(job.id)
+            if self._waiting and len(harmless) == jobs[worker_id]:
+                log.info(
+                    "no job of the lost worker w%d has crashed a worker again, so the jobs "
+                    "that were held back as suspects now run normally",
+                    worker_id,
+                )
+                self._excuse_all()
+
+    def _excuse_all(self) -> None:
+        """Let all waiting suspects start together with other jobs."""
+        self._excused = set(self._waiting)
+        self._give_back()
+
+    def _is_over(self, session: Session, trial: Trial) -> bool:
+        if self._registry.sessions.get(session.worker_id) is not session:
+            return True
+        job = trial.job
+        if not trial.has_begun:
+            return job.id not in self._waiting
+        if self._raft.state.tables.jobs.row(job.id) is not job or job.id in self._waiting:
+            return True
+        now_ms = self._raft.now_ms
+        if job.state == lifecycle.READY and not trial.is_decided:  # The assignment is in flight.
+            self._check_at(now_ms + SIGN_MS)
+            return False
+        if job.state != lifecycle.RUNNING or not could_explain(job, self._seen_ms(session)):
+            return True
+        if now_ms >= job.started_ms + TRIAL_MS_MAX:
+            return True
+        self._check_at(max(job.started_ms + min(lasted_ms(job), TRIAL_MS_MAX), now_ms + SIGN_MS))
+        return False
+
+    def _check_at(self, at_ms: int) -> None:
+        self.opens_ms = min(self.opens_ms or at_ms, at_ms)

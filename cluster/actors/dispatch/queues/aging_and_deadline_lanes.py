@@ -1,0 +1,228 @@
+"""Lanes for queues with priority aging or earliest-deadline-first order. Other queues use
+`Lane`."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from sortedcontainers import SortedKeyList
+
+from cluster.actors.dispatch.queues.lanes import READY, Entry, HeadKey, Lane
+from cluster.machine.jobs.storage.waiting_job_ranges import Span
+from cluster.machine.tables import Job, JobEntry
+
+if TYPE_CHECKING:
+    from cluster.actors.dispatch.queues.key_blocked_jobs import BlockedLanes
+
+DATED_FIRST_MS = 1 << 50  # Subtracted from deadlines, so that they sort before all due times.
+
+
+class Order(NamedTuple):
+    """A queue's ordering options. A waiting job gains one priority level every `aging_ms` (0:
+    never). With `by_deadline`, jobs with a deadline come first within a priority."""
+
+    aging_ms: int = 0
+    by_deadline: bool = False
+
+
+def deadline_ms(entry: Entry) -> int:
+    """Return the earlier of the job's expiry time and its deadline, or 0 if it has neither."""
+    extra = entry.extra
+    if extra is None:
+        return 0
+    return min(extra.expires_at_ms or extra.deadline_ms, extra.deadline_ms or extra.expires_at_ms)
+
+
+class DeadlineQueue:
+    """Entries sorted by deadline, with those methods of a deque that a lane uses."""
+
+    def __init__(self) -> None:
+        self._sorted: Any = SortedKeyList(key=_by_deadline)
+
+    def append(self, entry: Entry) -> None:
+        self._sorted.add(entry)
+
+    def extend(self, entries: Iterable[Entry]) -> None:
+        self._sorted.update(entries)
+
+    def popleft(self) -> Entry:
+        first: Entry = self._sorted.pop(0)
+        return first
+
+    def clear(self) -> None:
+        self._sorted.clear()
+
+    def __getitem__(self, at: int) -> Entry:
+        entry: Entry = self._sorted[at]
+        return entry
+
+    def __iter__(self) -> Iterator[Entry]:
+        entries: Iterator[Entry] = iter(self._sorted)
+        return entries
+
+    def __len__(self) -> int:
+        return len(self._sorted)
+
+
+def _by_deadline(entry: Entry) -> tuple[int, bool, int]:
+    """Return the sort key. A span's remainder keeps its position, behind its jobs that were put
+    back."""
+    return deadline_ms(entry), isinstance(entry, Span), entry.id
+
+
+class RankedLane(Lane):
+    """A `Lane` whose sort keys reflect aging and deadlines."""
+
+    __slots__ = ("_best", "_held", "order")
+
+    def __init__(self, queue: str, name: str, order: Order, held: BlockedLanes) -> None:
+        super().__init__(queue, name)
+        self.order = order
+        self._held = held
+        self._best: deque[Entry] = deque()  # The level of the job that `head` found.
+
+    def level(self, priority: float) -> deque[Entry]:
+        for known, entries in self.levels:
+            if known == priority and not isinstance(entries, DeadlineQueue):
+                return entries
+        return self._new_level(priority, deque())
+
+    def enter(self, job: Job) -> bool:
+        return False  # Resuming functions follow the same order as other jobs.
+
+    def _new_level(self, priority: float, entries: deque[Entry]) -> deque[Entry]:
+        self.levels.append((priority, entries))
+        self.levels.sort(key=itemgetter(0))
+        return entries
+
+    def _place_of(self, priority: float, entry: Entry) -> deque[Entry]:
+        if not self.order.by_deadline or not deadline_ms(entry):
+            return self.level(priority)
+        for known, entries in self.levels:
+            if known == priority and isinstance(entries, DeadlineQueue):
+                return entries
+        return self._new_level(priority, cast("deque[Entry]", DeadlineQueue()))
+
+    def add(self, entry: JobEntry | Span) -> None:
+        some = entry if isinstance(entry, Job) else Span.of(entry)
+        if self.news is not None and not self._jobs:
+            self.news.append(self)
+        self._place_of(some.kind.spec.priority, some).append(some)
+        self._jobs += some.live
+
+    def add_all(self, priority: float, entries: Sequence[JobEntry | Span]) -> None:
+        for entry in entries:
+            self.add(entry)
+
+    def insert(self, priority: int, returning: Sequence[Entry]) -> None:
+        in_order = []
+        for entry in returning:
+            if self.order.by_deadline and deadline_ms(entry):
+                self.add(entry)
+            else:
+                in_order.append(entry)
+        super().insert(priority, in_order)
+
+    def put_back(self, priority: float, jobs: Sequence[Job]) -> None:
+        in_order = []
+        for job in jobs:
+            if self.order.by_deadline and deadline_ms(job):
+                self._place_of(priority, job).append(job)
+                self._jobs += 1
+            else:
+                in_order.append(job)
+        super().put_back(priority, in_order)
+
+    # -- whose turn it is ------------------------------------------------------------------------
+
+    def _rank(self, priority: float, entry: Entry, job_id: int) -> HeadKey:
+        due_ms = entry.run_at_ms
+        if self.order.aging_ms:
+            waited_ms = max(self._held.now_ms - due_ms, 0)
+            priority = max(priority - waited_ms // self.order.aging_ms, min(priority, 1))
+        if self.order.by_deadline and (dated_ms := deadline_ms(entry)):
+            due_ms = dated_ms - DATED_FIRST_MS
+        return priority, due_ms, job_id
+
+    def _ranks(self) -> list[tuple[HeadKey, deque[Entry]]]:
+        """The key of the first job of each level, with the entries of the level."""
+        found = []
+        for priority, entries in self.levels:
+            while entries:
+                entry = entries[0]
+                first = entry.head() if isinstance(entry, Span) else entry.id
+                if first and (isinstance(entry, Span) or entry.state == READY):
+                    found.append((self._rank(priority, entry, first), entries))
+                    break
+                self._drop_first(entries)
+        return found
+
+    def head(self) -> HeadKey | None:
+        best = min(self._ranks(), key=itemgetter(0), default=None)
+        if best is None:
+            return None
+        self._best = best[1]
+        return best[0]
+
+    def take(self, priority: float, bound: HeadKey | None, count: int) -> Sequence[Job]:
+        taken: list[Job] = []
+        while len(taken) < count:
+            ranks = sorted(self._ranks(), key=itemgetter(0))
+            if not ranks or ranks[0][0][0] != priority:
+                break
+            (head, entries), rivals = ranks[0], [rank for rank, _ in ranks[1:2]]
+            if bound is not None:
+                if head > bound:
+                    break
+                rivals.append(bound)
+            entry = entries[0]
+            if isinstance(entry, Job):
+                taken.append(entry)
+                self._drop_first(entries)
+                continue
+            # The jobs of a span differ in rank only by id.
+            below = min([rank[2] for rank in rivals if rank[:2] == head[:2]], default=entry.end)
+            run = entry.take(count - len(taken), max(below, head[2] + 1))
+            taken += run
+            self._jobs -= len(run)
+            if not entry.head():
+                self._drop_first(entries)
+        return taken
+
+    def take_any(self, count: int) -> Sequence[Job]:
+        taken: list[Job] = []
+        while len(taken) < count and (head := self.head()) is not None:
+            taken += self.take(head[0], None, count - len(taken))
+        return taken
+
+    def next_ids(self, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[int]:
+        return (head[2],)  # The next job may be in another level.
+
+    def first_level(self, priority: float) -> deque[Entry]:
+        return self._best
+
+    def at_of(self, priority: float, entries: deque[Entry], job: Job) -> int:
+        """Return how many entries of a priority level come before this job."""
+        own = self._rank(job.kind.spec.priority, job, job.id)
+
+        def rank(entry: Entry) -> HeadKey:
+            return self._rank(priority, entry, entry.at if isinstance(entry, Span) else entry.id)
+
+        return bisect_left(entries, own, key=rank)
+
+
+def ordered_anew(lane: Lane, order: Order, held: BlockedLanes) -> Lane:
+    """Return a new lane with the same jobs in the given order."""
+    new = new_lane(lane.queue, lane.name, order, held)
+    for _, entries in lane.levels:
+        for entry in entries:
+            new.add(entry)
+    return new
+
+
+def new_lane(queue: str, name: str, order: Order, held: BlockedLanes) -> Lane:
+    return RankedLane(queue, name, order, held) if order != Order() else Lane(queue, name)

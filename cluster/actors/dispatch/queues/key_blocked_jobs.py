@@ -1,0 +1,162 @@
+"""Parks jobs whose keys are at a limit.
+
+Jobs with the same keys form a `KeyQueue`. A blocked line is parked under the limit that blocks it.
+When that limit has capacity again, its first line is unparked. So blocked jobs cost nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from heapq import heappop, heappush
+from itertools import count
+from typing import TYPE_CHECKING
+
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order
+from cluster.actors.dispatch.queues.lanes import HeadKey, Lane
+from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.machine.jobs.keys.limit_key_table import Asks, KeyRow, KeyUsage
+from cluster.machine.limits.table import Subject
+from cluster.policy.dispatch.fair_sharing import Shares
+
+if TYPE_CHECKING:
+    from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
+
+LOOKED_AT_ONCE = 10_000  # The most jobs that one round sorts into lines.
+turns = count(1)
+
+
+class KeyQueue(Lane):
+    """A FIFO of jobs with the same keys.
+
+    Only the heap entry with the line's current `turn` is valid, and 0 means that there is none.
+    `counted` estimates how many of its jobs can start.
+    """
+
+    __slots__ = ("asks", "counted", "home", "row", "turn", "urgency")
+
+    def __init__(self, home: KeyedLane, row: KeyRow | None) -> None:
+        super().__init__(home.queue, home.name)
+        self.home = home
+        self.row = row
+        self.asks: Asks = row.asks if row is not None else ()
+        self.turn = 0
+        self.counted = 0
+        self.urgency = 0.0  # The priority of the first job when the line was last queued.
+
+
+Standing = tuple[HeadKey, int, KeyQueue]
+
+
+class BlockedLanes:
+    """The parked lines of all lanes, by the limit that blocks them, the most urgent first."""
+
+    def __init__(self) -> None:
+        self.room: Headroom | None = None  # The dispatcher's view of the limits.
+        self.limits: Headroom | None = (
+            None  # Equal to `room` while any limit exists, otherwise None.
+        )
+        self._waiting: dict[Subject, list[Standing]] = {}
+        # A heap of times at which rate limits reopen.
+        self._opening: list[tuple[int, Subject]] = []
+        self.shares: dict[str, Shares] = {}  # By queue, the fair-share accounts of its keys.
+        self.keyed: Mapping[int, KeyRow] = {}  # The state's keys by job id.
+        self.now_ms = 0  # when this round began
+        self.looks_left = LOOKED_AT_ONCE  # This round's remaining budget for sorting.
+        self.unsorted: dict[KeyedLane, None] = {}  # Lanes whose jobs must all be sorted into lines.
+        # Lanes with requirements that have received a job. None disables tracking.
+        self.placed_news: dict[KeyedLane, None] | None = None
+
+    def park(self, subject: Subject, opens_ms: int, head: HeadKey, line: KeyQueue) -> None:
+        line.turn = next(turns)
+        heappush(self._waiting.setdefault(subject, []), (head, line.turn, line))
+        for place in line.row.places if line.row is not None else ():
+            place.is_awaited = True
+        if opens_ms:
+            heappush(self._opening, (opens_ms, subject))
+
+    def settle(self, job_ids: Sequence[int]) -> None:
+        """Release the capacity reserved for these jobs, whose outcome the state now shows."""
+        settled = self.room.settle(job_ids) if self.room is not None else ()
+        self.free(settled)
+
+    def free(self, places: Iterable[KeyUsage | Subject]) -> None:
+        """Unpark lines that wait for these keys, which have capacity again."""
+        if not self._waiting:
+            return
+        for place in [each for each in places if each.is_awaited]:
+            subject = place if isinstance(place, Subject) else place.subject
+            if subject in self._waiting:
+                self.pull(subject)
+            elif isinstance(place, KeyUsage) and place.kind == "key":
+                place.is_awaited = False
+
+    def pull(self, subject: Subject) -> None:
+        """Unpark the first line that waits for `subject`, if its limit has capacity."""
+        waiting, room = self._waiting.get(subject), self.room
+        if waiting is None:
+            return
+        if subject.kind == "breaker":  # Unpark all. Each line checks the circuit breaker itself.
+            self._open(subject)
+            return
+        while waiting:
+            if room is not None and (opens_ms := room.closed(subject)) is not None:
+                if opens_ms:
+                    heappush(self._opening, (opens_ms, subject))
+                return
+            _, turn, line = heappop(waiting)
+            if turn == line.turn and line.home.queue_up(line):
+                break
+        if not waiting:
+            del self._waiting[subject]
+
+    def begin_round(self, now_ms: int) -> None:
+        """Start a round: reset the budget, continue sorting, and unpark lines whose rate limit
+        reopened."""
+        self.now_ms = now_ms
+        self.looks_left = LOOKED_AT_ONCE
+        while self.unsorted and self.looks_left > 0:
+            lane = next(iter(self.unsorted))
+            if lane.sort():
+                del self.unsorted[lane]
+        if not self._opening:
+            return
+        due: set[Subject] = set()
+        while self._opening and self._opening[0][0] <= now_ms:
+            due.add(heappop(self._opening)[1])
+        for subject in sorted(due):
+            self.pull(subject)
+
+    @property
+    def opens_ms(self) -> int:
+        """When the next rate limit reopens: 0 for never, or 1 if there is more work right now."""
+        if self.unsorted or self.looks_left <= 0:
+            return 1
+        while self._opening and self._opening[0][1] not in self._waiting:
+            heappop(self._opening)
+        return self._opening[0][0] if self._opening else 0
+
+    def order(self, queue: str) -> Order:
+        """Return the order in which the queue's jobs start."""
+        return self.room.order(queue) if self.room is not None else Order()
+
+    def sharing(self, queue: str) -> tuple[str, Shares] | None:
+        """Return the queue's fair-share key and its accounts, or None if it has no such key."""
+        fair_by = self.room.fair_by(queue) if self.room is not None else ""
+        if not fair_by:
+            self.shares.pop(queue, None)
+            return None
+        shares = self.shares.get(queue)
+        if shares is None:
+            shares = self.shares[queue] = Shares()
+        return fair_by, shares
+
+    def open_all(self, name: str = "") -> None:
+        """Unpark all lines that wait for the key `name`, or for any key, because limits have
+        changed."""
+        for subject in [each for each in self._waiting if name in ("", each.name)]:
+            self._open(subject)
+
+    def _open(self, subject: Subject) -> None:
+        for _, turn, line in self._waiting.pop(subject):
+            if turn == line.turn:
+                line.home.queue_up(line)

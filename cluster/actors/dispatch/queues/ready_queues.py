@@ -1,0 +1,608 @@
+"""The ready queues, which order the jobs that can be assigned next.
+
+Every node maintains this projection from effects, so that a new leader can dispatch at once. There
+is one lane per (queue, task), because a job goes only to a worker that offers both. Jobs with keys
+have separate lanes. Assigned and cancelled jobs are dropped lazily. Jobs that the leader took but
+could not assign must be given back.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain, groupby
+from operator import attrgetter
+from typing import TYPE_CHECKING, Protocol, TypeVar
+from weakref import ref
+
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, ordered_anew
+from cluster.actors.dispatch.queues.fair_share import FairShare, correct
+from cluster.actors.dispatch.queues.key_blocked_jobs import BlockedLanes
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, oldest_by_queue
+from cluster.actors.dispatch.queues.lane_heaps import (
+    AnyLane,
+    LaneHeaps,
+    OvertakeWindow,
+    is_empty,
+    room_of,
+)
+from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Entry, HeadKey, Lane
+from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.actors.dispatch.queues.newly_ready_buffer import (
+    Arrival,
+    Arrivals,
+    has_left,
+    have_none,
+    kind_of,
+)
+from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
+from cluster.machine.access.tenant_task_names import OF_TENANT
+from cluster.machine.durable.table import Functions
+from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyRow
+from cluster.machine.jobs.storage.waiting_job_ranges import Span
+from cluster.machine.limits.table import Limit
+from cluster.machine.queues import EVERY, Control, Controls
+from cluster.machine.state import State
+from cluster.machine.tables import Job, JobEntry
+from cluster.machine.workers.job_requirements import Wants
+from cluster.policy.dispatch import Facts, may_start
+
+if TYPE_CHECKING:
+    from cluster.actors.dispatch.queues.lane_heaps import AnyLane
+
+Needs = tuple[bool, Wants | None]  # Whether a job has keys, and its worker requirements.
+Level = tuple[tuple[str, str], Needs, int]  # ((queue, task), the kind of lane, priority)
+
+KEPT_MIN = 100
+LOOKS_AT_ONCE = 3_000  # The budget of one call for finding stale jobs.
+
+LaneKey = tuple[str, str]
+T = TypeVar("T")
+
+__all__ = ["Entry", "HeadKey", "Lane", "ReadyQueues"]
+
+READY = lifecycle.READY
+Names = Sequence[str]
+NO_ORDER = Order()
+MANY = 100  # Larger batches are added by spec instead of one by one.
+NEWS_MAX = 1_000
+LANES_KEPT_MIN = 1_000  # Above this many lanes, the empty ones are dropped.
+
+
+def needs_of(keyed: Mapping[int, KeyRow], job_id: int) -> Needs:
+    row = keyed.get(job_id)
+    return (False, None) if row is None else (True, row.wants)
+
+
+def by_level(entries: Sequence[JobEntry], keyed: Mapping[int, KeyRow]) -> dict[Level, list[Entry]]:
+    """Group the entries that are still ready by lane and priority."""
+    found, needs = defaultdict[Level, list[Entry]](list), partial(needs_of, keyed)
+    for entry in entries:
+        lane, priority = entry.kind.lane, entry.kind.spec.priority
+        if not isinstance(entry, Job):
+            for job_needs, part in Span(entry).parts(needs):
+                found[lane, job_needs, priority].append(part)
+        elif entry.state == lifecycle.READY:
+            found[lane, needs(entry.id), priority].append(entry)
+    return found
+
+
+def all_by_moment(state: State) -> Iterator[list[JobEntry]]:
+    """Yield all ready entries by due time and id. Many small sorts replace one large sort, which
+    would hold the GIL for too long."""
+    by_moment, jobs = defaultdict[int, list[JobEntry]](list), state.tables.jobs
+    for entry in jobs.entries():
+        if entry.state == lifecycle.READY:
+            by_moment[entry.run_at_ms].append(entry)
+    for moment in sorted(by_moment):
+        yield sorted(by_moment[moment], key=attrgetter("id"))
+
+
+class RequirementLanes(dict[Wants, KeyedLane]):
+    """The lanes of one queue and task for jobs with worker requirements: one lane per distinct set
+    of requirements."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._gone, self._gone_max = 0, STALE_ROWS_MIN  # Counts possibly stale jobs.
+        self._left = 0
+        self._kept_max = KEPT_MIN  # At this many lanes, the empty ones are dropped.
+        self._unseen: list[KeyedLane] = []
+
+    def __setitem__(self, wants: Wants, lane: KeyedLane) -> None:
+        if len(self) >= self._kept_max:
+            self.drop_empty()
+            self._kept_max = 2 * len(self) + KEPT_MIN
+        super().__setitem__(wants, lane)
+
+    def drop_empty(self) -> None:
+        for wants in [wants for wants, lane in self.items() if lane.is_empty]:
+            del self[wants]
+
+    def trim(self, gone: int) -> None:
+        """Record that `gone` jobs have left unknown lanes. When half of the jobs may be stale,
+        compact all lanes, a few per call."""
+        self._gone += gone
+        if self._gone > self._gone_max and not self._unseen:
+            self._gone = self._left = 0
+            self._unseen = [*self.values()]
+        looks = LOOKS_AT_ONCE
+        while self._unseen and looks > 0:
+            lane = self._unseen.pop()
+            looks -= 1 + sum(map(len, lane.lines()))
+            self._left += lane.compact()
+            self._gone_max = max(self._left // 2, STALE_ROWS_MIN)
+
+
+class LaneTable(dict[LaneKey, T]):
+    """A dictionary keyed by (queue, task) that can also be searched by either part alone. Deleting
+    is not supported: build a new table instead."""
+
+    def __init__(self, rows: Iterable[tuple[LaneKey, T]] = ()) -> None:
+        super().__init__()
+        self._queues: dict[str, list[LaneKey]] = {}
+        self._tasks: dict[str, list[LaneKey]] = {}
+        for key, row in rows:
+            self[key] = row
+
+    def __setitem__(self, key: LaneKey, row: T) -> None:
+        if key not in self:
+            self._queues.setdefault(key[0], []).append(key)
+            self._tasks.setdefault(key[1], []).append(key)
+        super().__setitem__(key, row)
+
+    def of_queue(self, name: str) -> Iterator[T]:
+        return map(self.__getitem__, self._queues.get(name, ()))
+
+    def offered(self, queues: Iterable[str], names: Container[str]) -> Iterator[T]:
+        for queue in dict.fromkeys(queues):
+            for key in self._queues.get(queue, ()):
+                if key[1] in names:
+                    yield self[key]
+
+    def of(self, control: Control) -> Iterator[T]:
+        """Yield the values for the queue or task that a control, such as a pause, applies to."""
+        if control.kind == "queue":
+            return self.of_queue(control.name)
+        return map(self.__getitem__, self._tasks.get(control.name.rpartition(OF_TENANT)[2], ()))
+
+
+class Listener(Protocol):
+    """A subscriber, which finds changed lanes in `news`."""
+
+    news: dict[AnyLane, None]
+
+
+class LaneListeners:
+    """Notifies listeners of the lanes whose first job has changed. Listeners are held weakly, so
+    unused ones disappear."""
+
+    def __init__(self) -> None:
+        self._listeners: list[ref[Listener]] = []
+
+    def keep(self, listener: Listener) -> None:
+        others = [other for other in self._listeners if other() not in (None, listener)]
+        self._listeners = [*others, ref(listener)]
+
+    def tell(self, news: list[AnyLane]) -> None:
+        for kept in self._listeners:
+            if (listener := kept()) is not None:
+                listener.news.update(dict.fromkeys(news))
+
+
+class ReadyQueues:
+    """All lanes. A result of `serve` stays valid until `version` increases."""
+
+    feeds_on = (
+        "jobs_ready", "jobs_assigned", "jobs_withdrawn", "controls_changed", "limits_changed",
+        "places_freed", "jobs_finished", "jobs_returning",
+    )  # fmt: skip
+
+    def __init__(self) -> None:
+        self._lanes, self._keyed = LaneTable[Lane](), LaneTable[KeyedLane]()
+        self._placed = LaneTable[RequirementLanes]()  # Lanes of jobs with worker requirements.
+        self._lanes_max = LANES_KEPT_MIN
+        self._arrivals = Arrivals()
+        self._controls = Controls()
+        self._keys = JobKeys()  # The state's own table.
+        self._functions = Functions()  # The state's own table.
+        self._held = BlockedLanes()
+        self._paces = StartRates()
+        self.room: Headroom | None = None  # The free capacity under limits, or None if none apply.
+        self._groups: tuple[bool, frozenset[str]] | None = None  # The inputs of `turns`.
+        self.turns: FairShare | None = None  # Set while there are tenants or queue weights.
+        self.sticky: dict[str, str] = {}  # See `Headroom.sticky`.
+        # In an overload, jobs with this priority number or a higher one wait.
+        self.held_from: int | None = None
+        self.version = 0
+        self._news: list[AnyLane] = []  # Lanes whose first job may have changed.
+        self._served = LaneListeners()
+
+    def watch(self, state: State, room: Headroom) -> None:
+        """Start enforcing limits. `state` is the state whose effects will be fed in."""
+        self._keys, self._held.room = state.tables.job_keys, room
+        self._functions = state.tables.functions
+        self._held.keyed = self._keys.jobs
+        self._refresh_limits()
+
+    def _refresh_limits(self) -> None:
+        room = self._held.room
+        self.room = self._held.limits = room if room is not None and room.is_limited else None
+        self.sticky = self.room.sticky if self.room is not None else {}
+        groups = None if room is None else (room.has_weights, room.tenants)
+        if groups != self._groups:
+            self._groups = groups
+            self.version += 1
+        if room is None or not (room.has_weights or room.tenants):
+            self.turns = None
+        elif self.turns is None:
+            self.turns = FairShare(room)
+
+    def begin_round(self, now_ms: int) -> None:
+        """Start a round: add the next batch of new jobs, and unpark jobs whose rate limit
+        reopened."""
+        self._add_arrivals()
+        if self._held.room is not None and self._held.room.has_new_tenants():
+            self._refresh_limits()
+        self._held.begin_round(now_ms)
+
+    @property
+    def opens_ms(self) -> int:
+        """When the next rate limit reopens: 0 for never, or 1 if there is more work right now."""
+        return 1 if self._arrivals else self._held.opens_ms
+
+    def settle(self, job_ids: Sequence[int]) -> None:
+        """Release the capacity reserved for these jobs, whose outcome the state now shows."""
+        self._held.settle(job_ids)
+
+    def prepare(self, state: State) -> Callable[[], None]:
+        """Build new queues from a state that is not in use yet, such as a loaded snapshot. This may
+        run in any thread. Call the returned function on the event loop to switch to them."""
+        new = ReadyQueues()
+        new._fill(state)
+
+        def adopt() -> None:
+            self._lanes, self._lanes_max = new._lanes, new._lanes_max
+            self._controls, self._keys, self._keyed = new._controls, new._keys, new._keyed
+            self._placed, self._news, self._functions = new._placed, new._news, new._functions
+            self._arrivals.clear()
+            new._held.room, self._held = self._held.room, new._held
+            self._refresh_limits()
+            for lane in self._all_keyed():
+                lane.share_anew()
+            self._order_anew()
+            self.version += 1
+
+        return adopt
+
+    def rebuild(self, state: State) -> None:
+        self.prepare(state)()
+
+    def _fill(self, state: State) -> None:
+        self._controls.load(state.tables.controls.rows())
+        self._keys, self._functions = state.tables.job_keys, state.tables.functions
+        self._held.keyed = self._keys.jobs
+        for entries in all_by_moment(state):
+            self._add(entries)
+
+    def feed(self, effects: Effects) -> None:
+        if ready := effects.jobs_ready:
+            if effects.jobs_returning:
+                ready = self._return(ready, effects.jobs_returning)
+            self._add(self._arrivals.pass_on(ready, self._keys))
+        else:
+            self._add_arrivals()  # Followers run no rounds, so continue here.
+        if effects.jobs_assigned:
+            for jobs, times in effects.jobs_assigned.parts():
+                self._trim(jobs, times, jobs[0].started_ms)
+        if effects.jobs_withdrawn:
+            self._trim(effects.jobs_withdrawn)
+        if effects.controls_changed:
+            self._controls.load(effects.controls_changed)
+            for control in effects.controls_changed:
+                for table in (self._lanes, self._keyed):
+                    self._news += table.values() if control.name == EVERY else table.of(control)
+        self._held.free(effects.places_freed)
+        if effects.limits_changed:
+            self._refresh_limits()
+            self._apply_limits(effects.limits_changed)
+        if effects.jobs_finished:
+            between = self.turns.shares() if self.turns is not None else ()
+            correct((*self._held.shares.values(), *between), effects.jobs_finished)
+        if len(self._news) > NEWS_MAX:
+            self.publish_changes()  # On a follower, nothing else would empty this list.
+
+    def _apply_limits(self, limits: Iterable[Limit]) -> None:
+        """Apply changed limits to the lanes."""
+        for limit in limits:
+            if limit.kind == "key":
+                self._held.open_all(limit.name)
+            if limit.kind == "queue":
+                for lane in self._all_keyed(limit.name):
+                    lane.share_anew()
+                self._order_anew(limit.name)
+            elif limit.kind == "tenant":  # Deleting a tenant also deletes its queues' limits.
+                self._order_anew()
+
+    def _order_anew(self, queue: str = "") -> None:
+        """Reorder the lanes of one queue, or of all queues, whose ordering options have changed."""
+        for lane in list(self._lanes.of_queue(queue) if queue else self._lanes.values()):
+            order, old = self._held.order(lane.queue), getattr(lane, "order", NO_ORDER)
+            if order != old:
+                new = self._lanes[lane.key] = ordered_anew(lane, order, self._held)
+                new.news = self._news
+                self.version += 1
+
+    def _add_arrivals(self) -> None:
+        if self._arrivals:
+            self._add(self._arrivals.next(self._keys))
+
+    def _add(self, entries: Sequence[Arrival]) -> None:
+        last_kind, lane = None, None
+        keyed = self._keys.jobs
+        if self._functions.by_job:
+            entries = [each for each in entries if not self._enter(each)]
+        if len(entries) > MANY and (not keyed or have_none(keyed, entries)):
+            levels: dict[tuple[tuple[str, str], int], list[Arrival]] = {}
+            for kind, like in groupby(entries, key=kind_of):
+                levels.setdefault((kind.lane, kind.spec.priority), []).extend(like)
+            for (key, priority), some in levels.items():
+                self._lane(key).add_all(priority, some)
+            return
+        for entry in entries:
+            if type(entry) is Job and entry.state != READY:
+                continue  # The log entry that created the job has assigned it, too.
+            kind = entry.kind
+            if keyed and self._add_keyed(entry, keyed):
+                continue
+            if lane is None or kind is not last_kind:
+                lane, last_kind = self._lane(kind.lane), kind
+            lane.add(entry)
+
+    def _enter(self, entry: Arrival) -> bool:
+        """Add a resuming durable function ahead of new jobs, and return whether that was done.
+        Functions with keys, or in a queue with its own order, get no such preference."""
+        if has_left(entry, self._functions) and entry.id not in self._keys.jobs:
+            return self._lane(entry.kind.lane).enter(entry)
+        return False
+
+    def _add_keyed(self, entry: Arrival, keyed: Mapping[int, KeyRow]) -> bool:
+        """Add an entry to keyed lanes. Return False, and add nothing, if none of its jobs has
+        keys."""
+        lane = entry.kind.lane
+        if isinstance(entry, Job):
+            row = keyed.get(entry.id)
+            if row is not None:
+                self._keyed_lane(lane, row.wants).add(entry)
+            return row is not None
+        if keyed.keys().isdisjoint(entry.ids()):
+            return False
+        if not self._keys.placed and all(map(keyed.__contains__, entry.ids())):
+            self._keyed_lane(lane, None).add(Span.of(entry))
+            return True
+        for needs, part in Span.of(entry).parts(partial(needs_of, keyed)):
+            self._lane_for(lane, needs).add(part)
+        return True
+
+    def _lane_for(self, key: tuple[str, str], needs: Needs) -> AnyLane:
+        """Fill it at once: a lane that is still empty may be dropped when the next one is made."""
+        has_keys, wants = needs
+        return self._keyed_lane(key, wants) if has_keys else self._lane(key)
+
+    def _return(self, entries: Sequence[JobEntry], ids: frozenset[int]) -> list[JobEntry]:
+        """Insert the jobs that an undo has restored at their old positions. Return the other
+        entries."""
+        returning = [each for each in entries if each.id in ids and not self._enter(each)]
+        for (key, needs, priority), some in by_level(returning, self._keys.jobs).items():
+            self._lane_for(key, needs).insert(priority, some)
+        return [each for each in entries if each.id not in ids]
+
+    def _all_keyed(self, queue: str = "") -> Iterator[KeyedLane]:
+        yield from self._keyed.of_queue(queue) if queue else self._keyed.values()
+        for placed in self._placed.of_queue(queue) if queue else self._placed.values():
+            yield from placed.values()
+
+    @property
+    def has_placed(self) -> bool:
+        """Whether any job has worker requirements, or recently had."""
+        return bool(self._placed)
+
+    @property
+    def placed_news(self) -> dict[KeyedLane, None] | None:
+        """The lanes with requirements that got a job since this was set to {}. None disables
+        tracking."""
+        return self._held.placed_news
+
+    @placed_news.setter
+    def placed_news(self, lanes: dict[KeyedLane, None] | None) -> None:
+        self._held.placed_news = lanes
+
+    def all_placed(self) -> Iterator[KeyedLane]:
+        """Yield all lanes with worker requirements, including empty ones."""
+        return chain.from_iterable(lanes.values() for lanes in self._placed.values())
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether this round's sorting budget is used up, so that lanes may be hiding startable
+        jobs."""
+        return self._held.looks_left <= 0
+
+    def _keyed_lane(self, key: tuple[str, str], wanted: Wants | None) -> KeyedLane:
+        if wanted is not None:
+            lanes = self._placed.setdefault(key, RequirementLanes())
+            placed = lanes.get(wanted)
+            if placed is None:
+                placed = lanes[wanted] = KeyedLane(*key, self._held, wanted)
+            return placed
+        lane = self._keyed.get(key)
+        if lane is None:
+            if len(self._keyed) >= self._lanes_max:
+                self._drop_empty_lanes()
+            lane = self._keyed[key] = KeyedLane(*key, self._held)
+        if not self._news or self._news[-1] is not lane:
+            self._news.append(lane)
+        return lane
+
+    def _lane(self, key: tuple[str, str]) -> Lane:
+        lane = self._lanes.get(key)
+        if lane is None:
+            if len(self._lanes) >= self._lanes_max:
+                self._drop_empty_lanes()
+            lane = self._lanes[key] = new_lane(*key, self._held.order(key[0]), self._held)
+            lane.news = self._news
+            self._news.append(lane)
+        return lane
+
+    def _drop_empty_lanes(self) -> None:
+        self._lanes = LaneTable(lane for lane in self._lanes.items() if lane[1])
+        self._keyed = LaneTable(lane for lane in self._keyed.items() if not lane[1].is_empty)
+        for lanes in self._placed.values():
+            lanes.drop_empty()
+        self._placed = LaneTable(lanes for lanes in self._placed.items() if lanes[1])
+        self._lanes_max = max(2 * len(self._lanes), 2 * len(self._keyed), LANES_KEPT_MIN)
+
+    def _trim(self, jobs: Iterable[Job], times: int = 1, started_ms: int = 0) -> None:
+        """Account for jobs that are no longer ready. Each row stands for `times` similar jobs. If
+        `started_ms` is set, also record them in the lane's start rate."""
+        for kind, run in groupby(jobs, key=kind_of):
+            some = list(run)
+            lane, gone = self._lanes.get(kind.lane), len(some) * times
+            if lane is not None:
+                lane.trim(kind.spec.priority, gone)
+            if self._keyed and (keyed := self._keyed.get(kind.lane)) is not None:
+                keyed.trim(kind.spec.priority, gone)
+            if self._placed and kind.lane in self._placed:
+                self._placed[kind.lane].trim(gone)
+            if started_ms:
+                self._paces.of(kind.lane).add(gone, started_ms, some[0].run_at_ms)
+
+    def before(self, job: Job) -> int:
+        """Count the jobs with the same queue, task and keys that are ahead of this ready job."""
+        row = self._keys.jobs.get(job.id)
+        if row is not None:
+            return self._keyed_lane(job.kind.lane, row.wants).before(row, job)
+        return jobs_before(lane, job) if (lane := self._lanes.get(job.kind.lane)) is not None else 0
+
+    def turn_ms(self, job: Job, before: int, now_ms: int) -> tuple[int, int] | None:
+        """Estimate the job's wait with `Pace.turn_ms`. A job in a line gets its keys' share of
+        starts."""
+        pace = self._paces.get(job.kind.lane)
+        if pace is None:
+            return None
+        row, key, room = self._keys.jobs.get(job.id), job.kind.lane, self._held.room
+        is_apart = row is not None and self._keyed_lane(key, row.wants).holds_apart(row, job)
+        share = room.share(key, row) if row is not None and is_apart and room is not None else 1.0
+        return pace.turn_ms(before, now_ms, job.run_at_ms, share)
+
+    def lanes(self) -> Iterable[Lane]:
+        """Return all lanes, including the line for each set of blocked keys."""
+        return chain(self._lanes.values(), *(lane.lines() for lane in self._all_keyed()))
+
+    def oldest(self) -> Callable[[], dict[str, int]]:
+        """Return a function that finds the due time of each queue's oldest ready job. It is slow
+        with many queues, and may be called in a thread."""
+        return partial(oldest_by_queue, [*self._lanes.values()], [*self._all_keyed()])
+
+    def oldest_of(self, queues: Iterable[str]) -> tuple[int, Callable[[], dict[str, int]]]:
+        """Like `oldest`, for these queues only. Also return how many lanes and lines it will
+        examine."""
+        lanes = [lane for queue in queues for lane in self._lanes.of_queue(queue)]
+        keyed = [lane for queue in queues for lane in self._all_keyed(queue)]
+        lines = len(lanes) + sum(lane.line_count for lane in keyed)
+        return lines, partial(oldest_by_queue, lanes, keyed)
+
+    def lanes_of(self, queues: Names, tasks: Names) -> list[AnyLane]:
+        """The lanes that a worker with these offers can serve; `*` offers any queue."""
+        every = chain[AnyLane](self._lanes.values(), self._keyed.values())
+        return [*filter(self._offers(queues, tasks), every)]
+
+    def serve(
+        self, queues: Names, tasks: Names, overtake_window_ms: OvertakeWindow | None = None
+    ) -> LaneHeaps:
+        """Return the lanes of `lanes_of` as heaps, which stay up to date until `version`
+        changes."""
+        every = chain[AnyLane](self._lanes.values(), self._keyed.values())
+        names, is_any = set(tasks), "*" in queues  # Inlined, because there may be 10,000 lanes.
+        some = [e for e in every if e.name in names and (is_any or e.queue in queues)]
+        served = LaneHeaps(self, some, self._offers(queues, tasks), overtake_window_ms)
+        self._served.keep(served)
+        return served
+
+    def follow(self, listener: Listener) -> None:
+        """Subscribe `listener` to lanes whose first job changes. At first, all lanes count as
+        changed."""
+        listener.news = dict.fromkeys([*self._lanes.values(), *self._keyed.values()])
+        self._served.keep(listener)
+
+    def with_jobs(self, queues: Names, names: Container[str]) -> list[AnyLane]:
+        """Return the non-empty, unpaused lanes of these queues and tasks, without scanning other
+        queues."""
+        every = chain[AnyLane](*(t.offered(queues, names) for t in (self._lanes, self._keyed)))
+        return [e for e in every if not is_empty(e) and self.may_start(*e.key)]
+
+    def _offers(self, queues: Names, tasks: Names) -> Callable[[AnyLane], bool]:
+        offered, wanted, any_queue = set(tasks), set(queues), "*" in queues
+
+        def offers(lane: AnyLane) -> bool:
+            is_offered = lane.name in offered and (any_queue or lane.queue in wanted)
+            return is_offered and self.may_start(lane.queue, lane.name)
+
+        return offers
+
+    def publish_changes(self) -> None:
+        """Pass the changed lanes to all listeners."""
+        if self._news:
+            self._served.tell(self._news)
+            self._news.clear()
+
+    def may_start(self, queue: str, name: str) -> bool:
+        """Whether jobs of this lane may be given to workers that offer it."""
+        return may_start(Facts(*self._controls.pauses(queue, name)))
+
+    def take(self, lanes: Iterable[AnyLane], count: int) -> Sequence[Job]:
+        """Remove up to `count` jobs from `lanes`, most urgent first, then longest due."""
+        served = LaneHeaps(self, lanes)
+        return served.take(count) if served.begin_round() else ()
+
+    def take_keyed(self, key: tuple[str, str], count: int) -> Sequence[Job]:
+        """Remove up to `count` jobs from the keyed lane of this queue and task."""
+        return self.take([lane], count) if (lane := self._keyed.get(key)) is not None else ()
+
+    def waits(self, lane: AnyLane) -> int:
+        """How many jobs of the lane could be taken now, stale ones included."""
+        if self.room is None or not lane:
+            return len(lane)
+        return min(len(lane), room_of(self.room, lane))
+
+    def starts_at_once(self, queue: str, name: str, count: int) -> bool:
+        """Return whether `count` new jobs would be first in their lane, with nothing blocking
+        them."""
+        key = queue, name
+        lane = self._lanes.get(key)
+        keyed = self._keyed.get(key) if self._keyed else None
+        if (lane is not None and lane.head()) or (keyed is not None and keyed.head()):
+            return False
+        if self._arrivals:
+            return False
+        if self.room is not None and not self.room.has_for_new(key, count):
+            return False  # The dispatcher works out how many can start.
+        return not self.held_from and self.may_start(queue, name)
+
+    def give_back(self, jobs: Sequence[Job]) -> None:
+        """Return taken but unassigned jobs to their old positions. The order of calls does not
+        matter."""
+        for shares in self.turns.shares() if self.turns is not None else ():
+            shares.ended([job.id for job in jobs], 0)
+        levels: dict[tuple[tuple[str, str], int], list[Job]] = {}
+        for job in jobs:
+            row = self._keys.jobs.get(job.id) if self._keys.jobs else None
+            if job.state == READY and row is not None:
+                lane = self._keyed_lane(job.kind.lane, row.wants)
+                lane.put_back(job.kind.spec.priority, row, [job])
+            elif job.state == READY:
+                levels.setdefault((job.kind.lane, job.kind.spec.priority), []).append(job)
+        for (key, priority), taken in levels.items():
+            self._lane(key).put_back(priority, taken)

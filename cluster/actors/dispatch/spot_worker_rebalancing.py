@@ -1,0 +1,190 @@
+"""Moves jobs between preemptible workers, such as spot instances, and stable workers.
+
+The dispatcher has already decided which jobs start. Jobs with little to lose, such as short ones,
+then move to preemptible workers, and the others to stable workers. A job moves only into a free
+slot or by a swap, so no job waits for this.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Container, Iterator, Sequence
+from itertools import islice
+from operator import attrgetter
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from cluster.machine.jobs.storage.submit_commands import JobGroup
+from cluster.machine.tables import Job
+from cluster.machine.workers.job_requirements import Wants
+from cluster.policy.dispatch.spot_worker_preference import (
+    Stake,
+    overtake_window_ms,
+    prefers_preemptible,
+)
+from quorate.wire.parsing.prices import PREEMPTIBLE
+
+if TYPE_CHECKING:
+    from cluster.actors.dispatch.worker_capacity import Capacity
+    from cluster.actors.workers.session import Session
+    from cluster.machine.state import State
+
+CHANGES_TRIED = 8  # Swap partners that are tried per job.
+
+LaneKey = tuple[str, str]
+
+
+class RunTimes(Protocol):
+    def known_s(self, queue: str, name: str) -> float | None: ...
+    def look(self) -> object:
+        """Refresh the run times in the background if they are out of date."""
+
+
+class Stakes:
+    """Estimates each job's stake: how much is lost if its worker is preempted. `run_times` is None
+    if no run times are available."""
+
+    def __init__(self, state: Callable[[], State] | None) -> None:
+        self._state = state
+        self.run_times: RunTimes | None = None
+
+    def look(self) -> None:
+        if self.run_times is not None:
+            self.run_times.look()
+
+    def overtake_window_ms(self, lane: LaneKey, priority: float) -> int:
+        return overtake_window_ms(self._usual_s(lane), priority)
+
+    def prefer_new(self, group: JobGroup) -> bool | None:
+        """Return whether new jobs should prefer preemptible workers, or None for no preference."""
+        self.look()
+        spec = group.spec
+        usual_s = self._usual_s((spec.queue, spec.name))
+        stake = Stake(usual_s, spec.priority, spec.max_retries, group.deadline_ms > 0)
+        return prefers_preemptible(stake.height)
+
+    def prefer_placed(self, job: Job, wants: Wants) -> bool | None:
+        """Like `prefer_new`, for a waiting job with requirements. If the job itself names the
+        preemptible label, that takes precedence."""
+        self.look()
+        if (PREEMPTIBLE, "false") in wants.prefers:
+            return False  # Stable workers lack the label, so label matching would not find them.
+        if any(name == PREEMPTIBLE for name, _ in (*wants.requires, *wants.avoids, *wants.prefers)):
+            return None
+        return prefers_preemptible(self.of(job))
+
+    def of(self, job: Job) -> float:
+        spec, extra = job.kind.spec, job.extra
+        return Stake(
+            self._usual_s(job.kind.lane),
+            spec.priority,
+            spec.max_retries - job.failures,
+            extra is not None and extra.deadline_ms > 0,
+            self._is_awaited(job.id),
+        ).height
+
+    def _usual_s(self, lane: LaneKey) -> float | None:
+        return self.run_times.known_s(*lane) if self.run_times is not None else None
+
+    @property
+    def any_awaited(self) -> bool:
+        """Whether any job depends on another job."""
+        return self._state is not None and bool(self._state().tables.watched)
+
+    def _is_awaited(self, job_id: int) -> bool:
+        if self._state is None or not self.any_awaited:
+            return False
+        return bool(self._state().tables.dependents.behind(job_id))
+
+
+class PreemptibleRebalancer:
+    """One pass that rearranges shares between preemptible and stable workers."""
+
+    def __init__(self, capacity: Capacity, sticky: Container[str]) -> None:
+        """Jobs of `sticky` queues have a home worker, and are never moved."""
+        self._capacity = capacity
+        self._sticky = sticky
+        # Lanes known to have no free slot, on preemptible (True) and on stable (False) workers.
+        self._full: dict[bool, set[LaneKey]] = {True: set(), False: set()}
+        self._moved: dict[int, Session] = {}  # The new worker, by job id.
+
+    def deal(
+        self, shares: Sequence[tuple[Session, Sequence[Job]]]
+    ) -> dict[Session, list[Job]] | None:
+        """Return the rearranged jobs by worker, or None if no job moved."""
+        preemptible, steady = list[_Given](), list[_Given]()
+        for session, jobs in shares:
+            if session.pool is not None:
+                some = preemptible if session.pool.is_preemptible else steady
+                some += self._given(session, jobs)
+        preemptible.sort(key=attrgetter("stake"), reverse=True)
+        steady.sort(key=attrgetter("stake"))
+        others = deque(steady)
+        for given in preemptible:
+            if prefers_preemptible(given.stake) is not False:
+                break
+            if not self._move(given, is_preemptible=False):
+                self._swap(given, others)
+        for given in steady:
+            if not prefers_preemptible(given.stake):
+                break
+            if given.job.id not in self._moved:
+                self._move(given, is_preemptible=True)
+        if not self._moved:
+            return None
+        dealt: dict[Session, list[Job]] = {}
+        for session, jobs in shares:
+            for job in jobs:
+                dealt.setdefault(self._moved.get(job.id, session), []).append(job)
+        return dealt
+
+    def _given(self, session: Session, jobs: Sequence[Job]) -> Iterator[_Given]:
+        stakes, known = self._capacity.stakes, dict[int, float]()
+        any_awaited = stakes.any_awaited
+        for job in jobs:
+            if job.kind.spec.queue in self._sticky:
+                continue
+            if job.extra is not None or job.failures or any_awaited:
+                yield _Given(stakes.of(job), session, job)
+                continue
+            kind = id(job.kind)  # Jobs with the same spec share this object.
+            if kind not in known:
+                known[kind] = stakes.of(job)
+            yield _Given(known[kind], session, job)
+
+    def _move(self, given: _Given, *, is_preemptible: bool) -> bool:
+        """Move a job to a free slot on a preemptible or stable worker. Return whether there was
+        one."""
+        lane = given.job.kind.lane
+        if lane in self._full[is_preemptible]:
+            return False
+        session = self._capacity.first_free(lane, is_preemptible=is_preemptible)
+        if session is None:
+            self._full[is_preemptible].add(lane)
+            return False
+        session.credit -= 1
+        given.session.credit += 1
+        self._full[not is_preemptible].clear()  # The job's old slot is free now.
+        self._moved[given.job.id] = session
+        return True
+
+    def _swap(self, given: _Given, others: deque[_Given]) -> None:
+        """Swap the job with the one in `others` that has the lowest stake, if both workers can run
+        both."""
+        for place, other in enumerate(islice(others, CHANGES_TRIED)):
+            if other.stake >= given.stake:
+                return
+            if _serves(given.session, other.job) and _serves(other.session, given.job):
+                self._moved[given.job.id] = other.session
+                self._moved[other.job.id] = given.session
+                del others[place]
+                return
+
+
+class _Given(NamedTuple):
+    stake: float
+    session: Session
+    job: Job
+
+
+def _serves(session: Session, job: Job) -> bool:
+    return session.pool is not None and session.pool.serves(*job.kind.lane)

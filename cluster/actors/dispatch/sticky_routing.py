@@ -1,0 +1,146 @@
+"""Sticky routing: sends jobs with the same key value to the same worker, their *home*.
+
+The dispatcher has already decided how many jobs start. This module only rearranges them, so it
+never leaves a slot idle. If there is a backlog, jobs whose home has a free slot may overtake jobs
+whose home is full, for a limited time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.dispatch.worker_capacity import Share
+from cluster.actors.workers.registry import WorkerRegistry
+from cluster.actors.workers.session import Session
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.raft_state import RaftState
+
+PATIENCE_MS = 5_000  # How long other jobs may overtake a job.
+PASSED_KEPT_MS = 600_000  # Overtaken jobs are forgotten after this time, as some get cancelled.
+SEEN_PER_WORKER = 3  # Waiting jobs examined per worker, so that most workers find their own.
+SEEN_MAX = 64
+SEEN_AT_ONCE = 16  # The batch size for examining them. One batch is usually enough.
+
+LaneKey = tuple[str, str]
+Near = list[Session]
+
+
+def sticky_value(state: State, ready: ReadyQueues, queue: str, job_id: int) -> str | None:
+    """Return the job's value for its queue's sticky key, or None if it has none."""
+    row, name = state.tables.job_keys.jobs.get(job_id), ready.sticky.get(queue)
+    subjects = [place.subject for place in row.places] if row is not None else []
+    return next((subject.value for subject in subjects if subject.name == name), None)
+
+
+class Affinity:
+    def __init__(self, raft: RaftState, registry: WorkerRegistry, ready: ReadyQueues) -> None:
+        self._raft = raft
+        self._registry = registry
+        self._ready = ready
+        self._passed: dict[
+            int, int
+        ] = {}  # By job id, when the job was first overtaken. Oldest first.
+
+    def forget(self) -> None:
+        """Forget which jobs were overtaken."""
+        self._passed.clear()
+
+    def _near(self, lane: LaneKey, job_id: int) -> Near:
+        """Return the job's workers in order of preference, or an empty list if it has no home."""
+        value = sticky_value(self._raft.state, self._ready, lane[0], job_id)
+        if value is None:
+            return []
+        sessions = self._registry.sessions
+        found = self._registry.capacity.near(lane, value, sessions.values())
+        return [sessions[worker_id] for worker_id in found]
+
+    def at_home(self, shares: Sequence[Share]) -> list[Share]:
+        """Rearrange the shares so that jobs go to their home workers. The job count stays the
+        same."""
+        lanes: dict[LaneKey, list[tuple[Session, Job]]] = {}
+        dealt: dict[Session, list[Job]] = {}
+        for session, jobs in shares:
+            for job in jobs:
+                if (lane := job.kind.lane)[0] in self._ready.sticky:
+                    lanes.setdefault(lane, []).append((session, job))
+                else:
+                    dealt.setdefault(session, []).append(job)
+        for lane, given in lanes.items():
+            for session, job in self._deal(lane, given):
+                dealt.setdefault(session, []).append(job)
+                self._passed.pop(job.id, None)
+        return [Share(session, jobs) for session, jobs in dealt.items()]
+
+    def _deal(
+        self, lane: LaneKey, given: Sequence[tuple[Session, Job]]
+    ) -> Iterator[tuple[Session, Job]]:
+        """Reassign one lane's jobs. All workers in `given` serve the lane, so every job finds a
+        slot."""
+        slots = [session for session, _ in given]
+        for session in slots:
+            session.credit += 1
+        away: list[tuple[Near, Job]] = []
+        for _, job in given:
+            near = self._near(lane, job.id)
+            if near and near[0].credit > 0:
+                near[0].credit -= 1
+                yield near[0], job
+            else:
+                away.append((near, job))
+        if away:
+            yield from self._let_ahead(lane, away)
+        for near, job in away:
+            while slots[-1].credit <= 0:
+                slots.pop()
+            session = next((each for each in near if each.credit > 0), slots[-1])
+            session.credit -= 1
+            yield session, job
+
+    def _let_ahead(
+        self, lane: LaneKey, away: list[tuple[Near, Job]]
+    ) -> Iterator[tuple[Session, Job]]:
+        """Yield waiting jobs whose home has a free slot. Each replaces a job in `away`, which goes
+        back to the queue to wait for its own home."""
+        now_ms, passed = self._raft.now_ms, self._passed
+        while passed and now_ms - passed[first := next(iter(passed))] > PASSED_KEPT_MS:
+            del passed[first]
+        priority = away[-1][1].kind.spec.priority
+        patient = [
+            place
+            for place, (near, job) in enumerate(away)
+            if near
+            and job.kind.spec.priority == priority
+            and now_ms - passed.get(job.id, now_ms) < PATIENCE_MS
+        ]
+        back: list[Job] = []
+        waiting: list[Job] = []
+        ahead_of = 0  # How many of the jobs in `back` were overtaken.
+        for job in self._behind(lane, patient):
+            near = self._near(lane, job.id) if patient else []
+            if near and near[0].credit > 0 and job.kind.spec.priority == priority:
+                near[0].credit -= 1
+                waiting.append(away.pop(patient.pop())[1])
+                ahead_of = len(back)
+                yield near[0], job
+            else:
+                back.append(job)
+        for job in (*waiting, *back[:ahead_of]):
+            passed.setdefault(job.id, now_ms)
+        self._give_back([*reversed(waiting), *back])
+
+    def _behind(self, lane: LaneKey, patient: list[int]) -> Iterator[Job]:
+        """Take further jobs from the lane while `patient` still lists jobs that can be
+        overtaken."""
+        members, _ = self._registry.capacity.serving(*lane)
+        left = min(SEEN_PER_WORKER * members, SEEN_MAX)
+        while patient and left > 0:
+            yield from self._ready.take_keyed(lane, min(left, SEEN_AT_ONCE))
+            left -= SEEN_AT_ONCE
+
+    def _give_back(self, jobs: Iterable[Job]) -> None:
+        """Return jobs to the queue in reverse order, because each is put at the front."""
+        ordered = [*jobs]
+        self._ready.settle([job.id for job in ordered])
+        self._ready.give_back(ordered[::-1])

@@ -1,0 +1,159 @@
+"""A leader duty that raises the cluster's feature level once all members support a higher one.
+
+A member reports its supported levels when it connects, so they are known before it takes part. The
+level is never raised while a member is unreachable, because a node stops at a level that it does
+not support.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any, NamedTuple
+
+from cluster.actors.actor import Actor
+from cluster.actors.proposals.proposer import Proposer
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.machine.commands import RaiseLevel
+from cluster.machine.levels import LEVELS, Common, MemberLevels
+from cluster.raft_state import RaftState
+
+log = logging.getLogger("quorate.upgrader")
+
+HURRY_S = 0.05  # Check often at first, so that a new cluster reaches its level quickly.
+HURRIED_S = 10.0
+LOOK_S = 1.0
+
+
+class UpgradeRefused(Exception):
+    """The feature level was not raised. `reasons` lists the obstacles."""
+
+    def __init__(self, level: int, to: int, reasons: list[str]) -> None:
+        super().__init__(
+            f"the feature level was not changed from {level} to {to}: {'; '.join(reasons)}"
+        )
+        self.reasons = reasons
+
+
+class LevelSupport(NamedTuple):
+    """The members' support for feature levels. `willing` is the highest level that all members
+    allow, or 0 while any member's support is unknown."""
+
+    level: int
+    willing: int
+    is_new: bool  # no member ever ran a release that knows less than `willing`
+    members: list[MemberLevels]
+
+    def reasons_against(self, to: int) -> list[str]:
+        """Return the reasons why the level cannot be raised to `to`."""
+        reasons = []
+        for member in self.members:
+            support = member.support
+            if support is None:
+                reasons.append(f"{member.id} is not connected: start it, or remove it")
+            elif support.highest < to:
+                reasons.append(
+                    f"{member.id} supports only feature levels up to {support.highest}: upgrade it"
+                )
+            elif support.willing < to:
+                reasons.append(
+                    f"{member.id} limits the level to {support.held} with its setting "
+                    "feature_level_max"
+                )
+        return reasons
+
+
+class Upgrader(Actor):
+    """The actor that raises the feature level. It waits `delay_s` after all members support the
+    level, and until then each node can still be rolled back."""
+
+    name = "upgrader"
+
+    def __init__(self, raft: RaftState, proposer: Proposer, delay_s: float) -> None:
+        super().__init__()
+        self._raft = raft
+        self._proposer = proposer
+        self._delay_s = delay_s
+        self._began_s = 0.0
+        self._pending = 0  # The level whose delay has been running since `_since_s`.
+        self._since_s = 0.0
+
+    # -- life ------------------------------------------------------------------------------------
+
+    async def on_start(self) -> None:
+        self._began_s = asyncio.get_running_loop().time()
+        self._pending = 0
+        self.tell("look")
+
+    async def on_stop(self) -> None:
+        self._pending = 0
+
+    async def receive(self, message: Any) -> None:
+        if self._raft.feature_level >= self._raft.support.willing:
+            return  # This release allows no higher level, so stop checking.
+        target = self._due()
+        if target:
+            try:
+                await self._raise(target)
+            except (NotLeader, OutcomeUnknown, Overloaded) as error:
+                log.debug("feature level %d was not raised: %s", target, error)
+        loop = asyncio.get_running_loop()
+        in_hurry = loop.time() - self._began_s < HURRIED_S
+        self._call_in(HURRY_S if in_hurry else LOOK_S, self.tell, "look")
+
+    def _due(self) -> int:
+        """Return the level to raise the cluster to automatically now, or 0."""
+        survey = self.survey()
+        if not survey.willing:
+            # A member is unreachable. If it returns with a lower level, the delay restarts.
+            return 0
+        now_s = asyncio.get_running_loop().time()
+        if survey.willing != self._pending:
+            self._pending, self._since_s = survey.willing, now_s
+            if survey.willing > survey.level and not survey.is_new:
+                log.info(
+                    "all members support feature level %d: the cluster switches to it in "
+                    "%.0f s",
+                    survey.willing, self._delay_s,
+                )  # fmt: skip
+        if survey.willing <= survey.level:
+            return 0
+        is_due = survey.is_new or now_s - self._since_s >= self._delay_s
+        return survey.willing if is_due else 0
+
+    async def _raise(self, to: int) -> None:
+        await self._proposer.propose(RaiseLevel(to))
+        log.info("raised to feature level %d: %s", to, LEVELS[to])
+
+    # -- by hand ---------------------------------------------------------------------------------
+
+    def survey(self) -> LevelSupport:
+        members = self._raft.levels()
+        return LevelSupport(self._raft.feature_level, *Common.of(members), members)
+
+    def raises_in_s(self) -> float | None:
+        """Return the seconds until the automatic upgrade, or None if this node has none pending."""
+        if self._pending <= self._raft.feature_level:
+            return None
+        waited_s = asyncio.get_running_loop().time() - self._since_s
+        return max(self._delay_s - waited_s, 0.0)
+
+    async def raise_now(self, to: int | None, *, is_trial: bool = False) -> int:
+        """Raise the level to `to` and return it. `is_trial` only checks that this is possible.
+
+        None means the highest level that any member supports. Raises UpgradeRefused, or the errors
+        of `Proposer.propose`.
+        """
+        survey = self.survey()
+        supports = [member.support for member in survey.members]
+        highest = max(support.highest for support in supports if support is not None)
+        target = highest if to is None else to
+        if target < survey.level:
+            raise UpgradeRefused(survey.level, target, ["a feature level can never be lowered"])
+        if target == survey.level:
+            return target
+        if reasons := survey.reasons_against(target):
+            raise UpgradeRefused(survey.level, target, reasons)
+        if not is_trial:
+            await self._raise(target)
+        return target

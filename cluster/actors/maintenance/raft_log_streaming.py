@@ -1,0 +1,94 @@
+"""Streams the log to an external reader, `quorate rehearse`.
+
+The reader has no vote, and the cluster never waits for it. A reader that falls behind is cut off,
+and can resume after its last entry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from types import TracebackType
+from typing import TYPE_CHECKING, Self
+
+from cluster.consensus.read_only_views import applied_entries
+from quorate.wire.archived_log_format import record, synced
+
+if TYPE_CHECKING:
+    from cluster.raft_state import RaftState
+
+WAITING_BYTES_MAX = 64 << 20  # Unread bytes at which the reader is cut off.
+TURN_BYTES = 1 << 20
+
+
+class LogGoneError(Exception):
+    """The node no longer has the requested log entries."""
+
+
+class LogFeed:
+    """Streams the entries after index `after`, in the format of the archived log.
+
+    Use it as a context manager, and create it while no entry is partly applied. Raises
+    LogGoneError.
+    """
+
+    def __init__(self, raft: RaftState, after: int) -> None:
+        known = applied_entries(raft.consensus, after)
+        if known is None:
+            raise LogGoneError
+        self._raft = raft
+        self._known = deque(known)  # Past entries, whose digests are no longer known.
+        self._new: deque[bytes] = deque()
+        self._new_bytes = 0
+        self._news = asyncio.Event()
+        self.is_late = False
+
+    def __enter__(self) -> Self:
+        self._raft.on_entry(self._note)
+        self._raft.on_restored(self._end)
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._raft.forget(self._note, self._end)
+
+    def _note(self, index: int, digest: int, entry: bytes) -> None:
+        if not self.is_late:
+            self._new.append(record(index, digest, entry))
+            self._new_bytes += len(self._new[-1])
+            self._news.set()
+            if self._new_bytes > WAITING_BYTES_MAX:
+                self._end()
+
+    def _end(self, _: object = None) -> None:
+        """Cut the reader off, because it fell too far behind or a snapshot replaced entries."""
+        self.is_late = True
+        self._new.clear()
+        self._news.set()
+
+    async def take(self, seconds: float) -> bytes:
+        """Return about a megabyte of unread entries, and wait up to `seconds` for the first. Once
+        the reader has caught up, append a marker with the applied index."""
+        if not (self._known or self._new or self.is_late):
+            self._news.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._news.wait()
+        await self._raft.whole()
+        records, size = [], 0
+        while size < TURN_BYTES and (self._known or self._new):
+            if self._known:
+                index, entry = self._known.popleft()
+                records.append(record(index, 0, bytes(entry)))
+            else:
+                records.append(self._new.popleft())
+                self._new_bytes -= len(records[-1])
+            size += len(records[-1])
+        if not (self._known or self._new or self.is_late):
+            records.append(synced(self._raft.applied_index))
+        return b"".join(records)

@@ -1,0 +1,152 @@
+"""Reports on the standby, and tells consensus and the proposer what they need to know of regions.
+
+A node that lacks an encryption key could replicate the log, but could not start the jobs. Each node
+with a region therefore checks its keys against the replicated state, and reports missing ones in
+its replies to surveys. Switchover, failover and promotion then refuse that node.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from cluster.actors.actor import Actor
+from cluster.actors.proposals.proposer import (
+    DISTANT_ENTRIES_IN_FLIGHT_MAX,
+    ENTRIES_IN_FLIGHT_MAX,
+    Proposer,
+)
+from cluster.consensus import Role
+from cluster.consensus.read_only_views import regions_of
+from cluster.encryption_at_rest import MARK_BYTES, Encryption, TenantKeys
+from cluster.machine.access import views
+from cluster.raft_state import RaftState
+from cluster.settings import Settings
+
+if TYPE_CHECKING:
+    from cluster.consensus.regions.region_coordinator import Regions
+
+CHECK_S = 1.0
+NAMED_MAX = 3
+
+
+class RegionWatch(Actor):
+    """Runs as an actor only on nodes that have a region. The reports work on every node."""
+
+    name = "regions"
+
+    def __init__(self, raft: RaftState, proposer: Proposer, settings: Settings) -> None:
+        super().__init__()
+        self._raft = raft
+        self._proposer = proposer
+        self._settings = settings
+        self._tenant_keys = TenantKeys.of(settings)
+
+    async def on_start(self) -> None:
+        self.tell("check")
+
+    async def receive(self, message: Any) -> None:
+        self.check()
+        self._call_in(CHECK_S, self.tell, "check")
+
+    def check(self) -> None:
+        """Update this node's obstacle, and the number of entries that may be in flight."""
+        if (regions := regions_of(self._raft.consensus)) is None:
+            return
+        regions.obstacle = self.missing_keys()
+        is_distant = len(regions.voting_regions()) > 1
+        self._proposer.in_flight_max = (
+            DISTANT_ENTRIES_IN_FLIGHT_MAX if is_distant else ENTRIES_IN_FLIGHT_MAX
+        )
+
+    def missing_keys(self) -> str:
+        """Describe the encryption keys that the state needs and this node lacks, or return ""."""
+        state = self._raft.state
+        own, of_tenants = Encryption.of(self._settings), self._tenant_keys.fingerprints()
+        missing = sorted(
+            f"tenant {row.tenant}"
+            for row in state.tables.payload_keys.rows()
+            if row.box and (row.tenant, row.box[:MARK_BYTES]) not in of_tenants
+        )
+        if not all(own.has_key_for(row.box) for row in views.secrets(state).rows()):
+            missing.insert(0, "the secrets")
+        if not missing:
+            return ""
+        more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
+        return f"lacks the encryption key of {', '.join(missing[:NAMED_MAX])}{more}"
+
+    # -- reports ---------------------------------------------------------------------------------
+
+    def _as_leader(self) -> Regions | None:
+        consensus = self._raft.consensus
+        return regions_of(consensus) if consensus.role is Role.LEADER else None
+
+    def lags_s(self) -> dict[str, float]:
+        """Return each other member's lag. Only the leader of a cluster with learners or regions
+        measures it."""
+        if (regions := self._as_leader()) is None:
+            return {}
+        peers = self._raft.consensus.peers()
+        return {peer.id: round(regions.lag.seconds(peer.id), 3) for peer in peers}
+
+    def standby_lags_s(self) -> dict[str, float]:
+        """Return, for each region without a voter, the lag of the slowest member that a failover
+        needs for its majority."""
+        regions, lags = self._as_leader(), self.lags_s()
+        if regions is None:
+            return {}
+        found = {}
+        for name in sorted({*regions.layout.names} - {*regions.voting_regions()}):
+            own = sorted(lags.get(member, 0.0) for member in regions.layout.members_in(name))
+            found[name] = own[len(own) // 2]
+        return found
+
+    def gauges(self) -> dict[str, float]:
+        if (regions := regions_of(self._raft.consensus)) is None:
+            return {}
+        return {
+            "quorate_generation": regions.layout.generation,
+            "quorate_standby_lease_expired": self._raft.lacks_lease,
+        }
+
+    def warnings(self) -> list[str]:
+        if (regions := regions_of(self._raft.consensus)) is None:
+            return []
+        found = []
+        if regions.obstacle:
+            found.append(f"this node {regions.obstacle}: add it to encryption_key_file")
+        if regions.has_left_generation and regions.is_bound and self._raft.leader_id is None:
+            found.append(
+                "this node has taken part in a failover and knows no leader since: repeat "
+                f"`quorate cluster failover --to {self._settings.region}`"
+            )
+        if regions.layout.moving_to:
+            found.append(
+                f"a switchover to {regions.layout.moving_to} is in progress; it needs every member "
+                "of that region to be up"
+            )
+        if self._raft.lacks_lease:
+            found.append(
+                "the standby lease has expired, so no job is accepted or started: if the standby "
+                "is down and has not taken over, run `quorate cluster lease off`"
+            )
+        return found + self._learner_warnings()
+
+    def _learner_warnings(self) -> list[str]:
+        if (regions := self._as_leader()) is None:
+            return []
+        found = []
+        for peer in self._raft.consensus.peers():
+            if peer.standing != "learner":
+                continue
+            region = regions.placement.region_of(peer.id)
+            who = (
+                f"the standby member {peer.id} in {region}" if region else f"the learner {peer.id}"
+            )
+            lag_s = regions.lag.seconds(peer.id)
+            if lag_s > self._settings.standby_lag_warn_seconds:
+                found.append(f"{who} is {lag_s:.0f} s behind: check the node and the network to it")
+            elif region and not peer.connected:
+                found.append(f"{who} is not connected")
+            if why := regions.obstacle_of(peer.id):
+                found.append(f"{who} {why}, so it cannot take over")
+        return found

@@ -1,0 +1,461 @@
+"""Encrypts ("seals") the user data in commands.
+
+Each job command has its own method. Other resource types declare their encrypted fields, and share
+one method. Names, tags, keys, labels and notes stay unencrypted, because the state machine reads
+them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster.actors.payloads.encryption_envelopes import (
+    MARK,
+    DiscardingEnvelopes,
+    Envelopes,
+    literal,
+)
+from cluster.actors.payloads.tenant_key_cache import DataKeys, TenantsMixed, tenant_of
+from cluster.encryption_at_rest import TenantKeys
+from cluster.machine import commands as c
+from cluster.machine import views
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.durable.questions import AnswerQuestion, Question
+from cluster.machine.durable.step_journal import (
+    AdvanceFunctions,
+    Await,
+    Begin,
+    Call,
+    Close,
+    CloseMailbox,
+    GiveBack,
+    Leave,
+    Publish,
+    Renew,
+    Reply,
+    Says,
+)
+from cluster.machine.event_rules import Rule
+from cluster.machine.hooks import Hook
+from cluster.machine.jobs.change_commands import ChangeJob, RemakeJobs
+from cluster.machine.jobs.checkpoints import SaveCheckpoints
+from cluster.machine.jobs.dead_letters.table import RetryFunctions
+from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitDated, SubmitLinked
+from cluster.machine.jobs.storage.submit_commands import JobGroup
+from cluster.machine.mailboxes.noun import SendMessage
+from cluster.machine.nouns import NOUNS
+from cluster.machine.schedules.commands import (
+    PutOpenSchedule,
+    PutPipelineSchedule,
+    TriggerDatedSchedule,
+)
+from cluster.machine.shared_value_types import JobChanges
+from cluster.machine.workflows.commands import (
+    MarkStep,
+    StepPlan,
+    SubmitDatedWorkflow,
+    SubmitWorkflow,
+)
+from cluster.machine.workflows.output_conditions import Condition
+from cluster.machine.workflows.views import is_mapped_over
+from quorate.wire.parsing.fast_byte_search import any_has
+from quorate.wire.parsing.stored_secret_references import quoted
+
+if TYPE_CHECKING:
+    from cluster.machine.tables import Tables
+    from cluster.raft_state import RaftState
+    from cluster.settings import Settings
+
+# The error of a job whose payload the leader cannot decrypt. No worker reports it.
+AWAITS_KEY = "the leader lacks the key of its tenant: see its log"
+
+Failures = TypeVar("Failures", c.FailJobs, c.FailByOutage)
+Group = TypeVar("Group", bound=JobGroup)
+Row = TypeVar("Row", bound=Struct)
+NOBODYS = DiscardingEnvelopes()
+DECLARED = {command: fields for noun in NOUNS for command, fields in noun.sealed.items()}
+DECLARED_SINCE = {command: noun.sealed_since for noun in NOUNS for command in noun.sealed}
+ROW_FIELDS = ("row", "channel")  # The field in which a command carries a row.
+# The sealed fields of each kind of row, whichever of its noun's commands sets them.
+ROWS_SEALED = {
+    getattr(noun.tables[0], "row", None): {name for each in noun.sealed.values() for name in each}
+    for noun in NOUNS
+    if noun.sealed
+}
+
+_encode, _decode = msgspec.json.encode, msgspec.json.decode
+
+
+class Sealer:
+    """Encrypts the payloads in commands before the leader proposes them."""
+
+    def __init__(self, raft: RaftState, settings: Settings | None = None) -> None:
+        keys = TenantKeys() if settings is None else TenantKeys.of(settings)
+        self.data_keys = DataKeys(raft, keys)
+        self._raft = raft
+
+    @property
+    def is_on(self) -> bool:
+        return self.data_keys.is_on
+
+    def command(self, command: c.Command) -> c.Command:
+        """The command as it may be written to the log. Raises KeyMissing."""
+        seal = _SEALS.get(type(command))
+        return command if seal is None else cast(c.Command, seal(self, command))
+
+    def group(self, group: Group) -> Group:
+        """Encrypt a group's payloads and follow-up jobs with its queue's key. Raises KeyMissing."""
+        envelopes = self.data_keys.sealing(group.spec.queue)
+        if envelopes is not None or any_has(group.payloads, MARK):
+            group = replace(group, payloads=[_value(envelopes, each) for each in group.payloads])
+        if isinstance(group, LinkedGroup) and (group.on_success or group.on_failure):
+            on_success, on_failure = map(self._callback, (group.on_success, group.on_failure))
+            group = cast(Group, replace(group, on_success=on_success, on_failure=on_failure))
+        return group
+
+    def columns(
+        self,
+        job_ids: Sequence[int],
+        outputs: Sequence[bytes | None] | None,
+        logs: Sequence[str | None] | None,
+    ) -> tuple[list[bytes | None] | None, list[str | None] | None]:
+        """Encrypt what jobs returned and logged. Raises KeyMissing."""
+        envelopes = [*map(self._of_job, job_ids)]
+        return (
+            outputs
+            and [
+                self._output(job_id, own, output)
+                for job_id, own, output in zip(job_ids, envelopes, outputs, strict=True)
+            ],
+            logs and [log and _text(own, log) for own, log in zip(envelopes, logs, strict=True)],
+        )  # type: ignore[return-value]
+
+    # -- single commands -------------------------------------------------------------------------
+
+    def _groups(self, command: Any) -> Any:
+        return replace(command, groups=[*map(self.group, command.groups)])
+
+    def _completed(self, command: Any) -> Any:
+        outputs, logs = self.columns(command.job_ids, command.outputs, command.logs)
+        return replace(command, outputs=outputs, logs=logs)
+
+    def _failed(self, command: Failures) -> Failures:
+        failures = [
+            replace(
+                each,
+                error_message=_text(envelopes, each.error_message),
+                log=_text(envelopes, each.log),
+            )
+            for each in command.failures
+            for envelopes in (self._of_job(each.job_id),)
+        ]
+        return replace(command, failures=failures)
+
+    def _postponed(self, command: c.PostponeJobs) -> c.PostponeJobs:
+        if all(each.reason == AWAITS_KEY and not each.log for each in command.jobs):
+            return command
+        jobs = [
+            replace(each, reason=_text(envelopes, each.reason), log=_text(envelopes, each.log))
+            for each in command.jobs
+            for envelopes in (self._of_job(each.job_id),)
+        ]
+        return replace(command, jobs=jobs)
+
+    def _checkpoints(self, command: SaveCheckpoints) -> SaveCheckpoints:
+        pairs = zip(map(self._of_job, command.job_ids), command.states, strict=True)
+        return replace(command, states=[_value(envelopes, state) for envelopes, state in pairs])
+
+    def _functions(self, command: AdvanceFunctions) -> AdvanceFunctions:
+        moves = [self._move(move, self._of_job(move.job_id)) for move in command.moves]
+        return replace(command, moves=moves)
+
+    def _move(self, move: Says | Begin, envelopes: Envelopes | None) -> Says | Begin:
+        if isinstance(move, Leave | Close | Begin):
+            return move
+        if isinstance(move, CloseMailbox | GiveBack):
+            return move
+        if isinstance(move, Reply | Publish):
+            return replace(move, value=_value(envelopes, move.value))
+        if isinstance(move, Renew):
+            return replace(move, payload=_value(envelopes, move.payload))
+        if isinstance(move, Await | Call):
+            wait = replace(move.wait, name=_value(envelopes, move.wait.name))
+            if isinstance(move, Await):
+                return replace(move, wait=wait, question=self._asked(envelopes, move.question))
+            groups, undo = [*map(self.group, move.groups)], self._callback(move.undo)
+            end = move.end and replace(move.end, value=_value(envelopes, bytes(move.end.value)))
+            return replace(move, wait=wait, groups=groups, undo=undo, end=end)
+        name = _value(envelopes, move.record.name)
+        value = _value(envelopes, bytes(move.record.value))
+        return replace(move, record=replace(move.record, name=name, value=value))
+
+    def _answer(self, command: AnswerQuestion) -> AnswerQuestion:
+        row = self._tables.functions.questions.find(command.question_id)
+        envelopes = NOBODYS if row is None else self.data_keys.sealing(row.queue)
+        return replace(command, value=_value(envelopes, command.value))
+
+    def _message(self, command: SendMessage) -> SendMessage:
+        payload = _value(self.data_keys.sealing(command.queue), command.payload)
+        return replace(command, payload=payload, groups=[*map(self.group, command.groups)])
+
+    def _schedule(self, command: c.PutSchedule) -> c.PutSchedule:
+        if (stored := views.schedule(self._raft.state, command.schedule_id)) is not None:
+            self._require_same_tenant(command, stored, stored.spec.queue)
+        envelopes = self.data_keys.sealing(command.spec.queue)
+        return replace(command, payload=_value(envelopes, command.payload))
+
+    def _linked_schedule(self, command: c.PutLinkedSchedule) -> c.PutSchedule:
+        on_success, on_failure = map(self._callback, (command.on_success, command.on_failure))
+        return self._schedule(replace(command, on_success=on_success, on_failure=on_failure))
+
+    def _pipeline_schedule(self, command: PutPipelineSchedule) -> c.PutSchedule:
+        if (workflow := command.workflow) is not None:
+            steps = tuple(map(self._step, workflow.steps))
+            command = replace(command, workflow=replace(workflow, steps=steps))
+        return self._linked_schedule(command)
+
+    def _trigger(self, command: c.TriggerSchedule) -> c.TriggerSchedule:
+        row = self._tables.schedules.get(command.schedule_id)
+        queues = [] if row is None else [row.spec.queue]
+        return replace(command, changes=self._changes(command.changes, queues))
+
+    def _retry(self, command: c.RetryJobs) -> c.RetryJobs:
+        return replace(command, changes=self._changes(command.changes, self._queues(command)))
+
+    def _change(self, command: ChangeJob) -> ChangeJob:
+        queues = [*filter(None, [self._queue(command.job_id)])]
+        return replace(command, changes=self._changes(command.changes, queues))
+
+    def _remade(self, command: RemakeJobs) -> RemakeJobs:
+        """Encrypt each payload with the key of its job's new queue."""
+        envelopes = [self.data_keys.sealing(spec.queue) for spec in command.specs]
+        jobs = [
+            each
+            if each.payload is None
+            else replace(each, payload=_value(envelopes[each.spec], each.payload))
+            for each in command.jobs
+        ]
+        return replace(command, jobs=jobs)
+
+    def _declared(self, command: Any) -> Any:
+        """Encrypt the fields that a resource type declares. The resource's name identifies its
+        tenant."""
+        if self._raft.feature_level < DECLARED_SINCE[type(command)]:
+            return command
+        carrier = next((name for name in ROW_FIELDS if getattr(command, name, None)), "")
+        thing = getattr(command, carrier) if carrier else command
+        content = {name: getattr(thing, name, None) for name in DECLARED[type(command)]}
+        content = {name: value for name, value in content.items() if value}
+        if not content:  # Nothing is to be encrypted, so a node that lacks the key may go on.
+            return command
+        envelopes = self.data_keys.sealing(f"{self.data_keys.owner_of(command.name)}.")
+        if envelopes is None and isinstance(thing, Hook | Rule) and not thing.tenant:
+            # A key without a tenant can define jobs for the queues of an encrypted tenant.
+            found = map(self.data_keys.sealing, queues_in(thing.job))
+            envelopes = next(filter(None, found), None)
+        thing = replace(thing, **{name: _sealed(envelopes, each) for name, each in content.items()})
+        return replace(command, **{carrier: thing}) if carrier else thing
+
+    def _workflow(self, command: SubmitWorkflow) -> SubmitWorkflow:
+        return replace(command, steps=tuple(map(self._step, command.steps)))
+
+    def _mark(self, command: MarkStep) -> MarkStep:
+        """Encrypt the output of a marked step as if its job had returned it."""
+        flow = self._tables.workflows.by_id.get(command.workflow_id)
+        plans = () if flow is None or not command.output else flow.plans
+        place = next((n for n, plan in enumerate(plans) if plan.id == command.step), None)
+        if place is None:
+            return replace(command, output=b"")
+        envelopes = self.data_keys.sealing(plans[place].spec.queue)
+        if envelopes is not None and any(plan.each == place for plan in plans):
+            return replace(command, output=envelopes.items(quoted(command.output)))
+        output = command.output if envelopes is None else quoted(command.output)
+        return replace(command, output=_value(envelopes, output))
+
+    def _step(self, step: StepPlan) -> StepPlan:
+        envelopes = self.data_keys.sealing(step.spec.queue)
+        if envelopes is None:
+            step = replace(step, texts=tuple(map(literal, step.texts)), items=literal(step.items))
+        else:
+            items = envelopes.items(step.items) if step.items else b""
+            step = replace(step, texts=envelopes.parts(step.texts), items=items)
+        if step.undo is None and not step.is_followed:
+            return step
+        undo, on_success, on_failure = map(
+            self._callback, (step.undo, step.on_success, step.on_failure)
+        )
+        return replace(step, undo=undo, on_success=on_success, on_failure=on_failure)
+
+    # -- parts of them ---------------------------------------------------------------------------
+
+    def _callback(self, callback: Callback | None) -> Callback | None:
+        if callback is None:
+            return None
+        envelopes = self.data_keys.sealing(callback.spec.queue)
+        opening = callback.opening
+        opening = literal(opening) if envelopes is None else envelopes.opening(opening)
+        on_success, on_failure = map(self._callback, (callback.on_success, callback.on_failure))
+        return replace(callback, opening=opening, on_success=on_success, on_failure=on_failure)
+
+    def _require_same_tenant(
+        self, job: c.PutSchedule | Callback, stored: views.ScheduleView | Callback | None, was: str
+    ) -> None:
+        """Raise TenantsMixed if a changed schedule moves its job or a follow-up job out of an
+        encrypted tenant. `was` is the job's previous queue, or its parent's if the job is new."""
+        tenant = tenant_of(was)
+        if tenant_of(job.spec.queue) != tenant and self.data_keys.find(tenant) is not None:
+            raise TenantsMixed(
+                f"The payloads of {tenant} are encrypted, so this schedule and its follow-up jobs "
+                f"cannot move to queue {job.spec.queue!r}. Nothing was changed. Choose a queue of "
+                f"{tenant}, or create a new schedule."
+            )
+        for name in ("on_success", "on_failure"):
+            if (follow_up := getattr(job, name, None)) is not None:
+                before = getattr(stored, name, None)
+                self._require_same_tenant(follow_up, before, before.spec.queue if before else was)
+
+    def _asked(self, envelopes: Envelopes | None, asked: Question | None) -> Question | None:
+        if asked is None:
+            return None
+        asked = replace(asked, text=_text(envelopes, asked.text), note=_text(envelopes, asked.note))
+        if self._raft.feature_level < ISOLATION:
+            return asked
+        schema, secret = _value(envelopes, asked.schema), _text(envelopes, asked.secret)
+        return replace(asked, schema=schema, secret=secret)
+
+    def _changes(self, changes: JobChanges, queues: list[str]) -> JobChanges:
+        """Encrypt a new payload for the jobs in `queues`, or drop it if none of them exists any
+        more. Raises TenantsMixed if the change would cross the boundary of an encrypted tenant."""
+        if not queues:
+            return replace(changes, payload=None)
+        now = {tenant_of(queue) for queue in queues}
+        then = {tenant_of(changes.queue)} if changes.queue is not None else now
+        boxed = {tenant for tenant in now | then if self.data_keys.find(tenant) is not None}
+        if boxed and (then != now or (changes.payload is not None and len(now) > 1)):
+            message = (
+                f"the payloads of {min(boxed)} are encrypted: change this tenant's jobs "
+                "in a separate request"
+            )
+            raise TenantsMixed(f"{message}, and keep them in the tenant's queues")
+        if changes.payload is None:
+            return changes
+        envelopes = self.data_keys.sealing(f"{min(then)}.") if boxed else None
+        return replace(changes, payload=_value(envelopes, changes.payload))
+
+    @property
+    def _tables(self) -> Tables:
+        return self._raft.state.tables
+
+    def _queue(self, job_id: int) -> str | None:
+        tables = self._tables
+        job = tables.jobs.get(job_id)
+        if job is None and (letter := tables.dead.get(job_id)) is not None:
+            job = letter.job
+        return None if job is None else job.kind.spec.queue
+
+    def _queues(self, command: c.RetryJobs) -> list[str]:
+        return [*{queue for job_id in command.job_ids if (queue := self._queue(job_id))}]
+
+    def _of_job(self, job_id: int) -> Envelopes | None:
+        queue = self._queue(job_id)
+        return NOBODYS if queue is None else self.data_keys.sealing(queue)
+
+    def _output(
+        self, job_id: int, envelopes: Envelopes | None, output: bytes | None
+    ) -> bytes | None:
+        if envelopes is None or output is None:
+            return output and literal(output)
+        output = quoted(output)  # Below level ISOLATION, the machine passes it on unmarked.
+        return (
+            envelopes.items(output)
+            if is_mapped_over(self._raft.state, job_id)
+            else envelopes.value(output)
+        )
+
+
+def _value(envelopes: Envelopes | None, text: bytes) -> bytes:
+    return literal(text) if envelopes is None else envelopes.value(text)
+
+
+def _text(envelopes: Envelopes | None, text: str) -> str:
+    return text if envelopes is None else envelopes.text(text)
+
+
+def _sealed(envelopes: Envelopes | None, content: Any) -> Any:
+    if isinstance(content, tuple):
+        return tuple(_sealed(envelopes, each) for each in content)
+    if isinstance(content, str):
+        return _text(envelopes, content)
+    if isinstance(content, Condition):
+        if envelopes is None:
+            return content
+        return replace(content, value=_decode(envelopes.value(_encode(content.value))))
+    return literal(content) if envelopes is None else envelopes.items(content)
+
+
+def opened_row(data_keys: DataKeys, row: Row, tenant: str) -> Row:
+    """The row with its sealed fields decrypted, for the node's own use. Only the envelopes of this
+    tenant are opened, or those of all tenants if it is "". Raises KeyMissing."""
+    if not data_keys.is_on:
+        return row
+
+    def opened(value: Any) -> Any:
+        if isinstance(value, tuple):
+            return tuple(map(opened, value))
+        if isinstance(value, str):
+            return data_keys.opened_text(value, tenant)
+        if isinstance(value, Condition):
+            return replace(value, value=_decode(opened(_encode(value.value))))
+        return data_keys.opened(value, tenant)
+
+    return replace(row, **{name: opened(getattr(row, name)) for name in ROWS_SEALED[type(row)]})
+
+
+class _Placed(Struct):
+    queue: str = "default"
+    on_success: _Placed | None = None
+    on_failure: _Placed | None = None
+
+
+def queues_in(definition: bytes) -> list[str]:
+    """The queues that the job of a rule or hook names, including those of its follow-up jobs."""
+    jobs = [msgspec.json.decode(definition, type=_Placed)]
+    for job in jobs:
+        jobs += filter(None, (job.on_success, job.on_failure))
+    return [job.queue for job in jobs]
+
+
+_SEALS: dict[type, Callable[[Sealer, Any], Any]] = {
+    c.SubmitJobs: Sealer._groups,
+    c.SubmitMixed: Sealer._groups,
+    SubmitLinked: Sealer._groups,
+    SubmitDated: Sealer._groups,
+    c.CompleteJobs: Sealer._completed,
+    c.CompleteMany: Sealer._completed,
+    c.FailJobs: Sealer._failed,
+    c.FailByOutage: Sealer._failed,
+    c.PostponeJobs: Sealer._postponed,
+    SaveCheckpoints: Sealer._checkpoints,
+    AdvanceFunctions: Sealer._functions,
+    AnswerQuestion: Sealer._answer,
+    SendMessage: Sealer._message,
+    c.PutSchedule: Sealer._schedule,
+    c.PutLinkedSchedule: Sealer._linked_schedule,
+    PutOpenSchedule: Sealer._linked_schedule,
+    PutPipelineSchedule: Sealer._pipeline_schedule,
+    TriggerDatedSchedule: Sealer._trigger,
+    c.TriggerSchedule: Sealer._trigger,
+    c.RetryJobs: Sealer._retry,
+    RetryFunctions: Sealer._retry,
+    ChangeJob: Sealer._change,
+    RemakeJobs: Sealer._remade,
+    SubmitWorkflow: Sealer._workflow,
+    SubmitDatedWorkflow: Sealer._workflow,
+    MarkStep: Sealer._mark,
+    **dict.fromkeys(DECLARED, Sealer._declared),
+}

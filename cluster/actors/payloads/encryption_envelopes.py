@@ -1,0 +1,170 @@
+"""Envelopes: the encrypted form of user data in the log, snapshots, history and backups.
+
+An envelope is valid inside JSON, so the state machine can pass on and combine envelopes without
+decrypting them. If a payload is a template with gaps, each part becomes a list item, so that the
+result is JSON both before and after decryption:
+
+    {"a": OUTPUT}    ["envelope of {\\"a\\": ", OUTPUT, "envelope of }"]
+
+User text may look like an envelope. Such text is either encrypted as it is, or escaped by
+`literal`.
+
+An output or event that the state machine passes to another job must not refer to secrets. The state
+machine marks its envelope by escaping the first colon (`as_data`), and `opened` quotes the
+contents. This also covers envelopes from releases that did not quote before they encrypted.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Sequence
+from secrets import token_bytes
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL
+from quorate.wire.parsing.stored_secret_references import quoted
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+KEY_BYTES, NONCE_BYTES = 64, 16
+MARK, LITERAL_MARK = b"qbox-", rb"qbox\u002d"  # In JSON, both spell the same string.
+# The kinds of envelope: a whole JSON value, a part of a template (see above), the start of an
+# object to which a field will be added, and text inside a JSON string.
+VALUE, PART, OPENING, TEXT = b"v", b"p", b"o", b"t"
+# The bytes of JSON syntax before and after each kind of envelope.
+AROUND = {VALUE: (1, 1), PART: (2, 2), OPENING: (2, 4), TEXT: (0, 0)}
+GONE = b"(encrypted with a key that was deleted)"
+CUT = b"(encrypted)"
+BOX_CHARS_MIN = 44  # A nonce, a tag and one byte in base64. Anything shorter is no envelope.
+
+_BOX = re.compile(
+    rb"qbox-([vpot])(?::|(\\u003a))([a-z0-9][a-z0-9_-]{0,39}):([A-Za-z0-9+/]*={0,2})(;?)"
+)
+_NEEDS_NONE = re.compile(rb"[\s,\[\]]*")  # Bare list syntax, which needs no encryption.
+
+_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_encode = msgspec.json.Encoder().encode
+_text = msgspec.json.Decoder(str).decode
+
+# Returns a tenant's cipher, or None if its key was deleted. Its exceptions propagate.
+Find = Callable[[str], "Envelopes | None"]
+
+
+class Envelopes:
+    """Encrypts and decrypts for one tenant."""
+
+    def __init__(self, tenant: str, key: bytes) -> None:
+        """Raises ImportError if the optional package `cryptography` is missing."""
+        from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+        self._cipher: AESSIV = AESSIV(key)
+        self._tenant = tenant.encode()
+
+    def value(self, text: bytes) -> bytes:
+        """Encrypt a whole payload or output. Empty and null values stay unencrypted."""
+        return text if text in (b"", ABSENT, NULL) else b'"%b"' % self._box(VALUE, text)
+
+    def items(self, text: bytes) -> bytes:
+        """Like `value`, but encrypt each item of a list separately, so that a workflow can iterate
+        over it."""
+        try:
+            return b"[%b]" % b",".join(self.value(bytes(item)) for item in _items(text))
+        except (msgspec.DecodeError, RecursionError):
+            return self.value(text)
+
+    def parts(self, texts: Sequence[bytes]) -> tuple[bytes, ...]:
+        """Encrypt a payload that is put together from parts."""
+        if len(texts) == 1:
+            return (self.value(texts[0]),)
+        if all(map(_NEEDS_NONE.fullmatch, texts)):
+            return tuple(texts)
+        envelopes = [self._box(PART, text) for text in texts]
+        middle = (b',"%b",' % box for box in envelopes[1:-1])
+        return (b'["%b",' % envelopes[0], *middle, b',"%b"]' % envelopes[-1])
+
+    def opening(self, text: bytes) -> bytes:
+        return text if text == b"{" else b'{"%b":0,' % self._box(OPENING, text)
+
+    def text(self, text: str) -> str:
+        """Encrypt a plain text, such as an error message. The result can be embedded in a longer
+        text."""
+        return self._box(TEXT, quoted(_encode(text)[1:-1])).decode() if text else text
+
+    def digest(self, text: str) -> str:
+        """Return a keyed hash of a text. The synthetic IV of AES-SIV is such a hash."""
+        return self._cipher.encrypt(text.encode(), [b"digest", self._tenant])[:NONCE_BYTES].hex()
+
+    def _box(self, kind: bytes, text: bytes) -> bytes:
+        nonce = token_bytes(NONCE_BYTES)
+        sealed = self._cipher.encrypt(text, [kind, self._tenant, nonce])
+        return b"qbox-%b:%b:%b;" % (kind, self._tenant, b64encode(nonce + sealed))
+
+    def plain(self, kind: bytes, box: bytes) -> bytes | None:
+        """Decrypt an envelope. Return None if its key, kind or tenant does not match."""
+        from cryptography.exceptions import InvalidTag
+
+        data = b64decode(box)
+        nonce, sealed = data[:NONCE_BYTES], data[NONCE_BYTES:]
+        try:
+            return self._cipher.decrypt(sealed, [kind, self._tenant, nonce])
+        except (InvalidTag, ValueError):
+            return None
+
+
+class DiscardingEnvelopes(Envelopes):
+    """Discards data instead of encrypting it. It is used for jobs that have ended, whose tenant is
+    no longer known, and whose reports the state machine ignores anyway."""
+
+    def __init__(self) -> None:
+        pass
+
+    def value(self, text: bytes) -> bytes:
+        return ABSENT
+
+    def items(self, text: bytes) -> bytes:
+        return ABSENT
+
+    def text(self, text: str) -> str:
+        return ""
+
+
+def literal(text: bytes) -> bytes:
+    """Escape unencrypted JSON, so that nothing in it is mistaken for an envelope."""
+    return text.replace(MARK, LITERAL_MARK) if MARK in text else text
+
+
+def opened(text: bytes, find: Find) -> bytes:
+    """Decrypt all envelopes in JSON text. Decrypted content is escaped, so this can safely be
+    repeated when a response passes through several nodes."""
+    if MARK not in text:
+        return text
+    parts: list[bytes] = []
+    at = 0
+    for found in _BOX.finditer(text):
+        kind, is_data, tenant, box, end = found.groups()
+        if len(box) < BOX_CHARS_MIN:
+            continue
+        envelopes = find(tenant.decode())
+        plain = envelopes.plain(kind, box) if envelopes is not None and end else None
+        before, behind = AROUND[kind] if plain is not None else (0, 0)
+        if plain is None:
+            plain = GONE if end else CUT
+        elif kind == OPENING and text[found.end() + 3 : found.end() + 4] == b"}":
+            plain, behind = plain.removesuffix(b","), behind - 1  # No field was added.
+        elif is_data or kind == TEXT:
+            plain = quoted(plain)
+        parts += (text[at : found.start() - before], literal(plain))
+        at = found.end() + behind
+    parts.append(text[at:])
+    return b"".join(parts)
+
+
+def opened_text(text: str, find: Find) -> str:
+    """Decrypt all envelopes in a plain text, such as an error message."""
+    if "qbox-" not in text:
+        return text
+    return _text(opened(_encode(text), find))

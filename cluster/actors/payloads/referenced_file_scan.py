@@ -1,0 +1,79 @@
+"""Finds which files in an external payload store the replicated state still refers to.
+
+References can be in any payload or result. So a forked child scans everything that a snapshot would
+contain, and no table can be missed. This takes as long as a snapshot but writes nothing. It runs
+only when a store is being cleaned up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+
+from cluster.actors.payloads.encryption_envelopes import MARK
+from cluster.consensus.snapshots.forked_child import ERROR_BYTES, run_child
+from cluster.raft_state import RaftState
+
+_FILE = re.compile(rb"-([0-9a-f]{32})\.json")
+ID_BYTES = 32
+END = b"."
+
+
+class StateScanError(Exception):
+    """The scan failed, so it is unknown which files are in use."""
+
+
+async def used_files(
+    raft: RaftState, opened: Callable[[bytes], bytes] | None, files: Collection[str]
+) -> set[str]:
+    """Return those of `files` (ids of 32 hex digits) that the state refers to. `opened` decrypts
+    envelopes. Raises StateScanError."""
+    await raft.before_fork()
+    reader, writer = os.pipe()
+    try:
+        parent = os.getpid()
+        child = os.fork()  # sees the state as it is now
+        if not child:
+            wanted = {each.encode() for each in files}
+            run_child(
+                lambda: _write_result(_scan(raft.snapshot(), opened, wanted, parent), writer),
+                writer,
+            )
+    finally:
+        os.close(writer)
+    output, status = await asyncio.to_thread(partial(_read_result, reader, child))
+    if status or not output.endswith(END):
+        why = output[-ERROR_BYTES:].decode(errors="replace") or f"it ended with status {status}"
+        raise StateScanError(f"the cluster's state could not be scanned for file references: {why}")
+    text = output[: -len(END)].decode()
+    return {text[start : start + ID_BYTES] for start in range(0, len(text), ID_BYTES)}
+
+
+def _scan(
+    records: Iterable[bytes],
+    opened: Callable[[bytes], bytes] | None,
+    wanted: set[bytes],
+    parent: int,
+) -> set[bytes]:
+    found: set[bytes] = set()
+    for record in records:
+        if os.getppid() != parent:
+            raise OSError("the node is gone, so its scan for file references stops")
+        text = opened(record) if opened is not None and MARK in record else record
+        found.update(wanted.intersection(_FILE.findall(text)))
+    return found
+
+
+def _write_result(found: set[bytes], pipe: int) -> None:
+    left = memoryview(b"".join(found) + END)
+    while left:
+        left = left[os.write(pipe, left) :]
+
+
+def _read_result(reader: int, child: int) -> tuple[bytes, int]:
+    with os.fdopen(reader, "rb") as answers:
+        output = answers.read()
+    return output, os.waitpid(child, 0)[1]

@@ -1,0 +1,133 @@
+"""Unwraps and caches tenants' data keys, with the key-encryption keys that this node has."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING
+
+from cluster.actors.payloads.encryption_envelopes import (
+    KEY_BYTES,
+    Envelopes,
+    Find,
+    opened,
+    opened_text,
+)
+from cluster.actors.services_for_api import Overloaded
+from cluster.encryption_at_rest import CannotEncrypt, Encryption, TenantKeys
+
+if TYPE_CHECKING:
+    from cluster.machine.access.payload_encryption_keys import PayloadKey
+    from cluster.raft_state import RaftState
+
+log = logging.getLogger("quorate.payloads")
+
+RETRY_S = 5
+NO_TENANT = "default"  # The owner of names without a tenant prefix.
+
+
+class KeyMissing(Overloaded):
+    """This node lacks a tenant's encryption key. Nothing was changed, and no data is lost."""
+
+    def __init__(self, advice: str) -> None:
+        super().__init__(advice, retry_after_s=RETRY_S)
+
+
+class TenantsMixed(Exception):
+    """A change would move or share encrypted data between tenants. Nothing was changed."""
+
+
+def tenant_of(name: str) -> str:
+    """The tenant that a queue or event belongs to."""
+    tenant, dot, _ = name.partition(".")
+    return tenant if dot else NO_TENANT
+
+
+def place_of(tenant: str) -> str:
+    """Return the associated data that binds a wrapped key to its tenant."""
+    return f"payload key {tenant}"
+
+
+class DataKeys:
+    """The data keys that this node can unwrap. If no tenant uses encryption, callers only check
+    `is_on`."""
+
+    def __init__(self, raft: RaftState, keys: TenantKeys) -> None:
+        self._raft = raft
+        self._keys = keys
+        self._known: dict[str, tuple[PayloadKey, Envelopes]] = {}
+        # (API key version, tenants with API keys)
+        self._tenants: tuple[object, set[str]] = None, set()
+
+    @property
+    def is_on(self) -> bool:
+        return len(self._raft.state.tables.payload_keys) > 0
+
+    def wrapping(self, tenant: str) -> Encryption:
+        return self._keys.find(tenant)
+
+    def find(self, tenant: str) -> Envelopes | None:
+        """Return a tenant's cipher for decrypting, or None if it has no data key. Raises
+        KeyMissing."""
+        row = self._raft.state.tables.payload_keys.find(tenant)
+        if row is None or not row.box:
+            self._known.pop(tenant, None)
+            return None
+        known = self._known.get(tenant)
+        if known is None or known[0] is not row:
+            known = self._known[tenant] = row, self._unwrapped(row)
+        return known[1]
+
+    def sealing(self, name: str) -> Envelopes | None:
+        """Return the cipher for new data in this queue or event, or None if that is not encrypted.
+        Raises KeyMissing."""
+        tenant = tenant_of(name)
+        row = self._raft.state.tables.payload_keys.find(tenant)
+        return self.find(tenant) if row is not None and row.is_used else None
+
+    def owner_of(self, name: str) -> str:
+        """Return the tenant that owns a name, such as an event's or a channel's. `order.paid`
+        belongs to the default tenant unless a tenant named `order` exists."""
+        tenant, tables = tenant_of(name), self._raft.state.tables
+        if tables.payload_keys.find(tenant) is not None:
+            return tenant
+        if self._tenants[0] is not tables.keys.mark:
+            self._tenants = tables.keys.mark, {row.tenant for row in tables.keys.rows()}
+        return tenant if tenant in self._tenants[1] else NO_TENANT
+
+    def lacks(self, name: str) -> bool:
+        """Return whether this node cannot decrypt the queue's payloads, and log the reason if
+        so."""
+        try:
+            self.find(tenant_of(name))
+        except KeyMissing as error:
+            log.error("jobs of queue %s wait: %s", name, error)
+            return True
+        return False
+
+    def opened(self, text: bytes, tenant: str = "") -> bytes:
+        """Decrypt this tenant's envelopes in `text`, or all envelopes if `tenant` is empty. Raises
+        KeyMissing."""
+        return opened(text, self._finding(tenant))
+
+    def opened_text(self, text: str, tenant: str = "") -> str:
+        return opened_text(text, self._finding(tenant))
+
+    def _finding(self, tenant: str) -> Find:
+        return self.find if not tenant else lambda name: self.find(name) if name == tenant else None
+
+    def _unwrapped(self, row: PayloadKey) -> Envelopes:
+        tenant, wrapping = row.tenant, self._keys.find(row.tenant)
+        lacks = (
+            f"this node lacks the key that the payloads of {tenant} are encrypted with: add its "
+            f"line `{tenant}=...` to encryption_key_file, as other nodes have it"
+        )
+        if not wrapping.is_on:
+            raise KeyMissing(lacks)
+        try:
+            key = wrapping.open(row.box, place_of(tenant))
+            return Envelopes(tenant, key[:KEY_BYTES])
+        except ImportError:
+            message = "this node lacks the package cryptography: install quorate[secrets]"
+            raise KeyMissing(message) from None
+        except CannotEncrypt as error:
+            raise KeyMissing(str(error) if "package" in str(error) else lacks) from None

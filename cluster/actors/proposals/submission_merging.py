@@ -1,0 +1,252 @@
+"""Merges small job submissions into one command per log entry.
+
+This saves a command, an encoding and a group for each single-job request. A pending command accepts
+more jobs until the proposer takes it. Consecutive jobs with the same options share a group. A
+command's job ids are consecutive, so each caller's ids follow from its offset.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, cast
+
+from msgspec.structs import replace
+
+from cluster.actors.proposals.idempotency_keys import REQUEST_MARK
+from cluster.actors.proposals.proposer import FutureCaller, LateCommands, Part, Proposer
+from cluster.actors.services_for_api import NotLeader, Overloaded
+from cluster.machine.command_results import Rejected, Result, Submitted
+from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed
+from cluster.machine.durable.step_journal import AdvanceFunctions
+from cluster.machine.jobs.description_and_metadata import NoteJobs
+from cluster.machine.jobs.keys.limit_key_table import KeyCommand
+from cluster.machine.jobs.links.commands import SubmitDated
+
+if TYPE_CHECKING:
+    from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
+
+GATHERED_JOBS_MAX = 500
+GATHERED_BYTES_MAX = 256 << 10
+WAITING_BYTES_MAX = 64 << 20
+FEW_JOBS = 20
+
+
+def may_gather(group: JobGroup) -> bool:
+    """Return whether a group may share a command. Groups with unique keys need their own results,
+    and large groups gain nothing."""
+    is_plain = type(group) is JobGroup and group.unique_keys is None
+    return is_plain and len(group.payloads) <= FEW_JOBS
+
+
+def _is_single(command: SubmitJobs) -> bool:
+    """Whether the command submits exactly one job, and that job has no unique key."""
+    if len(command.groups) != 1:
+        return False
+    group = command.groups[0]
+    return len(group.payloads) == 1 and type(group) is JobGroup and group.unique_keys is None
+
+
+class Submissions:
+    """Collects job submissions and passes them to the proposer."""
+
+    def __init__(self, proposer: Proposer, immediate: ImmediateDispatch) -> None:
+        self._proposer = proposer
+        self._immediate = immediate
+        self._open: _OpenCommand | None = None
+        self._singles: _Singles | None = None
+        self.waiting_bytes = 0
+
+    def submit(self, group: JobGroup) -> asyncio.Future[Submitted | Rejected]:
+        """Submit a group in a shared command. Errors are the same as for `Proposer.propose`."""
+        assert may_gather(group)
+        if self._proposer.sealer.is_on:
+            group = self._proposer.sealer.group(group)
+        gathered = self._open
+        if gathered is None or gathered.is_closed:
+            gathered = _OpenCommand(self)
+            self._enqueue(gathered)
+            self._open = gathered
+        self._proposer.count_submission()
+        return gathered.add(group)
+
+    def _enqueue(self, late: LateCommands) -> None:
+        if self.waiting_bytes >= WAITING_BYTES_MAX:
+            raise Overloaded("too many submissions are waiting to be committed")
+        self._proposer.propose_late(late)
+
+    def _submit_single(self, command: SubmitJobs) -> asyncio.Future[Result]:
+        if self._proposer.sealer.is_on:
+            command = cast(SubmitJobs, self._proposer.sealer.command(command))
+        singles = self._singles
+        if singles is None or singles.is_closed:
+            singles = _Singles(self, self._immediate)
+            self._enqueue(singles)
+            self._singles = singles
+        self._proposer.count_submission()
+        return singles.add(command)
+
+    def submit_alone(
+        self,
+        command: SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated,
+        *attachments: KeyCommand | NoteJobs | AdvanceFunctions,
+    ) -> asyncio.Future[Result]:
+        """Submit a command without merging it. Errors are the same as for `Proposer.propose`.
+
+        The commands in `attachments` follow it in the same entry, and carry the jobs' keys, notes
+        or initial steps. Jobs with keys skip immediate dispatch, because the dispatcher enforces
+        per-key limits.
+        """
+        # The record of a marked request has to stand directly before the request's own command.
+        may_share = (
+            not attachments and self._immediate.shares_assignments and not REQUEST_MARK.get()
+        )
+        if may_share and type(command) is SubmitJobs and _is_single(command):
+            return self._submit_single(command)
+        extra_parts: list[Part] = [(each, None) for each in attachments]
+        if any(isinstance(each, KeyCommand) for each in attachments):
+            return self._propose(command, extra_parts)
+        return self._propose(command, [*extra_parts, *self._immediate.parts(command.groups)])
+
+    def submit_calls(
+        self, command: AdvanceFunctions, groups: Sequence[JobGroup]
+    ) -> asyncio.Future[Result]:
+        """Propose the progress of durable functions. `groups` are the child jobs that it
+        creates."""
+        return self._propose(command, self._immediate.parts_of_calls(groups))
+
+    def _propose(self, command: Command, assignments: list[Part]) -> asyncio.Future[Result]:
+        if not assignments:
+            return self._proposer.propose(command)
+        caller: FutureCaller[Result] = FutureCaller()
+        try:
+            self._proposer.propose_together([(command, caller), *assignments])
+        except (NotLeader, Overloaded) as error:
+            for _, taker in assignments:
+                if taker is not None:
+                    taker.failed(error)
+            raise
+        return caller.future
+
+    def assignments(self, groups: list[JobGroup]) -> list[Part]:
+        """Return the immediate assignments that follow the command that creates these jobs."""
+        return self._immediate.parts(groups)
+
+
+class _OpenCommand:
+    """A command that still accepts jobs, with the callers that wait for its result."""
+
+    __slots__ = ("_bytes", "_groups", "_jobs", "_owner", "_waiting", "is_closed")
+
+    def __init__(self, owner: Submissions) -> None:
+        self._owner = owner
+        self._groups: list[JobGroup] = []
+        self._waiting: list[tuple[asyncio.Future[Submitted | Rejected], int, int]] = []
+        self._jobs = 0
+        self._bytes = 0
+        self.is_closed = False
+
+    def add(self, group: JobGroup) -> asyncio.Future[Submitted | Rejected]:
+        future = asyncio.get_running_loop().create_future()
+        count = len(group.payloads)
+        self._waiting.append((future, self._jobs, count))
+        self._jobs += count
+        size = sum(map(len, group.payloads))
+        self._bytes += size
+        self._owner.waiting_bytes += size
+        last = self._groups[-1] if self._groups else None
+        if last is not None and _same_options(last, group):
+            last.payloads.extend(group.payloads)
+        else:
+            # Copy the list, because other callers' payloads will be appended to it.
+            self._groups.append(replace(group, payloads=list(group.payloads)))
+        if self._jobs >= GATHERED_JOBS_MAX or self._bytes >= GATHERED_BYTES_MAX:
+            self.is_closed = True
+        return future
+
+    # -- what the proposer asks ------------------------------------------------------------------
+
+    def parts(self) -> list[Part]:
+        """Close the command and return it with its immediate assignments."""
+        self._leave()
+        return [(SubmitJobs(self._groups), self), *self._owner.assignments(self._groups)]
+
+    def on_applied(self, result: Result) -> None:
+        # Answer in the next turn of the event loop, so that workers get their jobs first.
+        asyncio.get_running_loop().call_soon(self._answer_waiting, result)
+
+    def _answer_waiting(self, result: Result) -> None:
+        for future, offset, count in self._waiting:
+            if future.done():
+                continue  # The caller has stopped waiting.
+            if isinstance(result, Submitted):
+                future.set_result(Submitted(result.first + offset, count))
+            else:
+                assert isinstance(result, Rejected)
+                future.set_result(result)
+
+    def failed(self, error: Exception) -> None:
+        self._leave()
+        for future, _, _ in self._waiting:
+            if not future.done():
+                future.set_exception(error)
+                future.exception()  # Mark it as retrieved, in case the caller has stopped waiting.
+
+    def _leave(self) -> None:
+        self.is_closed = True
+        self._owner.waiting_bytes -= self._bytes
+        self._bytes = 0
+
+
+class _Singles:
+    """Submissions of one job each that wait for the same log entry.
+
+    Each keeps its own command, because each has its own idempotency key. They share the commands
+    that assign their jobs, and the workers are chosen when the entry is built."""
+
+    __slots__ = ("_bytes", "_groups", "_immediate", "_owner", "_parts", "is_closed")
+
+    def __init__(self, owner: Submissions, immediate: ImmediateDispatch) -> None:
+        self._owner = owner
+        self._immediate = immediate
+        self._parts: list[Part] = []
+        self._groups: list[JobGroup] = []
+        self._bytes = 0
+        self.is_closed = False
+
+    def add(self, command: SubmitJobs) -> asyncio.Future[Result]:
+        caller: FutureCaller[Result] = FutureCaller()
+        group = command.groups[0]
+        self._parts.append((command, caller))
+        self._groups.append(group)
+        size = len(group.payloads[0])
+        self._bytes += size
+        self._owner.waiting_bytes += size
+        if len(self._parts) >= GATHERED_JOBS_MAX or self._bytes >= GATHERED_BYTES_MAX:
+            self.is_closed = True
+        return caller.future
+
+    def parts(self) -> list[Part]:
+        self._leave()
+        return self._parts + self._immediate.parts_of_singles(self._groups)
+
+    def failed(self, error: Exception) -> None:
+        self._leave()
+        for _, caller in self._parts:
+            assert caller is not None
+            caller.failed(error)
+
+    def _leave(self) -> None:
+        self.is_closed = True
+        self._owner.waiting_bytes -= self._bytes
+        self._bytes = 0
+
+
+def _same_options(one: JobGroup, other: JobGroup) -> bool:
+    """Return whether the jobs of both groups differ only in their payloads."""
+    return (
+        one.spec == other.spec
+        and one.run_at_ms == other.run_at_ms
+        and one.expires_at_ms == other.expires_at_ms
+        and one.deadline_ms == other.deadline_ms
+    )

@@ -1,0 +1,225 @@
+"""The interface between the HTTP API (`cluster.api`) and the rest of a node.
+
+This module also defines the errors that the proposer and the worker registry raise, so that the API
+maps each error to an HTTP status in one place. `Backlogs` tells the API which queues to throttle
+when memory runs short.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Protocol
+
+from msgspec import Struct
+
+from cluster.actors.proposals.quota_reservations import QuotaReservations
+from cluster.actors.step_backpressure import StepRoom
+from cluster.actors.time_slicing import Slices
+from cluster.clock import Clock
+from cluster.insight.scaling.scaling import Scaling
+from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, backlogs
+from cluster.machine.state import State
+
+if TYPE_CHECKING:
+    from cluster.actors.dispatch.assignment_encoding import Assigned
+    from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+    from cluster.actors.history.gap_fetcher import Fetcher
+    from cluster.actors.history.member_removal_check import RemovalCheck
+    from cluster.actors.maintenance.backup_scheduler import BackupScheduler
+    from cluster.actors.maintenance.feature_level_upgrader import Upgrader
+    from cluster.actors.maintenance.standby_status import RegionWatch
+    from cluster.actors.payloads.tenant_key_cache import DataKeys
+    from cluster.actors.proposals.proposer import Proposer
+    from cluster.actors.proposals.result_waiters import Waiters
+    from cluster.actors.proposals.submission_merging import Submissions
+    from cluster.actors.schedules.occurrence_queries import Planner
+    from cluster.actors.time.clock_skew_monitor import ClockWatch
+    from cluster.actors.time.time_corrector import TimeCorrector
+    from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
+    from cluster.actors.workers.long_polls import PollingWorkers
+    from cluster.actors.workers.registry import WorkerRegistry
+    from cluster.backup.node_interface import Source
+    from cluster.clock import Clock
+    from cluster.history import History
+    from cluster.projections.metrics import Metrics
+    from cluster.projections.pause_intervals import PauseIntervals
+    from cluster.projections.time_series import TimeSeries
+    from cluster.raft_state import RaftState
+    from cluster.settings import Settings
+    from cluster.vitals import Vitals
+
+BACKLOG_SCAN_PAUSE_MS = 2_000
+BACKLOG_SCAN_IDLE_FACTOR = 20  # Scanning takes at most a twentieth of the time.
+
+
+class Backlogs:
+    """A cached estimate of which queues use most of the leader's memory.
+
+    When memory runs short, submissions to those queues are rejected first. The estimate is
+    refreshed only during a shortage, with a pause between scans.
+    """
+
+    def __init__(self) -> None:
+        self._sizes: Counter[str] = Counter()
+        self._total = 0
+        self._due_ms = 0
+        self._scan_task: asyncio.Task[None] | None = None
+
+    def refresh(self, state: State, clock: Clock) -> None:
+        """Start a background scan, unless the last scan was too recent."""
+        if self._scan_task is None and clock.monotonic_ms() >= self._due_ms:
+            self._scan_task = asyncio.create_task(self._find(state, clock))
+
+    async def _find(self, state: State, clock: Clock) -> None:
+        slices = Slices(clock)
+        try:
+            self._sizes = await slices.run(backlogs(state))
+            self._total = self._sizes.total()
+        finally:
+            pause_ms = max(BACKLOG_SCAN_PAUSE_MS, BACKLOG_SCAN_IDLE_FACTOR * slices.worked_ms)
+            self._due_ms, self._scan_task = clock.monotonic_ms() + pause_ms, None
+
+    def is_large(self, queue: str, jobs: int) -> bool:
+        """Return whether a queue with `jobs` jobs is at least as large as the average backlog.
+        Before the first scan, every queue counts as large."""
+        size = max(self._sizes[queue], jobs * ROW_BYTES)
+        return size * len(self._sizes) >= self._total
+
+
+class NotLeader(Exception):
+    """This node is not the leader, and nothing was changed. `leader_http` is None if the leader is
+    unknown."""
+
+    def __init__(self, leader_http: str | None) -> None:
+        super().__init__(f"not the leader; leader: {leader_http}")
+        self.leader_http = leader_http
+
+
+class Overloaded(Exception):
+    """The node has too much pending work, and nothing was changed. Retry after `retry_after_s`."""
+
+    def __init__(self, reason: str, retry_after_s: int = 1) -> None:
+        super().__init__(reason)
+        self.retry_after_s = retry_after_s
+
+
+class DiskFull(Overloaded):
+    """The disk of the leader, or the disks of a majority, are full. Nothing was changed."""
+
+
+class OutcomeUnknown(Exception):
+    """The proposal may or may not commit; retry with the same idempotency key."""
+
+
+class LevelTooLow(Exception):
+    """The command needs a higher feature level than the cluster has. Nothing was changed."""
+
+    def __init__(self, command: str, needed: int, level: int) -> None:
+        self.cure = (
+            f"needs feature level {needed}, the cluster is at {level}: install a release "
+            "that supports this level on all nodes, then run `quorate cluster upgrade`"
+        )
+        super().__init__(f"{command} {self.cure}")
+
+
+class AttemptError(Struct, array_like=True, frozen=True, gc=False):
+    """A failed attempt as a worker reports it. The field order is part of the wire format."""
+
+    job_id: int
+    attempt: int
+    error_type: str
+    error_message: str
+    retryable: bool = True
+    log: str | None = None
+    retry_after_ms: int | None = None  # The retry delay that the worker asks for, if any.
+    postpones: bool = False  # The task asks to run later. This does not count as a failure.
+
+
+class Sink(Protocol):
+    """Receives the leader's messages for one worker connection. Methods never block or raise."""
+
+    def send_jobs(self, jobs: Assigned) -> None: ...
+    def send_cancel(self, attempts: list[tuple[int, int]]) -> None: ...
+    def send_stop(self, attempts: list[tuple[int, int]]) -> None:
+        """Ask the worker to stop these attempts and, unlike `send_cancel`, to report each
+        outcome."""
+
+    def send_woken(self, attempts: list[tuple[int, int]]) -> None:
+        """Notify the worker that a wait of these attempts' durable functions has ended."""
+
+    def send_drain(self) -> None: ...
+    def heard(self) -> None:
+        """Note that the worker is alive, although this connection is silent."""
+
+    def close_moved(self, leader_http: str | None) -> None:
+        """Redirect the worker to the leader at `leader_http`, and close the connection."""
+
+
+class CellHooks(Protocol):
+    """What the API asks of `cluster.cells.runtime.CellRuntime`, which documents the methods. The
+    types are those of the API, which this layer does not know."""
+
+    @property
+    def is_ready(self) -> bool: ...
+    async def forward(self, request: Any, served: Any, who: Any) -> Any: ...
+    def around(self, endpoint: Any, handler: Any) -> Any: ...
+    def problem_with(self, queue: str) -> Any: ...
+    def unready(self) -> Any: ...
+    def warnings(self) -> list[str]: ...
+    def update(self) -> None: ...
+    async def close(self) -> None: ...
+
+
+@dataclass
+class Services:
+    """The parts of a node that the HTTP API uses. `cluster.node` builds this object."""
+
+    settings: Settings
+    clock: Clock
+    raft: RaftState
+    proposer: Proposer
+    registry: WorkerRegistry
+    polls: PollingWorkers
+    waiters: Waiters
+    live: LiveJobOutput
+    history: History
+    metrics: Metrics
+    clocks: ClockWatch
+    planner: Planner
+    submissions: Submissions
+    backups: Source
+    upgrades: Upgrader
+    vitals: Vitals
+    fetcher: Fetcher
+    holders: RemovalCheck
+    corrector: TimeCorrector
+    ready: ReadyQueues
+    series: TimeSeries
+    closures: PauseIntervals
+    under_way: QuotaReservations = field(default_factory=QuotaReservations)
+    backlogs: Backlogs = field(default_factory=Backlogs)
+    # Held during a full scan of the state.
+    looking_through: asyncio.Lock = field(default_factory=asyncio.Lock)
+    draining: bool = False
+    log_readers: int = 0  # The number of log replays in progress.
+    backup_scheduler: BackupScheduler | None = None  # None if no backup destination is configured.
+    cells: CellHooks | None = None  # None unless this cluster is one of several cells.
+    region_watch: RegionWatch | None = None
+
+    def __post_init__(self) -> None:
+        self.step_room = StepRoom(lambda: self.raft.state, self.settings)
+        self.metrics.add_gauges(self.step_room.gauges)
+        self.scaling = Scaling(
+            self.raft, self.ready, self.registry, self.clock, self.history.totals,
+            self.settings.scaling_target_seconds,
+            self.history if self.settings.scaling_patterns else None,
+        )  # fmt: skip
+        self.registry.capacity.stakes.run_times = self.scaling.times
+        self.metrics.add_source(self.scaling.take)
+        self.metrics.add_source(self.registry.usage_metrics)
+
+    @property
+    def data_keys(self) -> DataKeys:
+        return self.proposer.sealer.data_keys

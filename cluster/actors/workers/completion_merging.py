@@ -1,0 +1,232 @@
+"""Merges the successes that workers report into one command per log entry.
+
+Workers with slow jobs report one success at a time. In a large cluster, a command, an encoding and
+a future for each report would be too expensive. A pending command accepts more reports until the
+proposer takes it, so merging adds no latency.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from itertools import accumulate, chain
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+
+from cluster.actors.services_for_api import Overloaded
+from cluster.machine.command_results import PerJob, Rejected, Result, Settled
+from cluster.machine.commands import Command, CompleteJobs, CompleteMany
+from cluster.machine.levels import COMMAND_LEVELS
+
+if TYPE_CHECKING:
+    from cluster.actors.proposals.proposer import Part, Proposer
+    from cluster.raft_state import RaftState
+
+LEVEL = COMMAND_LEVELS[CompleteMany]
+GATHERED_JOBS_MAX = 2_000  # Applying this many blocks the event loop for a few milliseconds.
+GATHERED_BYTES_MAX = 256 << 10
+WAITING_BYTES_MAX = 64 << 20
+
+T = TypeVar("T")
+Outputs = list[bytes | None] | None
+Logs = list[str | None] | None
+
+
+class ReportCallback(Protocol):
+    """A callback for the outcome of a report. It is called exactly once, after `add` returns."""
+
+    def on_applied(self, refused: list[int], /) -> None:
+        """The successes were committed, except for the job ids in `refused`, which were stale."""
+
+    def failed(self, error: Exception, /) -> None:
+        """The report failed. After NotLeader or Overloaded it is not in the log. After
+        OutcomeUnknown it may be."""
+
+
+class Report(NamedTuple):
+    """The successes that one worker reported, and the caller that waits for the answer."""
+
+    worker_id: int
+    job_ids: list[int]
+    attempts: list[int]
+    outputs: Outputs
+    logs: Logs
+    callback: ReportCallback
+
+    def command(self) -> CompleteJobs:
+        return CompleteJobs(self.worker_id, self.job_ids, self.attempts, self.outputs, self.logs)
+
+    def deliver_result(self, result: Result) -> None:
+        """Pass the result of `command` to the callback."""
+        if isinstance(result, Settled):
+            self.callback.on_applied(result.refused)
+        else:
+            self.callback.failed(Overloaded(f"the job's result was not recorded: {result!r}"))
+
+
+class Completions:
+    """Collects workers' success reports and passes them to the proposer."""
+
+    def __init__(self, raft: RaftState, proposer: Proposer) -> None:
+        self._raft = raft
+        self._proposer = proposer
+        self._open: _OpenCommand | None = None
+        self.waiting_bytes = 0
+        # By worker id, the failed attempts since its last success.
+        self.failures: dict[int, int] = {}
+        # Returns commands to append after these completions, in the same log entry.
+        self.next_parts: Callable[[Sequence[Report]], list[Part]] = lambda reports: []
+
+    @property
+    def may_share(self) -> bool:
+        """Whether the feature level allows one command for the successes of several workers."""
+        return self._raft.feature_level >= LEVEL
+
+    def add(self, report: Report) -> None:
+        """Queue a report. Raises NotLeader or Overloaded at once if it cannot be queued."""
+        if (report.outputs or report.logs) and self._proposer.sealer.is_on:
+            sealed = self._proposer.sealer.columns(report.job_ids, report.outputs, report.logs)
+            report = report._replace(outputs=sealed[0], logs=sealed[1])
+        if self.failures:
+            self.failures.pop(report.worker_id, None)
+        gathered = self._open
+        if gathered is None:
+            if self.waiting_bytes >= WAITING_BYTES_MAX:
+                raise Overloaded("too many job results are waiting to be committed")
+            gathered = _OpenCommand(self)
+            self._proposer.propose_late(gathered)
+            self._open = gathered
+        gathered.add(report)
+
+    def begin_anew(self) -> None:
+        """Start a new command, so that later reports follow everything proposed so far."""
+        self._open = None
+
+    def close(self, gathered: _OpenCommand) -> None:
+        """Take no more reports for this command."""
+        if self._open is gathered:
+            self._open = None
+
+    def one_by_one(self, reports: Sequence[Report]) -> None:
+        """Propose a separate command for each report, so that an invalid one cannot fail the
+        others."""
+        for report in reports:
+            try:
+                parts: list[Part] = [(report.command(), _SingleReport(report))]
+                self._proposer.propose_together(parts, is_sealed=True)
+            except Exception as error:  # The caller must get an answer after any error.
+                report.callback.failed(error)
+
+
+class _OpenCommand:
+    """A command that still accepts reports, with the callers that wait for its result."""
+
+    __slots__ = ("_bytes", "_is_followed", "_jobs", "_owner", "_reports")
+
+    def __init__(self, owner: Completions) -> None:
+        self._owner = owner
+        self._reports: list[Report] = []
+        self._is_followed = False  # Whether assignments follow in the same entry.
+        self._jobs = 0
+        self._bytes = 0
+
+    def add(self, report: Report) -> None:
+        self._reports.append(report)
+        self._jobs += len(report.job_ids)
+        if report.outputs is not None or report.logs is not None:
+            size = _size(report)
+            self._bytes += size
+            self._owner.waiting_bytes += size
+        if self._jobs >= GATHERED_JOBS_MAX or self._bytes >= GATHERED_BYTES_MAX:
+            self._owner.close(self)
+
+    # -- what the proposer asks ------------------------------------------------------------------
+
+    def parts(self) -> list[Part]:
+        """Close the command and return it with the commands that follow it in the entry."""
+        self._leave()
+        if len(self._reports) > 1 and not self._owner.may_share:
+            return [(report.command(), _SingleReport(report)) for report in self._reports]
+        following = self._owner.next_parts(self._reports)
+        self._is_followed = bool(following)
+        return [(_command(self._reports), self), *following]
+
+    def on_applied(self, result: Result) -> None:
+        if self._is_followed:  # Send the new assignments before the acknowledgements.
+            asyncio.get_running_loop().call_soon(self._acknowledge, result)
+        else:
+            self._acknowledge(result)
+
+    def _acknowledge(self, result: Result) -> None:
+        reports = self._reports
+        if len(reports) == 1:
+            reports[0].deliver_result(result)
+        elif isinstance(result, Settled):
+            for report in reports:
+                report.callback.on_applied([])
+        elif isinstance(result, PerJob):
+            self._answer_reports(result.codes)
+        else:
+            self._owner.one_by_one(reports)
+
+    def _answer_reports(self, codes: list[int]) -> None:
+        ends = accumulate(len(report.job_ids) for report in self._reports)
+        for report, end in zip(self._reports, ends, strict=True):
+            own = zip(report.job_ids, codes[end - len(report.job_ids) : end], strict=True)
+            report.callback.on_applied(
+                [job_id for job_id, code in own if code == Rejected.STALE_ATTEMPT]
+            )
+
+    def failed(self, error: Exception) -> None:
+        self._leave()
+        for report in self._reports:
+            report.callback.failed(error)
+
+    def _leave(self) -> None:
+        self._owner.close(self)
+        self._owner.waiting_bytes -= self._bytes
+        self._bytes = 0
+
+
+class _SingleReport:
+    """Passes the result of a command with a single report to that report's callback."""
+
+    __slots__ = ("_report",)
+
+    def __init__(self, report: Report) -> None:
+        self._report = report
+
+    def on_applied(self, result: Result) -> None:
+        self._report.deliver_result(result)
+
+    def failed(self, error: Exception) -> None:
+        self._report.callback.failed(error)
+
+
+def _size(report: Report) -> int:
+    return sum(map(len, filter(None, chain(report.outputs or (), report.logs or ()))))
+
+
+def _command(reports: Sequence[Report]) -> Command:
+    if len(reports) == 1:
+        return reports[0].command()
+    jobs = [report.job_ids for report in reports]
+    return CompleteMany(
+        [report.worker_id for report in reports],
+        list(map(len, jobs)),
+        list(chain.from_iterable(jobs)),
+        list(chain.from_iterable(report.attempts for report in reports)),
+        _column(jobs, [report.outputs for report in reports]),
+        _column(jobs, [report.logs for report in reports]),
+    )
+
+
+def _column(
+    jobs: Sequence[list[int]], columns: Sequence[list[T | None] | None]
+) -> list[T | None] | None:
+    """Concatenate one column of all reports. Return None if no report has that column."""
+    if not any(columns):
+        return None
+    whole: list[T | None] = []
+    for ids, column in zip(jobs, columns, strict=True):
+        whole += column if column is not None else [None] * len(ids)
+    return whole

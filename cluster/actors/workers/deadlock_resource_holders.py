@@ -1,0 +1,113 @@
+"""Helps deadlock detection find limits and resources that are held only by waiting jobs.
+
+A job releases its share of a limit or resource when it ends. If all holders are waiting for jobs
+that need the same limit or resource, none of them can ever continue.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
+from cluster.machine.limits.table import MS_NS, Subject
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.workers.job_requirements import suits
+from cluster.policy.dispatch import Taken
+
+
+class WaitingHolders:
+    """An index of waiting jobs by the limits and workers that they occupy. Each query first brings
+    it up to date with `awaited`."""
+
+    def __init__(self, awaited: Mapping[int, object]) -> None:
+        self._awaited = awaited
+        # An int is the id of the worker whose resources the job uses.
+        self._known: dict[int, tuple[Subject | int, ...]] = {}
+        self._having: defaultdict[Subject | int, dict[int, None]] = defaultdict(dict)
+
+    def forget(self) -> None:
+        """Clear the index, because the limits have changed."""
+        self._known.clear()
+        self._having.clear()
+
+    def __contains__(self, job_id: int) -> bool:
+        return job_id in self._awaited
+
+    def having(self, state: State, what: Subject | int) -> tuple[int, ...]:
+        if self._known.keys() != self._awaited.keys():
+            self._follow(state)
+        return tuple(self._having.get(what, ()))
+
+    def _follow(self, state: State) -> None:
+        for job_id in self._known.keys() - self._awaited.keys():
+            for what in self._known.pop(job_id):
+                del self._having[what][job_id]
+                if not self._having[what]:
+                    del self._having[what]
+        for job_id in self._awaited.keys() - self._known.keys():
+            job = state.tables.jobs.get(job_id)
+            if job is not None and job.state == lifecycle.RUNNING:
+                has: dict[Subject | int, None] = {job.worker_id: None}
+                has.update((demand.subject, None) for demand in _demands(state, job))
+                self._known[job_id] = tuple(has)
+                for what in has:
+                    self._having[what][job_id] = None
+
+
+def _demands(state: State, job: Job) -> list[Demand]:
+    """Return all limits that apply to this job."""
+    tables = state.tables
+    return demands(tables, job.kind.lane) + key_demands(tables, tables.job_keys.asks(job.id))
+
+
+class WaitingTakers:
+    """Finds the waiting jobs that hold what one job needs. Implements the gates' `Takers`
+    protocol."""
+
+    def __init__(self, state: State, waiting: WaitingHolders, job: Job) -> None:
+        self._state = state
+        self._waiting = waiting
+        self._job = job
+
+    def of_limit(self, kind: str) -> Iterator[Taken]:
+        state, now_ns = self._state, self._state.now_ms * MS_NS
+        for demand in _demands(state, self._job):
+            limit, subject, running, _ = demand
+            if subject.kind != kind or demand.room(state.tables, now_ns):
+                continue
+            if limit.paused_ms or not 0 < limit.concurrency <= running:
+                continue  # An operator or the passing of time unblocks this limit.
+            takers = self._waiting.having(state, subject)
+            if kind == "breaker":  # Only the circuit breaker's probe job counts.
+                probe_id = state.tables.breakers.open[subject].probe_id
+                takers = (probe_id,) * (probe_id in self._waiting)
+            if len(takers) >= running:
+                name = f"{subject.name}={subject.value}" if subject.value else subject.name
+                yield Taken(kind, name, takers)
+
+    def of_resources(self) -> Iterator[Taken]:
+        """Yield the holders of the job's resources, unless a holder on any suitable worker is not
+        waiting."""
+        tables = self._state.tables
+        wants, found = tables.job_keys.wants(self._job.id), list[int]()
+        if wants is None:
+            return
+        some = tables.workers.labels.with_all(wants.requires)
+        for worker_id in tables.workers if some is None else some:
+            row = tables.workers[worker_id]
+            if row.draining or not suits(row.spec.labels, wants):
+                continue
+            takers = self._waiting.having(self._state, worker_id)
+            for name, _ in wants.resources:
+                if tables.job_keys.bookings.taken(worker_id, name) > self._held(takers, name):
+                    return
+            found += takers
+        names = ", ".join(name for name, _ in wants.resources)
+        yield Taken("resource", names, tuple(found))
+
+    def _held(self, job_ids: tuple[int, ...], name: str) -> int:
+        wants = map(self._state.tables.job_keys.wants, job_ids)
+        return sum(dict(each.resources).get(name, 0) for each in wants if each is not None)

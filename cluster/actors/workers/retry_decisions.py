@@ -1,0 +1,163 @@
+"""Decides whether and when failed attempts are retried. The decision goes into the command.
+
+An attempt can also ask to be postponed. The job then runs again, and no failure is counted.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
+
+from msgspec.structs import replace
+
+from cluster.actors.services_for_api import AttemptError
+from cluster.machine import views
+from cluster.machine.commands import (
+    Command,
+    FailByOutage,
+    FailJobs,
+    JobFailure,
+    JobPostponement,
+    PostponeJobs,
+    RemoveWorker,
+)
+from cluster.machine.durable.cleanup_on_cancel import has_clean_up
+from cluster.machine.jobs.ending.failed_attempts import DEADLINE_TEXT
+from cluster.machine.jobs.ending.worker_gone import could_explain, loss, was_lost_before
+from cluster.machine.levels import COMMAND_LEVELS, CORRECTIONS, HOLDS
+from cluster.machine.tables import Job
+from cluster.policy.outage_error_detection import means_outage
+from cluster.policy.retry_backoff import retry_delay_ms
+from cluster.raft_state import RaftState
+
+POSTPONED_MIN_MS = 100  # A task that always postpones itself must not keep the cluster busy.
+
+LAST_WORDS_CHARS_MAX = 256 << 10  # The live log text that is saved for all jobs of one lost worker.
+
+
+class FailurePolicy:
+    """Turns failure reports and lost workers into commands."""
+
+    def __init__(self, raft: RaftState, now_ms: Callable[[], int], rng: random.Random) -> None:
+        self._raft = raft
+        self._now_ms = now_ms
+        self._rng = rng
+
+    def commands(self, worker_id: int, errors: Sequence[AttemptError]) -> list[Command]:
+        """Build the commands for a worker's failure reports. At a feature level without
+        `PostponeJobs`, a postponement counts as a failure."""
+        may_postpone = self._raft.feature_level >= COMMAND_LEVELS[PostponeJobs]
+        breaks = self._breaks()
+        failures: list[JobFailure] = []
+        outages: list[JobFailure] = []
+        later: list[JobPostponement] = []
+        now_ms = self._now_ms()
+        for error in errors:
+            if error.postpones and may_postpone:
+                later.append(_postponement(error, now_ms))
+            elif breaks and error.retryable and means_outage(error.error_type):
+                outages.append(self._failure(error, now_ms))
+            else:
+                failures.append(self._failure(error, now_ms))
+        commands: list[Command] = [PostponeJobs(worker_id, later)] if later else []
+        if outages:
+            commands.append(FailByOutage(worker_id, outages))
+        if failures or not commands:
+            commands.append(FailJobs(worker_id, failures))
+        return commands
+
+    def of_loss(
+        self,
+        worker_id: int,
+        reason: str,
+        held: Iterable[int],
+        texts: Mapping[int, str],
+        seen_ms: int,
+    ) -> list[Command]:
+        """Build the commands that remove a lost worker and end its attempts.
+
+        `seen_ms` is when the worker was last seen, or 0 if it was lost together with others, so
+        that no job is to blame. Attempts with live log text are failed individually, to keep
+        that text. If only one job could have crashed the worker, that job is also failed
+        individually.
+        """
+        state = self._raft.state
+        jobs = state.tables.jobs.rows_of(sorted(held))
+        able = [*islice((job.id for job in jobs if seen_ms and could_explain(job, seen_ms)), 2)]
+        is_shared = len(jobs) > 1 or not seen_ms
+        knows_shared = self._raft.feature_level >= CORRECTIONS
+        apart = set(texts)
+        if is_shared and len(able) == 1:
+            apart.add(able[0])
+        again = {job.id for job in jobs if was_lost_before(job)}
+        if self._raft.feature_level >= HOLDS or (is_shared and not knows_shared):
+            apart |= again
+        most = LAST_WORDS_CHARS_MAX // max(len(texts), 1)
+        ends = [
+            loss(
+                state, job, reason, texts.get(job.id, "")[-most:],
+                is_shared=is_shared and able != [job.id],
+            )
+            for job in state.tables.jobs.rows_of(sorted(apart))
+        ]  # fmt: skip
+        ends = [self._with_pause(end) if end.job_id in again else end for end in ends]
+        removal = RemoveWorker(worker_id, True, reason, is_shared and knows_shared)
+        return [FailJobs(worker_id, ends), removal] if ends else [removal]
+
+    def _with_pause(self, end: JobFailure) -> JobFailure:
+        """Apply the normal retry backoff to a job that may be crashing workers, so that they have
+        time to restart."""
+        job = self._raft.state.tables.jobs.get(end.job_id)
+        if job is None or not end.retry_at_ms or not end.error_type:
+            return end
+        return replace(end, retry_at_ms=self._retry_at_ms(job, self._now_ms(), None))
+
+    def _breaks(self) -> bool:
+        """Return whether any circuit breaker is configured."""
+        return views.has_breakers(self._raft.state)
+
+    def _failure(self, error: AttemptError, now_ms: int) -> JobFailure:
+        job = self._raft.state.tables.jobs.get(error.job_id)
+        retry_at_ms, message = 0, error.error_message
+        if error.postpones:  # Ignores max_retries, although it is recorded as a failure.
+            retry_at_ms = _postponement(error, now_ms).run_at_ms
+        elif job is not None and error.retryable:
+            retry_at_ms = self._retry_at_ms(job, now_ms, error.retry_after_ms)
+        outcome = "timeout" if error.error_type == "timeout" else "failed"
+        if job is not None and outcome == "timeout" and _ends_at_deadline(job):
+            retry_at_ms, message = 0, DEADLINE_TEXT
+        return JobFailure(
+            error.job_id, error.attempt, error.error_type, message,
+            retry_at_ms, error.log or "", outcome,
+        )  # fmt: skip
+
+    def _retry_at_ms(self, job: Job, now_ms: int, after_ms: int | None) -> int:
+        """Return when the job is retried after one more failure, or 0 if it is not. `after_ms`
+        overrides the delay of the job's retry policy."""
+        spec, failures = job.kind.spec, job.failures + 1
+        if failures > spec.max_retries:
+            return 0
+        retry = spec.retry
+        delay_ms = retry_delay_ms(
+            retry.strategy, failures, retry.base_ms, retry.max_ms, retry.jitter, self._rng
+        )
+        retry_at_ms = now_ms + max(delay_ms if after_ms is None else after_ms, 1)
+        deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
+        # If a function has clean-up steps, the state machine must see that the deadline ended it.
+        is_late = 0 < deadline_ms <= retry_at_ms and not has_clean_up(self._raft.state, job.id)
+        return 0 if is_late else retry_at_ms
+
+
+def _ends_at_deadline(job: Job) -> bool:
+    """Return whether the attempt was limited by the job's deadline rather than by its timeout."""
+    deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
+    timeout_ms = job.kind.spec.timeout_ms
+    return deadline_ms > 0 and (not timeout_ms or job.started_ms + timeout_ms >= deadline_ms)
+
+
+def _postponement(error: AttemptError, now_ms: int) -> JobPostponement:
+    run_at_ms = now_ms + max(error.retry_after_ms or 0, POSTPONED_MIN_MS)
+    return JobPostponement(
+        error.job_id, error.attempt, run_at_ms, error.error_message, error.log or ""
+    )

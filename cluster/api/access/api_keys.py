@@ -1,0 +1,288 @@
+"""/v1/access and /v1/keys: enabling access control and managing API keys."""
+
+from __future__ import annotations
+
+import secrets
+from datetime import UTC, datetime
+
+from cluster.actors.proposals.audit_context import SIGNER
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import (
+    SECRET_BYTES,
+    WHO,
+    Secret,
+    new_key_id,
+    new_secret,
+    prefix_of,
+)
+from cluster.api.access.role_permissions import ADMIN, ADMIN_TENANT, OPEN, SEES_PAYLOADS
+from cluster.api.access.tenant_name_prefixes import require_tenant
+from cluster.api.endpoint_framework import Call, Empty, Query, Routes
+from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.intake import ms
+from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.pagination import in_slices
+from cluster.api.workers.resource import is_without_key
+from cluster.api.workers.stream import CONNECTIONS
+from cluster.machine import views
+from cluster.machine.access import views as access_views
+from cluster.machine.access.api_keys import AddKey, EndGrace, Key, OpenAccess, RevokeKey, RotateKey
+from cluster.machine.command_results import Rejected
+from cluster.machine.levels import SHARING
+from quorate.wire.api_keys import (
+    AccessView,
+    FurtherKey,
+    InitRequest,
+    KeyRequest,
+    KeyView,
+    NewKey,
+    RotateRequest,
+)
+from quorate.wire.base import Items
+
+GRACE_SECONDS = 3_600.0  # The default grace period if workers without keys are connected.
+WORKERS_NAMED_MAX = 100
+
+routes = Routes("access")
+
+
+def _fields(services: Services, row: Key) -> dict[str, object]:
+    now_ms = services.clock.now_ms()
+    return {
+        "id": row.id,
+        "name": row.name,
+        "role": row.role,
+        "tenant": row.tenant or None,
+        "queues": _given_queues(row),
+        "payloads": row.sees_payloads,
+        "created_at": time_field(row.created_ms),
+        "created_by": row.made_by or None,
+        "expires_at": time_field(row.expires_ms),
+        "expired": 0 < row.expires_ms <= now_ms,
+        "old_secret_until": time_field(row.old_until_ms) if row.old_until_ms > now_ms else None,
+    }
+
+
+def new_key_answer(services: Services, key_id: str, secret: Secret) -> FurtherKey:
+    row = views.keys(services.raft.state).find(key_id)
+    if row is None:
+        raise refusal(Rejected.UNKNOWN_KEY)  # The key was revoked right after its creation.
+    return FurtherKey(**_fields(services, row), key=secret.text)  # type: ignore[arg-type]
+
+
+def _given_queues(row: Key) -> tuple[str, ...]:
+    prefix = prefix_of(row.tenant)
+    return tuple(queue.removeprefix(prefix) for queue in row.queues if queue != f"{prefix}*")
+
+
+def _is_for(row: Key) -> bool:
+    """Whether the caller manages this key. A tenant's admin manages only that tenant's keys."""
+    return WHO.get().tenant in ("", row.tenant)
+
+
+def _stored(services: Services, key_id: str) -> Key:
+    row = views.keys(services.raft.state).find(key_id)
+    if row is None or not _is_for(row):
+        raise refusal(Rejected.UNKNOWN_KEY)
+    return row
+
+
+def require_on(services: Services) -> None:
+    if views.opening(services.raft.state) is None:
+        raise ProblemError(
+            "conflict",
+            "access control is off, so the cluster uses no keys: run `quorate access init` first",
+        )
+
+
+@routes.add(
+    "GET",
+    "/v1/access",
+    "Show whether access control is on, and describe the caller's key",
+    need=OPEN._replace(tells_who=True),
+)
+async def get_access(call: Call[None, Query]) -> AccessView:
+    services = call.services
+    opening = views.opening(services.raft.state)
+    row = views.keys(services.raft.state).find(WHO.get().id)
+    has_grace = opening is not None and opening.grace_until_ms > services.clock.now_ms()
+    return AccessView(
+        enabled=opening is not None,
+        grace_until=time_field(opening.grace_until_ms) if opening and has_grace else None,
+        key_id=row.id if row else None,
+        name=row.name if row else None,
+        role=row.role if row else None,
+        tenant=row.tenant or None if row else None,
+        queues=_given_queues(row) if row else (),
+        payloads="read" in WHO.get().rights and WHO.get().sees_payloads,
+        expires_at=time_field(row.expires_ms) if row else None,
+        sign_on=tuple(
+            sorted(row.name for row in access_views.sign_ons(services.raft.state).rows())
+        ),
+    )
+
+
+def _opened_before() -> ProblemError:
+    return ProblemError(
+        "conflict", "access control is on already: ask an admin to create further keys"
+    )
+
+
+@routes.add(
+    "POST",
+    "/v1/access/init",
+    "Enable access control and return the first admin key; works only once",
+    need=OPEN,
+    body_optional=True,
+    status=201,
+    problems=("conflict", "feature_level"),
+)
+async def init_access(call: Call[InitRequest, Query]) -> NewKey:
+    """Connected workers keep running. Give them keys before the grace period ends."""
+    services, request = call.services, call.body
+    state = services.raft.state
+    if views.opening(state) is not None or services.settings.access_key_file is not None:
+        raise _opened_before()  # Write no log entry, because anybody can send this request.
+    require_level(services.raft.feature_level, SHARING, "keys need")
+    grace_s = request.grace_seconds
+    if grace_s is None:
+        grace_s = GRACE_SECONDS if views.worker_count(state) else 0.0
+    grace_until_ms = services.clock.now_ms() + ms(grace_s) if grace_s else 0
+    secret = new_secret(key_id := new_key_id())
+    first = Key(
+        key_id, secret.digest, "admin", check_label(request.name, "/name"), sees_payloads=True
+    )
+    SIGNER.set(f"{first.name} ({key_id})")
+    try:
+        await propose(
+            services, OpenAccess(first, secrets.token_bytes(SECRET_BYTES), grace_until_ms)
+        )
+    except ProblemError as problem:
+        if problem.code != "conflict":
+            raise
+        raise _opened_before() from None
+    row = _stored(services, key_id)
+    return NewKey(
+        **_fields(services, row),  # type: ignore[arg-type]
+        key=secret.text,
+        grace_until=time_field(grace_until_ms),
+        workers=_workers_without_key(services),
+    )
+
+
+def _workers_without_key(services: Services) -> tuple[str, ...]:
+    """Names the first connected workers that have no key, in the form `w3 mail`."""
+    found = views.workers(services.raft.state, 0, WORKERS_NAMED_MAX)
+    bare = [view for view in found if is_without_key(services, view.id)]
+    return tuple(f"w{view.id} {view.spec.name}" for view in bare)
+
+
+@routes.add(
+    "POST",
+    "/v1/access/close",
+    "End the grace period, so that workers also need a key from now on",
+    need=ADMIN,
+    body_optional=True,
+    problems=("conflict",),
+)
+async def close_access(call: Call[Empty, Query]) -> AccessView:
+    require_on(call.services)
+    await propose(call.services, EndGrace())
+    return await get_access(call)  # type: ignore[arg-type]  # it reads no body
+
+
+@routes.add("GET", "/v1/keys", "List the keys, without their secrets", need=ADMIN_TENANT)
+async def list_keys(call: Call[None, Query]) -> Items[KeyView]:
+    services = call.services
+    seen = filter(_is_for, views.keys(services.raft.state).rows())
+    rows = sorted(seen, key=lambda row: row.created_ms)
+    answers = (KeyView(**_fields(services, row)) for row in rows)  # type: ignore[arg-type]
+    return Items[KeyView](await in_slices(services, answers))
+
+
+def _tenant(request: KeyRequest) -> str:
+    """Returns the tenant of the new key. Raises ProblemError."""
+    own, asked = WHO.get().tenant, request.tenant or ""
+    if own and asked not in ("", own):
+        raise refuse(
+            "/tenant", f"you can only create keys for your tenant {own}: leave this field out"
+        )
+    require_tenant(asked, "/tenant")
+    return own or asked
+
+
+@routes.add(
+    "POST",
+    "/v1/keys",
+    "Create an API key",
+    need=ADMIN_TENANT,
+    once=True,
+    status=201,
+    problems=("conflict",),
+)
+async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
+    services, request = call.services, call.body
+    require_on(services)
+    if request.role == "admin" and request.queues:
+        raise refuse(
+            "/queues", "an admin key cannot be limited to some queues: choose another role"
+        )
+    expires_s = request.expires_seconds
+    tenant = _tenant(request)
+    queues = [check_label(q, f"/queues/{n}") for n, q in enumerate(request.queues)]
+    queues = queues or ["*"] * bool(tenant)
+    secret = new_secret(key_id := new_key_id())
+    key = Key(
+        key_id,
+        secret.digest,
+        request.role,
+        check_label(request.name, "/name"),
+        tuple(prefix_of(tenant) + queue for queue in queues),
+        SEES_PAYLOADS[request.role] if request.payloads is None else request.payloads,
+        0 if expires_s is None else services.clock.now_ms() + ms(expires_s),
+        made_by=WHO.get().label,
+        tenant=tenant,
+    )
+    await propose(services, AddKey(key))
+    return new_key_answer(services, key_id, secret)
+
+
+@routes.add(
+    "POST",
+    "/v1/keys/{key_id}/rotate",
+    "Rotate a key's secret; the previous secret stays valid during the overlap",
+    need=ADMIN_TENANT,
+    once=True,
+    problems=("conflict",),
+)
+async def rotate_key(call: Call[RotateRequest, Query]) -> FurtherKey:
+    services = call.services
+    row, now_ms = _stored(services, call.path("key_id")), services.clock.now_ms()
+    key_id, until_ms = row.id, now_ms + ms(call.body.overlap_seconds)
+    if row.old_until_ms > now_ms and until_ms > now_ms:
+        until = f"{datetime.fromtimestamp(row.old_until_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
+        raise ProblemError(
+            "conflict",
+            "a key has two secrets at most, and the secret from before the last rotation "
+            f"is valid until {until}: rotate after that, or rotate without overlap, which "
+            "invalidates all earlier secrets now",
+        )
+    secret = new_secret(key_id)
+    await propose(services, RotateKey(key_id, secret.digest, until_ms))
+    return new_key_answer(services, key_id, secret)
+
+
+@routes.add(
+    "DELETE",
+    "/v1/keys/{key_id}",
+    "Revoke a key, so that it cannot change anything from now on",
+    need=ADMIN_TENANT,
+    problems=("conflict",),
+)
+async def revoke_key(call: Call[None, Query]) -> None:
+    await propose(call.services, RevokeKey(_stored(call.services, call.path("key_id")).id))
+    # All workers are connected to this node, the leader.
+    for connection in list(call.request.app[CONNECTIONS]):
+        connection.is_welcome()

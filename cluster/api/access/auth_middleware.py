@@ -1,0 +1,230 @@
+"""The middleware that authenticates and authorizes every request, on every node.
+
+The leader checks forwarded requests again. Once a revocation has been acknowledged, the revoked key
+therefore cannot write through any node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import Iterable
+from typing import cast
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from cluster.actors.proposals.audit_context import SIGNER
+from cluster.actors.services_for_api import Services
+from cluster.api.access.expired_key_disconnect import close_when_key_ends, is_long_lived
+from cluster.api.access.principals import ANYBODY, STRANGER, WHO, Keyring, Principal, credential_in
+from cluster.api.access.queue_scope import require_schedule
+from cluster.api.access.quota_enforcement import Submissions
+from cluster.api.access.redaction import without_payloads
+from cluster.api.access.role_permissions import Need
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.endpoint_framework import Served
+from cluster.api.errors import ProblemError
+from cluster.api.http.consistency import confirm
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.machine import views
+from cluster.machine.access import views as access_views
+from cluster.machine.audit.trail import NoteAct
+from cluster.machine.jobs import lifecycle
+
+log = logging.getLogger("quorate.access")
+
+FREE_GUESSES = 3  # A few typing errors are not treated as guessing.
+PAUSE_FIRST_S, PAUSE_MAX_S = 0.25, 4.0
+FORGOTTEN_S = 300.0
+TARGET_MAX = 200
+ID_DIGITS = 18
+GUESSERS_MAX = 10_000
+# The most requests with wrong keys that are delayed at one time. Further requests are refused
+# immediately.
+WAITING_MAX = 1_000
+
+
+class Guesses:
+    """Throttles requests with wrong keys, per client address. Requests with a valid key are never
+    delayed, even from the same address."""
+
+    def __init__(self, what: str = "wrong keys") -> None:
+        self.total = 0
+        self._what = what
+        self._waiting = 0
+        # Maps an address to its number of failures and the time of the last failure.
+        self._failures: OrderedDict[str, tuple[int, float]] = OrderedDict()
+
+    async def met(self, address: str) -> None:
+        """Records a failed attempt from this address, and sleeps for its backoff."""
+        self.total += 1
+        now_s = asyncio.get_running_loop().time()
+        count, last_s = self._failures.pop(address, (0, now_s))
+        count = 1 if now_s - last_s > FORGOTTEN_S else count + 1
+        self._failures[address] = count, now_s
+        if len(self._failures) > GUESSERS_MAX:
+            self._failures.popitem(last=False)
+        if count == FREE_GUESSES + 1:
+            log.warning(
+                "%s from %s: further attempts are slowed down and counted", self._what, address
+            )
+        if count <= FREE_GUESSES or self._waiting >= WAITING_MAX:
+            return
+        self._waiting += 1
+        try:
+            await asyncio.sleep(min(PAUSE_FIRST_S * 2 ** (count - FREE_GUESSES - 1), PAUSE_MAX_S))
+        finally:
+            self._waiting -= 1
+
+
+class Guard:
+    """The middleware that checks a request's key against the route's `Need` and sets `WHO`."""
+
+    def __init__(self, services: Services, keyring: Keyring, submissions: Submissions) -> None:
+        self._services = services
+        self._keyring = keyring
+        self._guesses = Guesses()
+        self._keyless = Guesses("workers without a key")
+        self._submissions = submissions
+        services.metrics.add_gauges(lambda: {"quorate_access_refused": self._guesses.total})
+
+    @web.middleware
+    async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        served = getattr(request.match_info.handler, "__self__", None)
+        if not self._keyring.is_on or not isinstance(served, Served):
+            WHO.set(ANYBODY)  # Requests on one connection share a context.
+            SIGNER.set("")
+            return await handler(request)
+        need = served.endpoint.need
+        who = await self._identify(request, need)
+        if not need.is_open and not who.may(need):
+            if who == STRANGER and "work" in need.rights:
+                # Workers of earlier releases retry immediately and forever.
+                await self._keyless.met(request.remote or "")
+            raise _refusal(who, need)
+        WHO.set(who)
+        if (cells := self._services.cells) is not None:
+            if (forwarded := await cells.forward(request, served, who)) is not None:
+                return cast(web.StreamResponse, forwarded)
+            handler = cells.around(served.endpoint, handler)
+        if need.submits and self._services.raft.is_leader:
+            size = request.content_length
+            size = len(await request.read()) if size is None else size
+            self._submissions.count(self._services, who, size)
+        if who.queues and (schedule_id := request.match_info.get("schedule_id")):
+            require_schedule(self._services, own(schedule_id))
+        # A worker's actions are recorded in its jobs, so they are not audited.
+        is_work = need.rights == ("work",) or ("work" in need.rights and who.role == "worker")
+        SIGNER.set("" if is_work else who.signature)
+        if need.noted and self._services.raft.is_leader:
+            asked = (await request.read()).decode(errors="replace")
+            target = " ".join([*request.match_info.values(), asked])[:TARGET_MAX]
+            await propose(self._services, NoteAct(who.signature, need.noted, target))
+        if need.is_open:
+            answer = await self._open(request, handler)
+        elif not is_long_lived(served.endpoint):
+            answer = await handler(request)
+        else:
+            with close_when_key_ends(self._keyring, credential_in(request.headers), need, request):
+                answer = await handler(request)
+        if not who.sees_payloads and not need.is_open:
+            return await without_payloads(answer)
+        return answer
+
+    async def _open(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Runs a route that needs no key. Sign-on takes its credential in the request instead of a
+        header, so its failures are throttled here."""
+        try:
+            return await handler(request)
+        except ProblemError as problem:
+            if problem.code == "unauthorized":
+                await self._guesses.met(request.remote or "")
+            raise
+
+    async def _identify(self, request: web.Request, need: Need) -> Principal:
+        credential = credential_in(request.headers)
+        if not credential:
+            has_ended = need.reports and self._reports_old(request)
+            return self._keyring.guest(or_ended=has_ended)
+        who = self._keyring.find(credential, or_ended=need.finishes)
+        if who is None and need.is_open:
+            if need.tells_who:  # The response would reveal whether a guess was right.
+                await self._guesses.met(request.remote or "")
+            return STRANGER
+        if who is None:
+            await confirm(self._services)  # The key may be newer than this node's state.
+            who = self._keyring.find(credential, or_ended=need.finishes)
+        if who is None and (cells := self._services.cells) and (problem := cells.unready()):
+            raise problem  # The key may be newer than this cell's copy of the keys.
+        if who is None and self._keyring.awaits_first:
+            raise ProblemError(
+                "not_ready", "this cluster has not stored its first key yet: try again shortly"
+            )
+        if who is None:
+            await self._guesses.met(request.remote or "")
+            is_expired = self._keyring.find(credential, or_ended=True) is not None
+            raise _unknown(
+                is_expired=is_expired,
+                signs_on=len(access_views.sign_ons(self._services.raft.state)) > 0,
+            )
+        return who
+
+    def _reports_old(self, request: web.Request) -> bool:
+        """Whether the request concerns a job that was assigned before the grace period ended. A
+        polling worker without a key may finish its jobs, as a connected worker may."""
+        state = self._services.raft.state
+        opening = views.opening(state)
+        if opening is None or self._services.clock.now_ms() < opening.grace_until_ms:
+            return False
+        job_ids: Iterable[int] = ()
+        worker, job = (request.match_info.get(name, "") for name in ("worker_id", "job_id"))
+        if job.isdecimal():
+            job_ids = (int(job[:ID_DIGITS]),)
+        elif worker[1:].isdecimal():
+            view = views.worker(state, int(worker[1:ID_DIGITS]))
+            job_ids = () if view is None else view.running
+        found = (views.job(state, job_id) for job_id in job_ids)
+        return any(
+            view.state == lifecycle.RUNNING and view.started_ms <= opening.grace_until_ms
+            for view in found
+            if view is not None
+        )
+
+
+def _unknown(*, is_expired: bool, signs_on: bool) -> ProblemError:
+    why = "this key has expired" if is_expired else "this key is not valid here"
+    again = "sign on again with `quorate access login`, or " * signs_on
+    return _unauthorized(f"{why}: {again}ask an admin of the cluster for a new one")
+
+
+def _unauthorized(detail: str) -> ProblemError:
+    return ProblemError("unauthorized", detail, headers={"WWW-Authenticate": "Bearer"})
+
+
+def _refusal(who: Principal, need: Need) -> ProblemError:
+    if who == STRANGER:
+        return _unauthorized(
+            "this cluster requires an API key: set QUORATE_KEY, or send the key as "
+            "Authorization: Bearer"
+        )
+    if who.rights.isdisjoint(need.rights):
+        whose = f"the role {who.role}" if who.id else "a caller without a key"
+        return _forbidden(f"{whose} may not do this. {need.text()}")
+    if need.payloads and not who.sees_payloads:
+        return _forbidden("this key may not see payloads, outputs and logs")
+    if who.has_tenant:
+        return _forbidden("this request concerns all tenants: use a key that belongs to no tenant")
+    scope = "with `--tenant` and without `--queues`, or with neither"
+    if not need.by_tenant:
+        scope = "without `--tenant` and `--queues`"
+    return _forbidden(
+        "this key is for some queues only, and this request also concerns other queues. "
+        f"Use a key made {scope}"
+    )
+
+
+def _forbidden(detail: str) -> ProblemError:
+    headers = {"WWW-Authenticate": 'Bearer error="insufficient_scope"'}
+    return ProblemError("forbidden", detail, headers=headers)

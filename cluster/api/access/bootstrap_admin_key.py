@@ -1,0 +1,67 @@
+"""Loads the cluster's first admin key from a file, so that the API is never open without a key."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import re
+import secrets
+from pathlib import Path
+
+from cluster.actors.proposals.audit_context import SIGNER
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.api.access.principals import KEY_PREFIX, SECRET_BYTES, digest_of
+from cluster.machine import views
+from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
+from cluster.machine.levels import SHARING
+from cluster.preflight import NodeStartError
+
+log = logging.getLogger("quorate.access")
+
+NAME, RECOVERY = "access_key_file", "access_recovery_key_file"
+POLL_S = 0.1
+_KEY = re.compile(rf"{KEY_PREFIX}([0-9a-z]{{1,40}})_([0-9a-f]{{64,128}})")
+
+
+def read_first_key(path: Path, name: str = NAME) -> Key:
+    """Reads an admin key from the file that the setting `name` points to. Raises NodeStartError."""
+    try:
+        text = path.read_text(encoding="utf-8-sig").strip()
+    except (OSError, UnicodeDecodeError) as error:
+        why = getattr(error, "strerror", None) or "it is not UTF-8 text"
+        raise NodeStartError(f"{name} = '{path}' cannot be read: {why}") from None
+    found = _KEY.fullmatch(text)
+    if found is None:
+        raise NodeStartError(
+            f"{name} = '{path}' holds no key: make one with echo \"qrt_0_$(openssl rand -hex 32)\""
+        )
+    return Key(found[1], digest_of(found[2]), "admin", name, sees_payloads=True)
+
+
+async def recover(services: Services, key: Key) -> None:
+    """Adds the recovery key as an admin key once this node leads. This grants nothing new, because
+    a person who can change a node's settings already controls the node."""
+    raft = services.raft
+    SIGNER.set(f"{key.name} ({key.id})")
+    while views.keys(raft.state).find(key.id) is None:
+        if raft.is_leader and views.opening(raft.state) is not None:
+            with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
+                await services.proposer.propose(AddKey(key))
+                log.warning(
+                    "%s was added as admin key %s: remove the setting now", key.name, key.id
+                )
+        await asyncio.sleep(POLL_S)
+
+
+async def ask_for_keys(services: Services, first: Key) -> None:
+    """Enables access control with the key from the file. The first leader does this, and the file
+    is ignored afterwards."""
+    raft = services.raft
+    SIGNER.set(f"{first.name} ({first.id})")
+    while views.opening(raft.state) is None:
+        if raft.is_leader and raft.feature_level >= SHARING:
+            command = OpenAccess(first, secrets.token_bytes(SECRET_BYTES))
+            with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
+                await services.proposer.propose(command)
+        await asyncio.sleep(POLL_S)

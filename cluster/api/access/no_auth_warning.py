@@ -1,0 +1,31 @@
+"""Warns that access control is off, in the log at each start and in the cluster's status."""
+
+from __future__ import annotations
+
+import logging
+
+from cluster.actors.services_for_api import Services
+from cluster.machine import views
+from cluster.settings import is_loopback
+
+log = logging.getLogger("quorate.access")
+
+OFF = (
+    "access control is off: anyone who can reach the API may read all jobs and start any "
+    "task; require API keys with `quorate access init`"
+)
+
+
+def access_warnings(services: Services) -> list[str]:
+    """Returns a warning if access control is off and other machines can reach this node."""
+    is_on = views.opening(services.raft.state) is not None
+    return [] if is_on or is_loopback(services.settings.http) else [OFF]
+
+
+async def log_notice(services: Services) -> None:
+    """Logs that access control is off, once the node has joined the cluster and knows its state."""
+    await services.raft.joined()
+    if access_warnings(services):
+        log.warning(OFF)
+    elif views.opening(services.raft.state) is None:
+        log.info(OFF)

@@ -1,0 +1,143 @@
+"""Measures a tenant's usage and refuses requests that would exceed its quotas."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+
+from aiohttp import web
+
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO, Principal, prefix_of
+from cluster.api.errors import ProblemError
+from cluster.machine import views
+from cluster.machine.access import views as access_views
+from cluster.machine.access.tenants import Tenant
+from cluster.schedule_plan import COUNT_MAX
+from quorate.wire.tenants import SUBMISSIONS_MAX
+
+MINUTE_S = 60.0
+UNLIMITED = COUNT_MAX
+SHARED_MAX = 50  # The most alerts, and the most channels, per tenant.
+ADDRESSES_MAX = 500  # The most check-ins, hooks or rules (each) per tenant.
+
+
+def pending(services: Services, tenant: str) -> int:
+    """Counts the pending jobs in all queues of a tenant."""
+    return access_views.pending(services.raft.state, tenant)
+
+
+def scheduled(services: Services, tenant: str) -> int:
+    return views.schedules_named(services.raft.state, prefix_of(tenant))
+
+
+def _exceeded(quota: str, maximum: int, has: str, who: Principal | None = None) -> ProblemError:
+    tenant = (who or WHO.get()).tenant or NO_TENANT
+    return ProblemError(
+        "quota_exceeded", f"quota {quota} of {tenant} is {maximum}, and {has}: nothing was stored"
+    )
+
+
+def jobs_quota(services: Services, who: Principal, count: int) -> Quota | None:
+    """Returns the quota check for `count` more pending jobs, or None if the tenant has no such
+    quota."""
+    maximum = views.tenant(services.raft.state, who.tenant).jobs_max
+
+    def room() -> int:
+        if (has := pending(services, who.tenant)) + count > maximum:
+            raise _exceeded("jobs", maximum, f"{has} are pending", who)
+        return maximum - has
+
+    return Quota(f"jobs {who.tenant}", count, room) if maximum else None
+
+
+@asynccontextmanager
+async def room_for_schedule(services: Services) -> AsyncIterator[None]:
+    """Reserves quota for one new schedule. Raises ProblemError if the tenant's quota is used up."""
+    tenant = WHO.get().tenant
+    maximum = views.tenant(services.raft.state, tenant).schedules_max if tenant else 0
+
+    def room() -> int:
+        if (has := scheduled(services, tenant)) >= maximum:
+            raise _exceeded("schedules", maximum, f"it has {has}")
+        return maximum - has
+
+    if not maximum:
+        yield
+        return
+    async with services.under_way.reserved([Quota(f"schedules {tenant}", 1, room)]):
+        yield
+
+
+def require_below_count_limit(
+    what: str, name: str, names: Iterable[str], most: int = SHARED_MAX
+) -> None:
+    """Raises ProblemError if adding `name` would give the tenant more than `most` of these
+    resources."""
+    who = WHO.get()
+    own = {each for each in names if each.startswith(who.prefix)} if who.tenant else set()
+    if len(own) >= most and name not in own:
+        raise _exceeded(what, most, f"it has {len(own)}")
+
+
+def submissions_max(row: Tenant) -> int:
+    """Returns the most submissions that each key may send per minute."""
+    return row.submissions_max or SUBMISSIONS_MAX
+
+
+class Submissions:
+    """Counts the submissions per key and the bytes per tenant in the current minute, on this
+    leader."""
+
+    def __init__(self) -> None:
+        self._requests: defaultdict[str, int] = defaultdict(int)
+        self._bytes: defaultdict[str, int] = defaultdict(int)
+        self._until_s = 0.0
+
+    def count(self, services: Services, who: Principal, size: int) -> None:
+        """Counts a request of `size` bytes. Raises ProblemError if it exceeds this minute's
+        quota."""
+        self.require(services, who, size)
+        self.book(who, size)
+
+    def require(self, services: Services, who: Principal, size: int) -> None:
+        """Raises ProblemError if one more request of `size` bytes would exceed a quota."""
+        if not who.id:
+            return  # Callers without a key have no quota.
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._until_s:
+            self._requests.clear()
+            self._bytes.clear()
+            self._until_s = now_s + MINUTE_S
+        row = views.tenant(services.raft.state, who.tenant or NO_TENANT)
+        maximum = row.submissions_max or SUBMISSIONS_MAX
+        if self._requests[who.counted_as] >= maximum:
+            raise self._late(
+                "submissions_per_minute", maximum, who, "this API key has reached that quota"
+            )
+        if row.bytes_max and (sent := self._bytes[who.tenant]) + size > row.bytes_max:
+            detail = f"{sent} bytes were sent this minute, and this request has {size}"
+            raise self._late("bytes_per_minute", row.bytes_max, who, detail)
+
+    def book(self, who: Principal, size: int) -> None:
+        if who.id:
+            self._requests[who.counted_as] += 1
+            self._bytes[who.tenant] += size
+
+    def take_back(self, who: Principal, size: int) -> None:
+        """Reverses `book` for a request that will be counted elsewhere."""
+        if who.id:
+            self._requests[who.counted_as] -= 1
+            self._bytes[who.tenant] -= size
+
+    def _late(self, quota: str, maximum: int, who: Principal, has: str) -> ProblemError:
+        problem = _exceeded(quota, maximum, has, who)
+        problem.retry_after_s = round(self._until_s - asyncio.get_running_loop().time()) or 1
+        return problem
+
+
+SUBMISSIONS: web.AppKey[Submissions] = web.AppKey("submissions", Submissions)

@@ -1,0 +1,54 @@
+"""Decrypts the encrypted values in a response for callers who may see them.
+
+Like `redaction`, this works on the finished response of any route. Redaction runs first, and other
+tenants' values stay encrypted. Only JSON is decrypted, because nodes exchange chunks of history in
+their stored form.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from cluster.actors.payloads.encryption_envelopes import MARK
+from cluster.actors.payloads.tenant_key_cache import DataKeys
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO
+
+JSON = "application/json"
+AT_ONCE_BYTES = 64 << 10  # Larger responses are decrypted in a thread.
+
+
+def plain(services: Services, payload: bytes) -> bytes:
+    """Returns the decrypted payload, for code that must inspect it. Raises KeyMissing."""
+    data_keys = services.data_keys
+    return data_keys.opened(payload, WHO.get().tenant) if data_keys.is_on else payload
+
+
+def plain_text(services: Services, text: str) -> str:
+    """Returns the decrypted form of a text, such as an error message."""
+    data_keys = services.data_keys
+    return data_keys.opened_text(text, WHO.get().tenant) if data_keys.is_on else text
+
+
+class Decryption:
+    """The middleware that decrypts JSON responses."""
+
+    def __init__(self, data_keys: DataKeys) -> None:
+        self._data_keys = data_keys
+
+    @web.middleware
+    async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        answer = await handler(request)
+        if not self._data_keys.is_on or not isinstance(answer, web.Response):
+            return answer
+        body = answer.body
+        if isinstance(body, bytes) and MARK in body and answer.content_type == JSON:
+            tenant = WHO.get().tenant
+            if len(body) > AT_ONCE_BYTES:
+                answer.body = await asyncio.to_thread(self._data_keys.opened, body, tenant)
+            else:
+                answer.body = self._data_keys.opened(body, tenant)
+        return answer

@@ -1,0 +1,80 @@
+"""The rights of each role, and the permission requirements (`Need`) that routes declare."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from cluster.machine.access.role_types import Role
+
+Right = Literal["open", "read", "payloads", "submit", "work", "operate", "admin", "node"]
+
+ROLES: dict[Role, frozenset[Right]] = {
+    "viewer": frozenset(("read",)),
+    "submitter": frozenset(("read", "submit")),
+    "worker": frozenset(("read", "submit", "work")),
+    "operator": frozenset(("read", "submit", "operate")),
+    "admin": frozenset(("read", "submit", "work", "operate", "admin", "node")),
+}
+# Whether a key of this role sees payloads, outputs and logs by default.
+SEES_PAYLOADS: dict[Role, bool] = {
+    "viewer": False, "submitter": True, "worker": True, "operator": False, "admin": True
+}  # fmt: skip
+
+
+class Need(NamedTuple):
+    """The permissions that a route requires. The key must have one of `rights`.
+
+    * `payloads`: the key must also be allowed to see payloads.
+    * `by_queue`: queue-scoped keys are allowed, because the route works within a queue.
+    * `by_tenant`: keys that cover a whole tenant are allowed.
+    * `finishes`: expired keys are allowed, so that an expiry does not lose a running job.
+    """
+
+    rights: tuple[Right, ...]
+    payloads: bool = False
+    by_queue: bool = False
+    finishes: bool = False
+    submits: bool = False  # The request counts against the submission quota.
+    by_tenant: bool = False
+    # Allows a worker without a key that got the job while no key was required.
+    reports: bool = False
+    tells_who: bool = False  # The route is open, and its response reveals whose key was sent.
+    # The action's name in the audit log, for actions that are not commands of the state machine.
+    noted: str = ""
+
+    @property
+    def is_open(self) -> bool:
+        return self.rights == ("open",)
+
+    def text(self) -> str:
+        """Describes the requirement in one sentence, for the OpenAPI document and for errors."""
+        if self.is_open:
+            return "Needs no key."
+        roles = [role for role, rights in ROLES.items() if rights.intersection(self.rights)]
+        also = ", and the right to see payloads" * self.payloads
+        return f"Needs a key of role {' or '.join(roles)}{also}."
+
+
+OPEN = Need(("open",), by_queue=True)
+READ = Need(("read",))
+READ_QUEUE = Need(("read",), by_queue=True)
+READ_PAYLOADS = Need(("read",), payloads=True)
+CONTENTS = Need(("read",), payloads=True, by_queue=True)
+SUBMIT = Need(("submit",))
+SUBMIT_QUEUE = Need(("submit",), by_queue=True)
+SUBMIT_JOBS = Need(("submit",), by_queue=True, submits=True)
+WORK = Need(("work",), by_queue=True)
+FINISH = Need(("work",), by_queue=True, finishes=True)
+REPORT = FINISH._replace(reports=True)
+LEAVE = Need(("work", "operate"), by_queue=True, finishes=True)
+OPERATE = Need(("operate",))
+READ_TENANT = Need(("read",), by_tenant=True)
+OPERATE_TENANT = Need(("operate",), by_tenant=True)
+# Workers send the definitions that their code declares.
+DEFINE_TENANT = Need(("operate", "work"), by_tenant=True)
+# Like DEFINE_TENANT, within the key's queues.
+DEFINE_QUEUE = Need(("operate", "work"), by_queue=True)
+OPERATE_QUEUE = Need(("operate",), by_queue=True)
+ADMIN = Need(("admin",))
+ADMIN_TENANT = Need(("admin",), by_queue=True)
+NODE = Need(("node",), payloads=True)  # History chunks are not JSON and cannot be redacted.

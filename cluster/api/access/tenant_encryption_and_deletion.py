@@ -1,0 +1,168 @@
+"""Routes that enable payload encryption for a tenant and that delete a tenant."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from secrets import token_bytes
+
+from cluster.actors.payloads.encryption_envelopes import KEY_BYTES
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT, place_of, tenant_of
+from cluster.actors.proposals.audit_context import SIGNER
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.principals import prefix_of
+from cluster.api.access.quota_enforcement import pending, scheduled
+from cluster.api.access.role_permissions import ADMIN
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.errors import ProblemError, require_level
+from cluster.api.jobs.proposal_helpers import propose, propose_in_parts
+from cluster.api.workers.stream import CONNECTIONS
+from cluster.encryption_at_rest import CannotEncrypt, Encryption
+from cluster.machine import views
+from cluster.machine.access import views as access_views
+from cluster.machine.access.payload_encryption_keys import SetPayloadKey
+from cluster.machine.access.role_types import TenantName
+from cluster.machine.access.tenants import DropTenant
+from cluster.machine.commands import PurgeDead
+from cluster.machine.levels import SHARING
+from cluster.machine.queues import SomeQueues
+from cluster.machine.views import JobFilter
+from cluster.machine.workflows import views as workflow_views
+from quorate.wire.tenants import EncryptionAnswer, EncryptionRequest
+
+routes = Routes("access", {"name": TenantName})
+
+NAMED_MAX = 20  # The most queues or schedules that the error for a blocked deletion names.
+
+
+@routes.add(
+    "PUT",
+    "/v1/tenants/{name}/encryption",
+    "Encrypt the payloads, outputs and logs of a tenant's jobs from now on",
+    need=ADMIN,
+    problems=("encryption_unavailable", "feature_level", "conflict"),
+)
+async def put_encryption(call: Call[EncryptionRequest, Query]) -> EncryptionAnswer:
+    """The tenant's data key is itself encrypted with a key from the nodes' `encryption_key_file`.
+    To rotate that key, add a new line for the tenant above the old line and repeat this request."""
+    services, name, enabled = call.services, call.path("name"), call.body.enabled
+    require_level(services.raft.feature_level, SHARING, "encrypted payloads need")
+    row = access_views.payload_keys(services.raft.state).find(name)
+    if not enabled and (row is None or not row.box):
+        return EncryptionAnswer(name, enabled=False)
+    before = b"" if row is None else row.box
+    box = _wrapped(services, name, before) if enabled else before
+    if row is None or (row.box, row.is_used) != (box, enabled):
+        await propose(services, SetPayloadKey(name, box, enabled, before))
+    left = _left_plain(services) if enabled and name == NO_TENANT else []
+    return EncryptionAnswer(name, enabled, left)
+
+
+def _left_plain(services: Services) -> list[str]:
+    state = services.raft.state
+    tenants = {NO_TENANT, *(row.tenant for row in views.keys(state).rows())}
+    tenants |= {row.tenant for row in access_views.payload_keys(state).rows() if row.is_used}
+    names = (queue.name for queue in views.queues(state))
+    return sorted(name for name in names if tenant_of(name) not in tenants)
+
+
+def _wrapped(services: Services, tenant: str, box: bytes) -> bytes:
+    """Returns the tenant's data key, encrypted with the tenant's newest key from the key file.
+    Creates the data key if there is none."""
+    wrapping: Encryption = services.data_keys.wrapping(tenant)
+    if not wrapping.is_on:
+        raise ProblemError(
+            "encryption_unavailable",
+            f"the nodes have no key for {tenant}: add the line `{tenant}=KEY` to their "
+            "encryption_key_file, where KEY is the output of `openssl rand -hex 32`",
+        )
+    if box and wrapping.is_newest(box):
+        return box
+    place = place_of(tenant)
+    try:
+        return wrapping.seal(wrapping.open(box, place) if box else token_bytes(KEY_BYTES), place)
+    except CannotEncrypt as error:
+        raise ProblemError("encryption_unavailable", str(error)) from None
+
+
+async def _workflows(services: Services, tenant: str) -> int:
+    """Counts the tenant's unfinished workflows. A workflow that waits for an event may have no
+    job."""
+    prefix, count = prefix_of(tenant), 0
+    slices = Slices(services.clock)
+    for view in workflow_views.workflows(services.raft.state, 0, "", ""):
+        await slices.step()
+        if view is not None and not view.ended_ms:
+            count += any(queue.startswith(prefix) for queue in view.queues)
+    return count
+
+
+def _queues(services: Services, tenant: str) -> str:
+    """Names the tenant's queues that have jobs. Job lists may not show these jobs once the tenant's
+    key has been destroyed."""
+    prefix = prefix_of(tenant)
+    return _named(
+        sorted(
+            queue.name
+            for queue in views.queues(services.raft.state)
+            if queue.name.startswith(prefix)
+            and queue.scheduled + queue.ready + queue.retrying + queue.running
+        )
+    )
+
+
+def _schedules(services: Services, tenant: str) -> str:
+    prefix = prefix_of(tenant)
+    found = views.schedules(services.raft.state, prefix, NAMED_MAX)
+    return _named(view.id for view in found if view.id.startswith(prefix))
+
+
+def _named(names: Iterable[str]) -> str:
+    first = ", ".join(islice(names, NAMED_MAX))
+    return f" ({first})" * bool(first)
+
+
+async def _forget_dead(services: Services, tenant: str) -> None:
+    """Purges the tenant's dead letters, so that a later tenant with the same name cannot read or
+    replay them."""
+    own, slices = SomeQueues(beginnings=(prefix_of(tenant),)), Slices(services.clock)
+    found: list[int] = []
+    for part in views.failures(services.raft.state, JobFilter(queues=own)):
+        found += [each.id for each in part]
+        await slices.step()
+    signer = SIGNER.set("")  # The audit log already records the tenant's deletion.
+    await propose_in_parts(services, PurgeDead, found)
+    SIGNER.reset(signer)
+
+
+@routes.add(
+    "DELETE",
+    "/v1/tenants/{name}",
+    "Delete a tenant with its API keys, quotas, secrets, settings, dead letters and data key",
+    need=ADMIN,
+    problems=("validation", "conflict", "feature_level"),
+)
+async def delete_tenant(call: Call[None, Query]) -> None:
+    """The tenant must have no schedules and no unfinished jobs or workflows. Its finished jobs
+    leave the history within minutes. Its encrypted data in backups becomes permanently unreadable
+    once you also remove its line from `encryption_key_file`."""
+    services, name = call.services, call.path("name")
+    require_level(services.raft.feature_level, SHARING, "tenants need")
+    if name == NO_TENANT:
+        raise ProblemError(
+            "conflict", f"{name} stands for everything without a tenant and cannot be deleted"
+        )
+    jobs = pending(services, name) + access_views.running(services.raft.state, name)
+    schedules, flows = scheduled(services, name), await _workflows(services, name)
+    if jobs or schedules or flows:
+        raise ProblemError(
+            "conflict",
+            f"{name} has {jobs} jobs that wait or run{_queues(services, name)}, {flows} "
+            f"workflows and {schedules} schedules{_schedules(services, name)}: delete the "
+            "schedules and cancel the jobs and workflows first",
+        )
+    await _forget_dead(services, name)
+    await propose(services, DropTenant(name))
+    for connection in list(call.request.app[CONNECTIONS]):
+        connection.is_welcome()

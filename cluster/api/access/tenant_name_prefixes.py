@@ -1,0 +1,41 @@
+"""Adds and removes a tenant's name prefix: `mail` in the tenant `red` is stored as `red.mail`.
+
+Names are translated where requests are read and responses are written, so lower layers need not
+know about tenants. A tenant field in every row would leak data wherever one check was forgotten. A
+caller without a tenant sees the full names.
+"""
+
+from __future__ import annotations
+
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.api.access.principals import WHO
+from cluster.api.jobs.name_validation import refuse
+from cluster.machine.access.tenant_task_names import OF_TENANT, named, told
+
+
+def require_tenant(name: str, pointer: str) -> None:
+    """Raises ProblemError for the reserved tenant name, which no key can belong to."""
+    if name == NO_TENANT:
+        text = (
+            f"{name} is reserved for everything without a tenant: leave the tenant out, and "
+            "limit the key to queues if needed"
+        )
+        raise refuse(pointer, text)
+
+
+def own(name: str) -> str:
+    """Adds the caller's tenant prefix to a name from a request. An empty name stays empty."""
+    prefix = WHO.get().prefix
+    return prefix + name if name else name
+
+
+def shown_task(name: str) -> str:
+    """Converts the stored name of a task, or of another subject of a setting, for the caller."""
+    if OF_TENANT not in name:
+        return shown(name)
+    return told(name.removeprefix(named(WHO.get().tenant, "")))
+
+
+def shown(name: str) -> str:
+    """Removes the caller's tenant prefix from a stored name. This is the inverse of `own`."""
+    return name.removeprefix(WHO.get().prefix)

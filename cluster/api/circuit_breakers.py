@@ -1,0 +1,55 @@
+"""The routes that open and close circuit breakers manually."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import OPERATE, OPERATE_TENANT
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.errors import require_level
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.limits import limit_answer, subject_of
+from cluster.api.tasks import task_answer, task_of
+from cluster.machine import views
+from cluster.machine.levels import SHARING
+from cluster.machine.limits.circuit_breakers import SetBreaker
+from cluster.machine.limits.table import Subject
+from quorate.wire.limits import BreakerRequest, LimitView
+from quorate.wire.parsing.job_fields import Label
+from quorate.wire.tasks import TaskNameView
+
+routes = Routes("queues", {"name": Label, "key": Label, "value": Label})
+
+
+@routes.add(
+    "POST",
+    "/v1/tasks/{name}/breaker",
+    "Open or close the circuit breaker of a task",
+    need=OPERATE_TENANT,
+    problems=("feature_level",),
+)
+async def break_task(call: Call[BreakerRequest, Query]) -> TaskNameView:
+    name = task_of(call)
+    await _set_breaker(call.services, "task", name, "", call.body)
+    return task_answer(call.services, name)
+
+
+@routes.add(
+    "POST",
+    "/v1/limits/{key}/{value}/breaker",
+    "Open or close the circuit breaker of one value of a key",
+    need=OPERATE,
+    problems=("feature_level",),
+)
+async def break_key(call: Call[BreakerRequest, Query]) -> LimitView:
+    subject = subject_of(call)
+    await _set_breaker(call.services, "key", subject.name, subject.value, call.body)
+    return limit_answer(call.services, views.limit(call.services.raft.state, Subject(*subject)))
+
+
+async def _set_breaker(
+    services: Services, kind: Literal["task", "key"], name: str, value: str, request: BreakerRequest
+) -> None:
+    require_level(services.raft.feature_level, SHARING, "breakers need")
+    await propose(services, SetBreaker(kind, name, value, request.open, request.note))

@@ -1,0 +1,194 @@
+"""/v1/stats/stream: sends the cluster's counts as server-sent events whenever they change.
+
+An event carries counts, never jobs, so its cost does not depend on the load. All readers share its
+bytes. The event id is the log index. A browser that reconnects to any node sends the last id it
+saw, and that node first catches up to the id, so counts do not go backwards. A reader that is too
+slow is told to reload, which bounds the memory used.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+from aiohttp import web
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import READ
+from cluster.api.endpoint_framework import Call, Header, Query, Routes
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.machine import views
+from cluster.machine.durable.questions import questions
+
+routes = Routes("stats")
+
+EVERY_SECONDS = 0.5
+SILENT_SECONDS = 15.0  # The interval of keep-alive comments.
+WAITING_MAX = 20  # The most events buffered per reader (ten seconds).
+LIFE_SECONDS = 600.0  # After this time the browser must reconnect and authenticate again.
+BEHIND_SECONDS = 2.0  # The longest wait for this node to catch up with the reader's last event.
+LAST_EVENT = Header(
+    "Last-Event-ID", "The id of the last event that the client received from any node"
+)
+HEADERS = {
+    "Content-Type": "text/event-stream; charset=utf-8",
+    "Cache-Control": "no-store",
+    "X-Accel-Buffering": "no",  # Otherwise nginx buffers the events.
+}
+RELOAD = b"event: reload\ndata: {}\n\n"
+
+Counts = dict[str, Any]
+
+
+def counts_of(services: Services) -> Counts:
+    """Returns the cluster's counts from this node's state."""
+    raft = services.raft
+    state = raft.state
+    return {
+        "totals": views.totals(state),
+        "jobs": views.jobs_by_status(state),
+        "dead_letters": views.dead_count(state),
+        "workers": views.active_workers(state),
+        "slots": views.slots(state),
+        "schedules": views.schedule_count(state),
+        "questions": len(questions(state).open),
+        "node": raft.node_id,
+        "leader": raft.leader_id,
+        "feature_level": raft.feature_level,
+    }
+
+
+def event(index: int, counts: Counts) -> bytes:
+    return b"id: %d\ndata: %b\n\n" % (index, encode_json(counts))
+
+
+class Reader:
+    """The event buffer of one connected browser. None in `events` marks the end of the stream."""
+
+    def __init__(self) -> None:
+        self.events: asyncio.Queue[bytes | None] = asyncio.Queue()
+        self.is_late = False
+
+    def tell(self, text: bytes | None) -> None:
+        if self.events.qsize() >= WAITING_MAX:
+            self.is_late = True
+            while not self.events.empty():
+                self.events.get_nowait()
+            self.events.put_nowait(RELOAD)
+            text = None
+        self.events.put_nowait(text)
+
+
+class CountsStream:
+    """Polls the counts and publishes changes while at least one reader is connected."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._readers: set[Reader] = set()
+        self._known: Counts = {}
+        self._task: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    @contextlib.contextmanager
+    def reader(self) -> Iterator[Reader]:
+        """Registers a reader. Its first event has all counts, and later events have only
+        changes."""
+        reader, now = Reader(), counts_of(self._services)
+        # Mark the counts that changed since the last poll as unknown, so that they are sent again.
+        # If such a count changed back before the next poll, the new reader would otherwise miss
+        # that.
+        for name in self._changes(now):
+            self._known.pop(name, None)
+        if self._task is None and not self._is_closed:
+            self._known = now
+            self._task = asyncio.create_task(self._poll())
+        reader.tell(event(self._services.raft.applied_index, now))
+        if self._is_closed:
+            reader.tell(None)
+        self._readers.add(reader)
+        try:
+            yield reader
+        finally:
+            self._readers.discard(reader)
+            if not self._readers and self._task is not None:
+                self._task.cancel()
+                self._task = None
+
+    async def _poll(self) -> None:
+        silent_s = 0.0
+        while True:
+            await asyncio.sleep(EVERY_SECONDS)
+            now = counts_of(self._services)
+            changed = self._changes(now)
+            self._known = now
+            silent_s = 0.0 if changed else silent_s + EVERY_SECONDS
+            if changed:
+                self._publish(event(self._services.raft.applied_index, changed))
+            elif silent_s >= SILENT_SECONDS:
+                silent_s = 0.0
+                self._publish(b": nothing has changed\n\n")
+
+    def _changes(self, now: Counts) -> Counts:
+        known = self._known
+        return {name: now[name] for name in now if name not in known or now[name] != known[name]}
+
+    def _publish(self, text: bytes | None) -> None:
+        """Sends an event to all readers, and drops the readers that have been told to reload."""
+        for reader in [*self._readers]:
+            reader.tell(text)
+            if reader.is_late:
+                self._readers.discard(reader)
+
+    async def close(self, app: web.Application) -> None:
+        """Ends all streams when the node stops, so that browsers reconnect."""
+        self._is_closed = True
+        self._publish(None)
+
+
+STREAM: web.AppKey[CountsStream] = web.AppKey("counts_stream", CountsStream)
+
+
+def prepare(app: web.Application, services: Services) -> None:
+    app[STREAM] = CountsStream(services)
+    app.on_shutdown.append(app[STREAM].close)
+
+
+@routes.add(
+    "GET",
+    "/v1/stats/stream",
+    "Follow the counts of the cluster as server-sent events",
+    need=READ,
+    gives="text/event-stream",
+    headers=(LAST_EVENT,),
+    local=True,
+)
+async def stream_counts(call: Call[None, Query]) -> web.StreamResponse:
+    """After a `reload` event, connect again. It means that the client read too slowly and missed
+    changes."""
+    response, loop = web.StreamResponse(headers=HEADERS), asyncio.get_running_loop()
+    if call.request.method == "HEAD":  # A body would be read as the next response.
+        return response
+    await _catch_up(call)
+    ends_s = loop.time() + LIFE_SECONDS
+    with call.request.app[STREAM].reader() as reader:
+        await response.prepare(call.request)
+        with contextlib.suppress(ConnectionError):  # The browser has disconnected.
+            while (text := await reader.events.get()) is not None:
+                await response.write(text)
+                if loop.time() >= ends_s:
+                    break
+    return response
+
+
+async def _catch_up(call: Call[None, Query]) -> None:
+    """Waits until this node has applied the reader's last event. The wait is limited, because a
+    restored cluster may have fewer log entries than the reader has seen."""
+    seen, raft = call.request.headers.get("Last-Event-ID", ""), call.services.raft
+    if not (seen.isascii() and seen.isdigit() and len(seen) < 19):
+        return
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(BEHIND_SECONDS):
+            while raft.applied_index < int(seen):  # noqa: ASYNC110  (rare, and nobody signals it)
+                await asyncio.sleep(0.02)

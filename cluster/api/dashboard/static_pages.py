@@ -1,0 +1,73 @@
+"""Serves the dashboard's static files.
+
+User text is never treated as markup. The Content Security Policy enforces this: it allows only
+these scripts, no HTML injection sinks, and connections only to this node.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from aiohttp import web
+
+from cluster.api.access.role_permissions import OPEN
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.errors import ProblemError
+from cluster.api.http.static_files import file_response
+
+routes = Routes("dashboard")
+
+STATIC = Path(__file__).parent / "static"
+PAGE, ANSWER = STATIC / "index.html", STATIC / "answer.html"
+POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+    "require-trusted-types-for 'script'; trusted-types 'none'"
+)
+SECURITY = {
+    "Content-Security-Policy": POLICY,
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cross-Origin-Opener-Policy": "same-origin",
+}
+PARTS = frozenset(file.name for file in STATIC.iterdir() if file.suffix in (".js", ".css", ".svg"))
+
+
+@routes.add(
+    "GET",
+    "/",
+    "Serve the dashboard to browsers; other clients get 404",
+    need=OPEN,
+    gives="text/html",
+    local=True,
+    problems=("not_found",),
+)
+async def get_page(call: Call[None, Query]) -> web.Response:
+    if "text/html" not in call.request.headers.get("Accept", ""):
+        raise ProblemError("not_found", "no resource has this path; see /docs")
+    return file_response(call.request, PAGE, SECURITY)
+
+
+@routes.add(
+    "GET", "/answer/{link}", "Serve the page on which a person answers a job's question", need=OPEN,
+    gives="text/html", local=True,
+)  # fmt: skip
+async def get_answer_page(call: Call[None, Query]) -> web.Response:
+    """The page loads the question itself. Opening the page changes nothing."""
+    return file_response(call.request, ANSWER, SECURITY)
+
+
+@routes.add(
+    "GET",
+    "/dashboard/{file}",
+    "Serve a script, style sheet or icon of the dashboard",
+    need=OPEN,
+    gives="text/*",
+    local=True,
+    problems=("not_found",),
+)
+async def get_part(call: Call[None, Query]) -> web.Response:
+    name = call.path("file")
+    if name not in PARTS:
+        raise ProblemError("not_found", "the dashboard has no file with this name")
+    return file_response(call.request, STATIC / name, SECURITY)

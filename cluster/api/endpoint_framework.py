@@ -1,0 +1,423 @@
+"""The route table. Routing, decoding and the OpenAPI document are derived from its `Endpoint`s.
+
+A handler gets a decoded `Call`. It returns a struct, raw JSON bytes or its own response, and raises
+`ProblemError` instead of choosing an error status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cache, partial
+from importlib import import_module
+from pathlib import Path
+from pkgutil import walk_packages
+from types import NoneType
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, get_args, get_type_hints
+
+from aiohttp import web
+from msgspec import Meta, Struct
+from msgspec.structs import fields
+
+from cluster.actors.proposals.leadership_proof import LeadershipProof
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import Need
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.errors import ProblemError
+from cluster.api.http.consistency import of_leader
+from cluster.api.http.explicit_secret_references import needs_resolving, resolved_body
+from cluster.api.http.idempotency import Answers
+from cluster.api.http.query_decoding import check_places, decode_query
+from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
+from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
+
+B = TypeVar("B")
+Q = TypeVar("Q")
+F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
+T = TypeVar("T")
+
+CONSISTENCY_TEXT = (
+    "stale: reads the receiving node's state, even without a majority. leader: reads the "
+    "leader's state without asking other nodes. linearizable: includes every write "
+    "acknowledged before the request, confirmed by a majority, on any node."
+)
+Consistency = Annotated[
+    Literal["stale", "leader", "linearizable"], Meta(description=CONSISTENCY_TEXT)
+]
+JSON_HEADERS = {"Content-Type": "application/json"}
+HISTORY_HEADER = "X-Quorate-History"
+HISTORY_TEXT = (
+    "incomplete: finished jobs may be missing from this response, because the node is "
+    "still fetching them from other nodes, or no node has them."
+)
+SERVICES = web.AppKey("services", Services)
+# The size limit of a body, not counting its payload, except on `large` routes. A body of this size
+# is decoded without a noticeable pause.
+BODY_BYTES_MAX = 2 << 20
+# A follower forwards an oversized request without its body, and names the body's size here.
+DROPPED_BYTES_HEADER = "X-Quorate-Dropped-Bytes"
+LARGE_UNKNOWN = 1 << 20  # the assumed size of a body without Content-Length
+
+
+class Query(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """The base type of query parameters. It accepts none."""
+
+
+class ReadQuery(Query, forbid_unknown_fields=True, frozen=True):
+    """The query parameters of every read of the replicated state."""
+
+    consistency: Consistency = "leader"
+
+
+class Empty(Struct, forbid_unknown_fields=True):
+    """An empty request body."""
+
+
+class Kept(dict[type, Any]):
+    """Holds one instance per type for handlers that keep state between requests, such as caches."""
+
+    def of(self, kind: type[T]) -> T:
+        """Returns the instance of this type, and creates it on first use."""
+        if kind not in self:
+            self[kind] = kind()
+        return self[kind]  # type: ignore[no-any-return]
+
+    async def close(self, app: web.Application) -> None:
+        for each in self.values():
+            if hasattr(each, "close"):
+                await each.close()
+
+
+KEPT = web.AppKey("kept", Kept)
+
+
+class Call(Generic[B, Q]):
+    """A decoded request, as passed to a handler. `raw` is the undecoded body.
+
+    A request that only the leader may answer has a `proof`. The response is withheld until the
+    proof confirms this node's leadership.
+    """
+
+    __slots__ = ("body", "proof", "query", "raw", "request", "services")
+    proof: LeadershipProof
+
+    def __init__(
+        self, services: Services, request: web.Request, raw: bytes, body: B, query: Q
+    ) -> None:
+        self.services = services
+        self.request = request
+        self.raw = raw
+        self.body = body
+        self.query = query
+
+    def path(self, name: str) -> str:
+        text = self.request.match_info[name]
+        return own(text) if name == "schedule_id" else text
+
+    def kept(self, kind: type[T]) -> T:
+        return self.request.app[KEPT].of(kind)
+
+    def is_gone(self) -> bool:
+        """Returns whether the client has disconnected."""
+        transport = self.request.transport
+        return transport is None or transport.is_closing()
+
+
+@dataclass(frozen=True)
+class Header:
+    """A request or response header, described for the OpenAPI document."""
+
+    name: str
+    description: str
+    kind: Any = str  # its type, with its limits
+
+
+ONCE_KEY = Header(
+    "Idempotency-Key",
+    "A string of your choice. For a day, a repeated request with the same key has no "
+    "further effect. It gets the first response again, or 409 `already_applied` if the "
+    "leader has changed since.",
+    Annotated[str, Meta(min_length=1, max_length=KEY_CHARACTERS_MAX, pattern=PRINTABLE)],
+)
+
+
+@dataclass(frozen=True)
+class Also:
+    """An additional success response of an endpoint, with another status or body type."""
+
+    status: int
+    answer: type
+    when: str
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """One entry of the route table: a method and path with its handler, types and options."""
+
+    method: str
+    path: str
+    handler: Callable[[Any], Awaitable[Any]]
+    summary: str
+    tag: str
+    need: Need  # the required permission
+    status: int = 200
+    body: type | None = None
+    body_optional: bool = False
+    query: type[Query] = Query
+    answer: type | None = None
+    also: tuple[Also, ...] = ()
+    gives: str = ""  # the media type of an answer that has no struct
+    media: tuple[str, ...] = ("application/json", "application/msgpack")
+    headers: tuple[Header, ...] = ()
+    tells: tuple[Header, ...] = ()  # extra headers of a successful response
+    # The types of the path parameters that are not plain strings.
+    places: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    local: bool = False  # answered by the node itself, never forwarded
+    upgrade: bool = False  # a WebSocket: refused instead of forwarded
+    decodes: bool = True  # False: the handler reads the body itself
+    large: bool = False  # its body may have all of `request_max_bytes`
+    fills_memory: bool = False  # The body has many jobs, so it is read only if memory allows.
+    changes: bool = False  # a partial update: omitted fields keep their values
+    patience_s: float = 30.0  # the read timeout when the request is forwarded
+    for_client: bool = False  # Cancel it when the client disconnects. Reads always are.
+    often: bool = False  # frequently used, so it is matched before similar paths
+    past: bool = False  # reads the history, and reports if that is incomplete
+    hands_over: bool = False  # transfers leadership, so followers keep waiting for the old leader
+    # Whether the request would do harm if it ran twice, so that its Idempotency-Key must prevent
+    # that; or a function of the body that says so. Submissions handle their keys themselves.
+    once: bool | Callable[[Any], bool] = False
+    problems: tuple[str, ...] = ()  # codes worth documenting
+    compressed: bool = False  # The handler accepts a Content-Encoding, and decompresses the body.
+    on_refusal: Callable[[web.Request, ProblemError], None] | None = None  # Called on each error.
+
+    @property
+    def keeps_body(self) -> bool:
+        """Whether references to secrets in the body are left as they are. A route that needs no key
+        takes only data, which may be signed. Workers resolve the references in steps themselves."""
+        return self.need.is_open or self.path == "/v1/steps"
+
+    @property
+    def by_leader(self) -> bool:
+        """Whether only the leader may answer, because the request is a write or a dry run."""
+        return not (self.local or self.upgrade or issubclass(self.query, ReadQuery))
+
+    def level_of(self, request: web.Request) -> str | None:
+        """Returns the requested consistency level, unvalidated, or None if this is not a read."""
+        if not issubclass(self.query, ReadQuery):
+            return None
+        default = self.query().consistency
+        return request.query.get("consistency", default) if request.query_string else default
+
+
+def _is_response(kind: Any) -> bool:
+    """Returns whether `kind` is an aiohttp response type. `issubclass` would fill the ABC caches of
+    all of aiohttp's exception classes, which takes more than 1 MiB."""
+    return web.StreamResponse in getattr(kind, "__mro__", ())
+
+
+def _options_from_hints(handler: Callable[..., Any]) -> dict[str, Any]:
+    """Derives the body, query, response type and status from a handler's type annotations."""
+    hints = get_type_hints(handler, include_extras=True)
+    answer = hints.pop("return")
+    (call,) = hints.values()
+    body, query = get_args(call)
+    is_struct = answer not in (NoneType, bytes) and not _is_response(answer)
+    return {
+        "body": None if body is NoneType else body,
+        "query": query,
+        "answer": answer if is_struct else None,
+        "status": 204 if answer is NoneType else 200,
+    }
+
+
+@cache
+def _has_required(kind: type[Struct]) -> bool:
+    return any(field.required for field in fields(kind))
+
+
+class Routes:
+    """The endpoints of one resource, in order of definition. `places` gives the types of their path
+    parameters."""
+
+    def __init__(self, tag: str, places: Mapping[str, Any] | None = None) -> None:
+        self._tag = tag
+        self._places = places or {}
+        self._rows: list[Endpoint] = []
+
+    def __iter__(self) -> Iterator[Endpoint]:
+        return iter(self._rows)
+
+    def add(
+        self, method: str, path: str, summary: str, *, need: Need, **more: Any
+    ) -> Callable[[F], F]:
+        """Registers the decorated function as an endpoint's handler. A GET accepts `consistency`
+        unless it is `local` or a WebSocket. A POST to a path with a parameter may omit its body if
+        the body has no required field."""
+        is_read = method == "GET" and not (more.get("local") or more.get("upgrade"))
+
+        def register(handler: F) -> F:
+            places = {name: kind for name, kind in self._places.items() if f"{{{name}}}" in path}
+            options = {**_options_from_hints(handler), "places": places, **more}
+            if is_read and options["query"] is Query:
+                options["query"] = ReadQuery
+            if method == "POST" and "{" in path and options["body"] is not None:
+                options.setdefault("body_optional", not _has_required(options["body"]))
+            if options.get("once"):
+                options["headers"] = (*options.get("headers", ()), ONCE_KEY)
+                repeats = ("idempotency_mismatch", "already_applied")
+                options["problems"] = (*options.get("problems", ()), *repeats)
+            self._rows.append(Endpoint(method, path, handler, summary, self._tag, need, **options))
+            return handler
+
+        return register
+
+
+def _matching_order(row: Endpoint) -> tuple[list[bool], bool]:
+    return ["{" in part for part in row.path.split("/")], not row.often
+
+
+def all_rows(package: str, folder: Path, *others: str) -> tuple[Endpoint, ...]:
+    """Imports every module below `package` and the `others`, and returns their endpoints in
+    matching order: fixed path segments before parameters, and frequently used routes before
+    similar ones."""
+    folders = {package: [str(folder)], **{name: import_module(name).__path__ for name in others}}
+    below = (each for name, paths in folders.items() for each in walk_packages(paths, f"{name}."))
+    modules = (import_module(each.name) for each in below)
+    found = [row for module in modules for row in vars(module).get("routes", ())]
+    return tuple(sorted(found, key=_matching_order))
+
+
+class Place(NamedTuple):
+    """A line of places.txt: a route's methods and path, and the module that defines it."""
+
+    methods: list[str]
+    path: str
+    module: str
+
+
+def places() -> Iterator[Place]:
+    """Lists all routes in the order of `all_rows`, without importing their modules."""
+    for line in Path(__file__).with_name("places.txt").read_text(encoding="utf-8").splitlines():
+        methods, path, module = line.split()
+        yield Place(methods.split(","), path, module)
+
+
+class Served:
+    """The aiohttp handler of one endpoint. Middlewares read its `endpoint` attribute.
+
+    The endpoint's module is imported on the first request, because all modules together take
+    several MiB and most nodes use only a few.
+    """
+
+    __slots__ = (
+        *("_body_bytes_max", "_decoder", "_needs_query", "_place", "_services"),
+        *("endpoint", "is_loaded"),
+    )
+    endpoint: Endpoint
+
+    # aiohttp wraps handlers that are no coroutine functions, so an instance offers a bound method.
+    def __init__(self, place: Place, services: Services) -> None:
+        self._place = place
+        self._services = services
+        self.is_loaded = False
+
+    async def load(self) -> None:
+        """Imports the endpoint's module in a thread, so that other requests are not blocked."""
+        module = await asyncio.to_thread(import_module, self._place.module)
+        for row in module.routes:
+            if row.path == self._place.path and row.method in self._place.methods:
+                self._take(row)
+
+    def _take(self, endpoint: Endpoint) -> None:
+        self._needs_query = _has_required(endpoint.query)
+        settings = self._services.settings
+        self._body_bytes_max = (
+            settings.request_max_bytes
+            if endpoint.large
+            else min(settings.request_max_bytes, BODY_BYTES_MAX + settings.payload_max_bytes)
+        )
+        self._decoder: BodyDecoder[Any] | None = None
+        if endpoint.body is not None and endpoint.decodes:
+            self._decoder = BodyDecoder(endpoint.body, endpoint.body_optional)
+        self.endpoint, self.is_loaded = endpoint, True
+
+    async def serve(self, request: web.Request) -> web.StreamResponse:
+        endpoint = self.endpoint
+        if endpoint.places:
+            check_places(request.match_info, endpoint.places)
+        if endpoint.fills_memory:
+            size = request.content_length
+            with self._services.vitals.taking_in(LARGE_UNKNOWN if size is None else size) as lacks:
+                if lacks is not None:
+                    message = f"{lacks}; nothing was applied: send fewer jobs at a time"
+                    raise ProblemError("memory_full", message)
+                return await self._serve(request)
+        return await self._serve(request)
+
+    async def _serve(self, request: web.Request) -> web.StreamResponse:
+        endpoint, decoder = self.endpoint, self._decoder
+        raw, body = b"", None
+        if decoder is not None or not endpoint.decodes:
+            raw = await self._read(request)
+            if needs_resolving(request, raw) and not endpoint.keeps_body:
+                raw = await resolved_body(request, raw)
+        if decoder is not None:
+            kind = request.headers.get("Content-Type")
+            body = await decoder.read(raw, kind, self._services.clock)
+        query = (
+            decode_query(request.query, endpoint.query)
+            if request.query_string or self._needs_query
+            else endpoint.query()
+        )
+        call = Call(self._services, request, raw, body, query)
+        if endpoint.by_leader:
+            call.proof = LeadershipProof(self._services.raft, self._services.proposer)
+            handler: Callable[[Any], Awaitable[Any]] = (
+                self._once if endpoint.once else endpoint.handler
+            )
+            answer = await of_leader(call.proof, partial(handler, call))
+        else:
+            answer = await endpoint.handler(call)
+        if _is_response(type(answer)):
+            return answer  # type: ignore[no-any-return]
+        return respond(answer, endpoint.status)
+
+    async def _once(self, call: Call[Any, Any]) -> web.Response:
+        endpoint = self.endpoint
+
+        async def handle() -> web.Response:
+            answer = await endpoint.handler(call)
+            return answer if _is_response(type(answer)) else respond(answer, endpoint.status)
+
+        if callable(endpoint.once) and not endpoint.once(call.body):
+            return await handle()
+        return await call.kept(Answers).once(self._services, call.request, call.raw, handle)
+
+    async def _read(self, request: web.Request) -> bytes:
+        """Reads the body. If Content-Length is too large, it is rejected without being read."""
+        self.require_fit(request.content_length or 0)
+        if self.endpoint.on_refusal is not None and DROPPED_BYTES_HEADER in request.headers:
+            self.require_fit(self._body_bytes_max + 1)
+        raw = await request.read()
+        self.require_fit(len(raw))
+        return raw
+
+    def fits(self, size: int) -> bool:
+        return size <= self._body_bytes_max
+
+    def require_fit(self, size: int) -> None:
+        """Raises ProblemError for a body that is too long."""
+        if not self.fits(size):
+            message = f"the body of this request may have {self._body_bytes_max} bytes at most"
+            raise ProblemError("payload_too_large", message)
+
+
+def respond(answer: Any, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+    """Builds a JSON response. Bytes are sent as they are, and None gives a 204."""
+    if answer is None:
+        return web.Response(status=204)
+    body = answer if isinstance(answer, bytes) else encode_json(answer)
+    if headers is None:
+        return web.Response(body=body, status=status, headers=JSON_HEADERS)
+    return web.Response(body=body, status=status, headers={**JSON_HEADERS, **headers})

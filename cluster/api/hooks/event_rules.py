@@ -1,0 +1,256 @@
+"""/v1/rules: rules that start a job whenever a matching event is sent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster.actors.payloads.command_encryption import queues_in
+from cluster.actors.payloads.tenant_key_cache import tenant_of
+from cluster.actors.services_for_api import Services
+from cluster.api.access.follow_up_queue_scope import follow_up_queues
+from cluster.api.access.principals import WHO
+from cluster.api.access.queue_scope import queue_scoped_key, require_queue
+from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.role_permissions import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
+from cluster.api.errors import ProblemError
+from cluster.api.hooks.stored_job_definitions import (
+    Options,
+    decrypted,
+    read_stored,
+    shown_job,
+    stored_form,
+)
+from cluster.api.hooks.triggered_jobs import definition_of, request_of, start, starter
+from cluster.api.hooks.webhook_body_parsing import lenient_json
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.declared_task_defaults import (
+    confining_queues,
+    with_defaults,
+    with_defaults_within,
+)
+from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.jobs.intake import group_alone
+from cluster.api.jobs.name_validation import check_label
+from cluster.api.jobs.proposal_helpers import RequestKey, ids_of, propose
+from cluster.api.pagination import NamesQuery, named_row, page_of_rows
+from cluster.machine.access import views as access_views
+from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.event_rules import DeleteRule, PutRule, Rule, rules
+from cluster.machine.events import Event
+from cluster.machine.workflows.output_conditions import Condition, unmet
+from quorate.wire.base import Page
+from quorate.wire.event_rules import RuleRequest, RuleView
+from quorate.wire.parsing.job_fields import Label
+from quorate.wire.workflows import Condition as ConditionView
+
+# The prefix of idempotency keys for retained events. Users' keys are printable, so they cannot
+# collide.
+KEY = "\x1drule"
+KNOWN_LONGER_MS = 60_000  # How much longer than its event an idempotency key is kept.
+PAST_MAX = 1_000  # The most retained events that a new rule starts jobs for.
+
+_packed = msgspec.msgpack.encode
+
+routes = Routes("events")
+ONE: dict[str, Any] = {"path": "/v1/rules/{name}", "places": {"name": Label}}
+
+
+def _answer(services: Services, row: Rule) -> RuleView:
+    """Builds a rule's response. Condition values are hidden from keys that may not see payloads."""
+    row, sees_values = decrypted(services, row), WHO.get().sees_payloads
+    when = [
+        ConditionView(each.comparison, each.value if sees_values else None, each.pointer)
+        for each in row.when
+    ]
+    job, _ = shown_job(row)
+    return RuleView(
+        shown(row.name), shown(row.event), job, when, row.version, time_field(row.changed_ms)
+    )
+
+
+@routes.add("GET", "/v1/rules", "List the rules by name", need=READ_TENANT)
+async def list_rules(call: Call[None, NamesQuery]) -> Page[RuleView]:
+    services = call.services
+    return await page_of_rows(call, rules(services.raft.state), partial(_answer, services))
+
+
+@routes.add("GET", summary="Show a rule", need=READ_TENANT, **ONE)
+async def get_rule(call: Call[None, ReadQuery]) -> RuleView:
+    return _answer(call.services, named_row(call, rules(call.services.raft.state)))
+
+
+@routes.add("PUT", summary="Create or replace a rule", need=DEFINE_QUEUE, **ONE)
+async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
+    """Each matching event that is sent afterwards starts the rule's job. A queue-scoped key can
+    only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""
+    wanted, name, services = call.body, own(call.path("name")), call.services
+    table, who = rules(services.raft.state), WHO.get()
+    old = table.find(name)
+    if queues := confining_queues(services):
+        wanted.job = with_defaults(services, wanted.job, only=("queue",))
+    # `definition_of` checks the queues of follow-up jobs.
+    require_queue(own(wanted.job.queue or "default"))
+    if not who.may(OPERATE_TENANT):
+        _require_own_rule(services, name, old)
+    require_below_count_limit("rules", name, table.by_name, ADDRESSES_MAX)
+    definition = definition_of(services, wanted.job, f"rule:{shown(name)}")
+    # The jobs of a tenant's rule always have their unique keys per queue.
+    is_confined = bool(who.queues) and not who.tenant
+    options = Options(keys_per_queue=is_confined and wanted.job.key is not None, queues=queues)
+    job = stored_form(services, definition, options, "with a key for some queues, `key` needs")
+    when = tuple(Condition(each.pointer, each.op, each.value) for each in wanted.when)
+    row = Rule(name, own(check_label(wanted.event, "/event")), job, when, who.tenant)
+    if old is None or not _is_stored(services, old, row):
+        if old is not None and (old.event, decrypted(services, old).when) == (row.event, row.when):
+            row = replace(row, since_ms=old.began_ms)
+        await propose(services, PutRule(row))
+    if wanted.past:
+        await _start_past(services, name)
+    return _answer(services, named_row(call, table))
+
+
+def _is_stored(services: Services, old: Rule, new: Rule) -> bool:
+    """Whether storing would change nothing. Workers send their rules at every start. A rule from
+    before its tenant was encrypted is stored again, which encrypts it."""
+    readable = decrypted(services, old)
+    # The encodings are compared because 1 equals True in Python, but not in a condition.
+    if _packed(replace(readable, version=0, changed_ms=0, since_ms=0)) != _packed(new):
+        return False
+    return readable != old or services.proposer.sealer.command(PutRule(new)) == PutRule(new)
+
+
+def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
+    """Checks that a worker's key, or a key restricted to queues, may store this rule. Raises
+    ProblemError if the rule belongs to another tenant, or starts jobs in queues that the key may
+    not use."""
+    who = WHO.get()
+    is_tenants_name = prefix_owner(name) in access_views.tenants(services.raft.state)
+    if is_tenants_name and not who.tenant:
+        raise ProblemError(
+            "forbidden",
+            f"The rule name {name!r} belongs to the tenant {prefix_owner(name)}. Use a key of that "
+            "tenant, or give the rule another id.",
+        )
+    if old is None:
+        return
+    queues = queues_in(read_stored(decrypted(services, old)).definition)
+    if old.tenant != who.tenant or not all(who.sees(own(queue)) for queue in queues):
+        raise ProblemError(
+            "forbidden",
+            f"The rule {shown(name)!r} exists, and starts jobs in queues that this key is not for. "
+            "Give your rule another id, or ask an operator to delete the existing rule.",
+        )
+
+
+@routes.add("DELETE", summary="Delete a rule", need=OPERATE_TENANT, **ONE)
+async def delete_rule(call: Call[None, Query]) -> None:
+    await propose(call.services, DeleteRule(own(call.path("name"))))
+
+
+# -- events --------------------------------------------------------------------------------------
+
+
+def rules_for(services: Services, event: str) -> list[Rule]:
+    """Returns the rules of the caller's tenant that match this event name."""
+    tenant = WHO.get().tenant
+    table = rules(services.raft.state)
+    return [row for row in table.rows() if row.tenant == tenant and _is_about(row, event)]
+
+
+def matching(services: Services, candidates: Iterable[Rule], payload: bytes) -> list[Rule]:
+    """The rules whose conditions hold for this payload. Always ask this function, because the
+    values in `Rule.when` may be encrypted. Raises KeyMissing."""
+    rows = [*candidates]
+    if not any(row.when for row in rows):
+        return rows
+    # One unreadable number, such as 1e999, must not make all conditions fail.
+    readable = encode_json(lenient_json(payload))
+    return [row for row in rows if not unmet([*decrypted(services, row).when], readable)]
+
+
+async def start_jobs(
+    services: Services, fitting: Iterable[Rule], event: str, payload: bytes, key: RequestKey
+) -> list[str]:
+    """Starts the jobs of the matching rules in one submission, and returns their ids. `key` is the
+    idempotency key of the event's request, so a retry starts nothing more. If this raises
+    ProblemError, no job was started."""
+    fitting = [decrypted(services, row) for row in matching(services, fitting, payload)]
+    if not fitting:
+        return []
+    who, body, groups, keys = WHO.get(), msgspec.Raw(payload), [], []
+    try:
+        for row in fitting:
+            WHO.set(starter("rule", row.name, row.tenant))
+            definition, options = read_stored(row)
+            request = request_of(definition, shown(event), body, f"rule:{shown(row.name)}")
+            request = with_defaults_within(services, request, options.queues)
+            if options.keys_per_queue and request.unique_key is not None:
+                request.unique_key = queue_scoped_key(
+                    request.queue or "default", request.unique_key
+                )
+            groups.append(group_alone(request, services.clock.now_ms(), services.settings))
+            if not all(map(who.sees, (groups[-1].spec.queue, *follow_up_queues(groups[-1])))):
+                raise ProblemError(
+                    "forbidden",
+                    f"Rule {shown(row.name)!r} would start a job for this event in a queue that "
+                    "this key is not for. Nothing was sent. Use a key that includes the "
+                    "rule's queues.",
+                )
+            keys.append(extras_of(request))
+        return [*map(str, ids_of(await start(services, groups, key, keys)))]
+    finally:
+        WHO.set(who)
+
+
+async def start_late(services: Services, known: Iterable[Rule], event: Event) -> list[str]:
+    """Starts the jobs of rules that were stored while the event was being committed. `known` holds
+    the rules from before. A new rule that asks for past events may have searched for them before
+    this event was stored."""
+    names, job_ids = {row.name for row in known}, list[str]()
+    for row in rules_for(services, event.name):
+        if row.name not in names and row.began_ms <= event.sent_ms:
+            try:
+                job_ids += await _start_kept(services, row, event)
+            except ProblemError as problem:
+                # The event is already delivered. Treat it as sent before a rule that the caller may
+                # not trigger.
+                if problem.code != "forbidden":
+                    raise
+    return job_ids
+
+
+async def _start_past(services: Services, name: str) -> None:
+    """Starts the rule's jobs for retained events that were sent before the rule existed."""
+    row = rules(services.raft.state).find(name)
+    if row is None:
+        return
+    tenants = () if row.tenant else access_views.tenants(services.raft.state)
+    kept = [
+        each
+        for each in services.raft.state.tables.events.rows()
+        if each.sent_ms <= row.began_ms
+        and _is_about(row, each.name)
+        and tenant_of(each.name) not in tenants
+    ]
+    for event in kept[-PAST_MAX:]:
+        await _start_kept(services, row, event)
+
+
+async def _start_kept(services: Services, row: Rule, event: Event) -> list[str]:
+    """Starts the rule's job for a retained event, at most once while the event is retained."""
+    ttl_ms = max(event.expires_ms - services.raft.state.now_ms, 0) + KNOWN_LONGER_MS
+    key = RequestKey(f"{KEY} {row.name} {event.name} {event.sent_ms}", ttl_ms=ttl_ms)
+    return await start_jobs(services, [row], event.name, plain(services, event.payload), key)
+
+
+def _is_about(row: Rule, event: str) -> bool:
+    return event.startswith(row.event[:-1]) if row.event.endswith("*") else event == row.event

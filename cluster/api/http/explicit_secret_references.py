@@ -1,0 +1,46 @@
+"""Decides which references to secrets in a request body are explicit.
+
+Invariant: a stored payload has the explicit spelling only if the request's headers vouched for it.
+The body alone cannot, because the sender may have copied a stranger's bytes into it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from aiohttp import web
+
+from cluster.api.errors import ProblemError
+from cluster.api.http.request_body_decoding import MSGPACK_TYPES, as_utf8, media_type
+from quorate.wire.parsing import secret_references_in_requests as markers
+from quorate.wire.parsing.stored_secret_references import EXPLICIT, without_explicit
+
+AT_ONCE_BYTES = 64 << 10  # larger bodies are rewritten in a thread
+
+
+def needs_resolving(request: web.Request, raw: bytes) -> bool:
+    """Returns whether the body may have explicit references. A zero byte near the start means
+    UTF-16 or UTF-32, in which a byte search would miss them."""
+    return raw.find(EXPLICIT) >= 0 or markers.HEADER in request.headers or 0 in raw[:4]
+
+
+async def resolved_body(request: web.Request, raw: bytes) -> bytes:
+    """The body with its references in the stored spelling. Raises ProblemError."""
+    marker, kind = request.headers.get(markers.HEADER), request.headers.get("Content-Type")
+    if marker == markers.VERBATIM:
+        return raw
+    if media_type(kind) in MSGPACK_TYPES:  # its conversion to JSON never writes that spelling
+        if marker is None:
+            return raw
+        raise ProblemError("validation", f"{markers.HEADER} needs a JSON body, not MessagePack")
+    raw = as_utf8(raw, kind)
+    if marker is None:
+        return without_explicit(raw)
+    if not markers.MARKER.fullmatch(marker):
+        raise ProblemError("validation", f"{markers.HEADER} must have {markers.MARKER_RULE}")
+    try:
+        if len(raw) <= AT_ONCE_BYTES:
+            return markers.resolved(raw, marker)
+        return await asyncio.to_thread(markers.resolved, raw, marker)
+    except markers.Misplaced as error:
+        raise ProblemError("validation", str(error)) from None

@@ -1,0 +1,392 @@
+"""Accepts client connections and handles the requests of fast connections.
+
+The acceptor submits the jobs that a fast connection has read, and builds the response from the same
+parts as `job_routes.submit_job`. It passes every unusual request to the ordinary server (aiohttp).
+`NewConnection` rejects connections when the node is almost out of file descriptors.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Protocol, cast
+
+from aiohttp import web
+
+from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.services_for_api import NotLeader, Services
+from cluster.api.access.principals import WHO, Keyring, Principal
+from cluster.api.access.queue_scope import request_key_of
+from cluster.api.access.quota_enforcement import Submissions
+from cluster.api.access.response_decryption import plain as opened
+from cluster.api.endpoint_framework import JSON_HEADERS
+from cluster.api.errors import ProblemError, outcome_unknown, problem_of, refusal
+from cluster.api.http.connection_timeouts import Connection, Malformed
+from cluster.api.http.cross_site_protection import Origins
+from cluster.api.http.fast_connection import FastConnection, FastConnections
+from cluster.api.http.fast_result_waits import JobWaits
+from cluster.api.http.minimal_http import (
+    BACKLOG,
+    BATCH,
+    HEAD_BYTES_MAX,
+    HEAD_END,
+    LONE,
+    Head,
+    Wait,
+    json_answer,
+    plain_head,
+    plain_wait,
+    signature,
+)
+from cluster.api.http.minimal_http import answer as plain
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.http.tls import ServerCertificate
+from cluster.api.jobs.admission import problem_with
+from cluster.api.jobs.cached_plans import Plans
+from cluster.api.jobs.declared_task_defaults import has_declarations
+from cluster.api.jobs.fast_path import (
+    FastSubmission,
+    fill_defaults,
+    read_fast_submission,
+    submit_fast,
+)
+from cluster.api.jobs.lookup import answer_of, plain_answer
+from cluster.api.jobs.many.batch_submission import accepted
+from cluster.api.jobs.peer_lookup import NotInLocalHistoryError
+from cluster.api.jobs.proposal_helpers import fingerprint_of
+from cluster.history import HistoryError
+from cluster.machine.command_results import Rejected, Submitted
+from cluster.machine.commands import JobGroup, SubmitJobs
+
+log = logging.getLogger("quorate.api")
+
+# After a refusal, the ordinary server keeps a connection for this many requests. A follower or a
+# client that sends unique keys then does not pay for a hand-over with every request.
+REQUESTS_AFTER_REFUSAL = 32
+
+Reply = Callable[[bytes | None], None]
+_POST_BATCH = f"POST {BATCH}"
+Outcome = Submitted | Rejected
+
+
+DIAGNOSTIC_REQUESTS = (
+    b"GET /metrics",
+    b"GET /livez",
+    b"GET /readyz",
+    b"GET /v1/debug",
+    b"GET /v1/cluster",
+)
+REFUSED_CONNECTION_TIMEOUT_S = 5.0
+
+PassOn = Callable[[asyncio.Transport, bytes], None]
+
+
+class Acceptor:
+    """The API's listener. Requests other than simple submissions and waits go to `server`."""
+
+    body_bytes_max = 256 << 10  # The ordinary server reads larger bodies in chunks.
+
+    def __init__(
+        self, services: Services, server: web.Server, submissions: Submissions | None = None
+    ) -> None:
+        """`submissions` is the per-tenant rate limiter, shared with the ordinary server."""
+        self._services = services
+        self._server = server
+        self._keyring = Keyring.of(services)
+        self._origins = Origins(services.settings)
+        self._submissions = submissions or Submissions()
+        self._key_ttl_max_s = services.settings.idempotency_ttl_seconds
+        self._plans = Plans(services)
+        self.waits = JobWaits(services, self._keyring)
+        self._fast_connections = FastConnections()
+        self._listener: asyncio.Server | None = None
+        self._late: set[asyncio.Task[None]] = set()
+        self.port = 0  # the bound port, known after `open`
+        self.submitted_total = 0
+        self._malformed = Malformed()
+        services.metrics.add_gauges(lambda: {"quorate_http_malformed": self._malformed.total})
+
+    async def open(self, host: str, port: int, tls: ServerCertificate | None = None) -> None:
+        """Starts listening. Raises OSError if the address cannot be bound."""
+        loop = asyncio.get_running_loop()
+        self._listener = await loop.create_server(
+            self._new_connection,
+            host,
+            port,
+            reuse_address=True,
+            backlog=BACKLOG,
+            ssl=tls.context if tls is not None else None,
+        )
+        self.port = self._listener.sockets[0].getsockname()[1]
+
+    def _new_connection(self) -> NewConnection:
+        connection = (
+            FastConnection(self, self._fast_connections)
+            if self._services.settings.fast_paths
+            else Connection(self._server, self._malformed)
+        )
+        return NewConnection(
+            self._services.vitals, connection, self._connections_full, self.pass_on
+        )
+
+    def _connections_full(self) -> bytes:
+        reason = self._services.vitals.files.sentence()
+        return self._problem(ProblemError("connections_full", f"{reason}: try another node"))
+
+    async def close(self, timeout_s: float) -> None:
+        """Stops accepting connections, and waits up to `timeout_s` for fast connections to
+        finish."""
+        if self._listener is not None:
+            self._listener.close()
+        self._fast_connections.close()
+        self.waits.close()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._fast_connections:  # noqa: ASYNC110  (once in a node's life)
+                    await asyncio.sleep(0.01)
+
+    # -- what fast connections ask ------------------------------------------------------------
+
+    def pass_on(
+        self, transport: asyncio.Transport, received: bytes, *, is_refused: bool = False
+    ) -> None:
+        protocol = Connection(
+            self._server, self._malformed, self, REQUESTS_AFTER_REFUSAL if is_refused else 0
+        )
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+        protocol.data_received(received)
+
+    def suits(self, received: bytes) -> bool:
+        end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
+        if end <= 0 or not self._services.settings.fast_paths:
+            return False
+        head = plain_head(received[:end])
+        if head is None:
+            return plain_wait(received[:end]) is not None
+        return head.length <= self.body_bytes_max
+
+    def take_over(self, transport: asyncio.Transport, received: bytes) -> None:
+        connection = FastConnection(self, self._fast_connections)
+        transport.set_protocol(connection)
+        connection.connection_made(transport)
+        connection.data_received(received)
+
+    def take(self, head: Head, body: bytes, reply: Reply) -> bool:
+        who = self._keyring.submitter(head.credential)
+        if who is None:
+            return False
+        WHO.set(who)
+        services = self._services
+        try:
+            if head.request_key and (one := self._plans.read(who, head, body)) is not None:
+                return self._submit_one(who, head, body, one, reply)
+            now_ms, declared = services.clock.now_ms(), has_declarations(services)
+            few = read_fast_submission(head, body, now_ms, services.settings, needs_given=declared)
+        except Exception:
+            return False  # The ordinary server hits the same error and reports it.
+        return few is not None and self._submit(who, few, reply)
+
+    def wait(self, request: Wait, reply: Reply) -> bool:
+        return self._origins.answers_to(request.host) and self.waits.take(request, reply)
+
+    def left(self, reply: Reply) -> None:
+        self.waits.forget(reply)
+
+    def _submit_one(
+        self,
+        who: Principal,
+        head: Head,
+        body: bytes,
+        one: tuple[JobGroup, Sequence[Quota]],
+        reply: Reply,
+    ) -> bool:
+        """Submits one job from a cached plan. If it raises or returns False, nothing was
+        submitted."""
+        services, (group, quotas) = self._services, one
+        if not self._origins.answers_to(head.host) or problem_with(services, group.spec.queue, 1):
+            return False
+        self._submissions.require(services, who, head.length)
+        key, fingerprint = request_key_of(head.request_key), fingerprint_of(_POST_BATCH, body)
+        command = SubmitJobs([group], key, fingerprint, head.key_ttl_ms(self._key_ttl_max_s))
+        if quotas and not services.under_way.try_reserve(quotas):
+            return False
+        try:
+            future = services.submissions.submit_alone(command)
+        except BaseException:
+            services.under_way.end(quotas)
+            raise
+        self._submissions.book(who, head.length)
+        self.submitted_total += 1
+        future.add_done_callback(partial(self._one_done, who, head, quotas, reply))
+        return True
+
+    def _one_done(
+        self,
+        who: Principal,
+        head: Head,
+        quotas: Sequence[Quota],
+        reply: Reply,
+        future: asyncio.Future[Any],
+    ) -> None:
+        if quotas:
+            self._services.under_way.end(quotas)
+        result = future.exception() or future.result()
+        if type(result) is not Submitted or result.replayed or head.is_minimal:
+            self._done(who, head, reply, future)
+            return
+        raft = self._services.raft
+        fields = signature(raft.applied_index, raft.leader_http)
+        reply(json_answer(b"201 Created", fields, b'{"ids":["%d"],"errors":[]}' % result.first))
+
+    def _submit(self, who: Principal, few: FastSubmission, reply: Reply) -> bool:
+        if not self._origins.answers_to(few.head.host):
+            return False
+        try:
+            self._submissions.require(self._services, who, few.size)
+            if few.given is not None and not fill_defaults(self._services, few):
+                return False
+            future = submit_fast(self._services, few)
+        except Exception:
+            # Nothing was submitted. The ordinary server rejects it or waits for quota.
+            return False
+        self._submissions.book(who, few.size)
+        self.submitted_total += 1
+        future.add_done_callback(partial(self._done, who, few.head, reply))
+        return True
+
+    def _done(
+        self, who: Principal, head: Head, reply: Reply, future: asyncio.Future[Outcome]
+    ) -> None:
+        error = future.exception()
+        if isinstance(error, NotLeader):
+            self._pass_to_server(
+                who, head, reply
+            )  # Nothing was applied, so the new leader can take it.
+        elif error is not None:
+            reply(self._failed(error, head.path))
+        else:
+            result = future.result()
+            if isinstance(result, Rejected):
+                reply(self._problem(refusal(result), head.path))
+            elif head.path == LONE:
+                self._created(reply, result.first)
+            elif result.replayed:
+                self._pass_to_server(
+                    who, head, reply
+                )  # It looks up what was accepted the first time.
+            else:
+                headers, body = accepted(result, head.is_minimal, self._services.raft.feature_level)
+                reply(plain(201, {**JSON_HEADERS, **headers}, self._signature(), body))
+
+    def _pass_to_server(self, who: Principal, head: Head, reply: Reply) -> None:
+        """Passes a request to the ordinary server and undoes its count, as it is counted again."""
+        self._submissions.take_back(who, head.length)
+        reply(None)
+
+    def _created(self, reply: Reply, job_id: int) -> None:
+        found = plain_answer(self._services, job_id)
+        if found is None:
+            task = asyncio.create_task(self._created_late(reply, job_id))
+            self._late.add(task)
+            task.add_done_callback(self._late.discard)
+            return
+        reply(self._render(job_id, encode_json(found)))
+
+    async def _created_late(self, reply: Reply, job_id: int) -> None:
+        """Responds for a job that has already ended and must be read from the history."""
+        try:
+            reply(self._render(job_id, encode_json(await answer_of(self._services, job_id))))
+        except (
+            NotInLocalHistoryError,
+            HistoryError,
+        ):  # The job was accepted, even if it cannot be shown.
+            reply(self._failed(outcome_unknown()))
+        except Exception as error:
+            reply(self._failed(error))
+
+    def _render(self, job_id: int, body: bytes) -> bytes:
+        body = opened(self._services, body)
+        headers = {**JSON_HEADERS, "Location": f"{LONE}/{job_id}"}
+        return plain(201, headers, self._signature(), body)
+
+    def _failed(self, error: BaseException, path: str = LONE) -> bytes:
+        problem = problem_of(error)
+        if problem is None:
+            log.error("POST %s failed", path, exc_info=error)
+            problem = ProblemError(
+                "internal", "an internal error kept the node from answering; see the node's log"
+            )
+        return self._problem(problem, path)
+
+    def _problem(self, problem: ProblemError, path: str = LONE) -> bytes:
+        status, headers, body = problem.parts(path)
+        return plain(status, headers, self._signature(), body)
+
+    def _signature(self) -> bytes:
+        return signature(self._services.raft.applied_index, self._services.raft.leader_http)
+
+
+class Files(Protocol):
+    """Tracks how many file descriptors are in use."""
+
+    def opened(self, number: int) -> bool:
+        """Records that a connection got this descriptor. Returns False if too few are left."""
+
+
+class NewConnection(asyncio.Protocol):
+    """The first protocol of every connection. It switches to `inside`, or rejects the connection
+    with an HTTP error if the node is almost out of file descriptors.
+
+    Existing connections are served as usual. The last descriptors are reserved for the journal,
+    snapshots, other nodes and diagnostic requests.
+    """
+
+    def __init__(
+        self, files: Files, inside: asyncio.Protocol, refusal: Callable[[], bytes], pass_on: PassOn
+    ) -> None:
+        self._files = files
+        self._inside = inside
+        self._refusal = refusal
+        self._pass_on = pass_on
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        plain = cast(asyncio.Transport, transport)
+        if self._files.opened(transport.get_extra_info("socket").fileno()):
+            following: asyncio.Protocol = self._inside
+        else:
+            following = _Refused(self._refusal, self._pass_on)
+        plain.set_protocol(following)
+        following.connection_made(transport)
+
+
+class _Refused(asyncio.Protocol):
+    """Rejects a connection after its request arrives. An earlier response would look like a broken
+    connection to the client. Diagnostic requests are still served."""
+
+    def __init__(self, refusal: Callable[[], bytes], pass_on: PassOn) -> None:
+        self._refusal = refusal
+        self._pass_on = pass_on
+        self._transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._timer = asyncio.get_running_loop().call_later(
+            REFUSED_CONNECTION_TIMEOUT_S, transport.close
+        )
+
+    def data_received(self, data: bytes) -> None:
+        self._timer.cancel()
+        transport = self._transport
+        assert transport is not None
+        if data.startswith(DIAGNOSTIC_REQUESTS):
+            self._pass_on(transport, data)
+        elif not transport.is_closing():
+            transport.write(self._refusal())
+            transport.close()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._timer.cancel()

@@ -1,0 +1,157 @@
+"""Answers `GET /v1/jobs/{id}?wait=` on a fast connection, which is how `result()` waits.
+
+The answer is that of `jobs.job_routes.get_job`. A request that needs anything more, such as a
+refusal or the history on disk, is left to the ordinary server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.expired_key_disconnect import LOOK_S
+from cluster.api.access.principals import WHO, Keyring, Principal
+from cluster.api.access.response_decryption import AT_ONCE_BYTES
+from cluster.api.access.response_decryption import plain as opened
+from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.http.minimal_http import Wait, json_answer, signature
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.jobs.lookup import answer, find_in_memory
+from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.views import JobView
+
+log = logging.getLogger("quorate.api")
+
+Reply = Callable[[bytes | None], None]
+
+
+class JobWaits:
+    """The waiting requests of one listener. They share one timer, which checks their keys every
+    LOOK_S. Only a request whose time ends before the next check gets a timer of its own."""
+
+    def __init__(self, services: Services, keyring: Keyring) -> None:
+        self._services = services
+        self._keyring = keyring
+        self._waiting: dict[Reply, _Waiting] = {}
+        self._check: asyncio.TimerHandle | None = None
+        self.answered_total = 0
+
+    def take(self, request: Wait, reply: Reply) -> bool:
+        """Returns False, without calling `reply`, if the ordinary server has to answer."""
+        services, who = self._services, self._reader(request.credential)
+        if who is None or not services.raft.is_leader:
+            return False
+        loop, job_id = asyncio.get_running_loop(), request.job_id
+        job = services.raft.state.tables.jobs.get(job_id) if request.seconds else None
+        if job is None:
+            loop.call_soon(self._answer, request, reply)
+            return True
+        if not who.sees(job.kind.spec.queue):
+            return False
+        waiting = self._waiting[reply] = _Waiting(self, request, reply, loop)
+        services.waiters.watch(job_id, waiting)
+        if self._check is None:
+            self._check = loop.call_later(LOOK_S, self._check_all)
+        if request.seconds <= LOOK_S:
+            waiting.start_timer()
+        return True
+
+    def forget(self, reply: Reply) -> None:
+        """Stops tracking a request whose client has left or that is being answered."""
+        waiting = self._waiting.pop(reply, None)
+        if waiting is not None:
+            self._services.waiters.unwatch(waiting.request.job_id, waiting)
+            if waiting.timer is not None:
+                waiting.timer.cancel()
+
+    def end(self, waiting: _Waiting) -> None:
+        """Answers with the job as it is now, unless the request is over already."""
+        if self._waiting.get(waiting.reply) is waiting:
+            self.forget(waiting.reply)
+            self._answer(waiting.request, waiting.reply)
+
+    def close(self) -> None:
+        """Ends all waits early, so that their clients ask another node."""
+        for waiting in list(self._waiting.values()):
+            self.end(waiting)
+        if self._check is not None:
+            self._check.cancel()
+            self._check = None
+
+    def _check_all(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._check = loop.call_later(LOOK_S, self._check_all) if self._waiting else None
+        next_check_at = loop.time() + LOOK_S
+        for waiting in list(self._waiting.values()):
+            if self._reader(waiting.request.credential) is None:
+                self.end(waiting)  # The ordinary server then refuses the key.
+            elif waiting.ends_at <= next_check_at and waiting.timer is None:
+                waiting.start_timer()
+
+    def _reader(self, credential: str) -> Principal | None:
+        who = self._keyring.holder(credential)
+        if who is None or who.is_foreign:
+            return None
+        return who if who.sees_payloads and who.may(READ_QUEUE) else None
+
+    def _answer(self, request: Wait, reply: Reply) -> None:
+        try:
+            rendered = self._render(request)
+        except Exception:
+            log.debug(
+                "the fast path cannot render job %d, so the regular HTTP handler answers",
+                request.job_id,
+                exc_info=True,
+            )
+            rendered = None
+        reply(rendered)
+
+    def _render(self, request: Wait) -> bytes | None:
+        services, who = self._services, self._reader(request.credential)
+        view = find_in_memory(services, request.job_id)
+        if who is None or view is None or not who.sees(view.spec.queue) or _is_large(view):
+            return None
+        WHO.set(who)
+        body = opened(services, encode_json(answer(services, view)))
+        raft = services.raft
+        fields = signature(raft.applied_index, raft.leader_http)
+        if version := wait_reasons.version(raft.state, request.job_id):
+            fields += f'ETag: "{version}"\r\n'.encode()
+        services.metrics.count_read("leader")
+        self.answered_total += 1
+        return json_answer(b"200 OK", fields, body)
+
+
+def _is_large(view: JobView) -> bool:
+    """Returns whether a finished job is too large for the fast path. An unfinished job never is,
+    because the ordinary server would start the wait again."""
+    size = len(view.payload) + len(view.output or b"")
+    return size > AT_ONCE_BYTES and lifecycle.is_finished(view.state)
+
+
+class _Waiting:
+    """One waiting request. It has the methods of a future that `Waiters` uses."""
+
+    __slots__ = ("_home", "_loop", "ends_at", "reply", "request", "timer")
+
+    def __init__(
+        self, home: JobWaits, request: Wait, reply: Reply, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._home = home
+        self._loop = loop
+        self.request = request
+        self.reply = reply
+        self.ends_at = loop.time() + request.seconds
+        self.timer: asyncio.TimerHandle | None = None
+
+    def start_timer(self) -> None:
+        self.timer = self._loop.call_at(self.ends_at, self._home.end, self)
+
+    def done(self) -> bool:
+        return False
+
+    def set_result(self, result: None, /) -> None:
+        # Deferred by one loop iteration, because the history may not have the finished job yet.
+        self._loop.call_soon(self._home.end, self)

@@ -1,0 +1,107 @@
+"""Decodes query parameters into typed values. Durations, times and booleans accept the same
+spellings as command-line flags and environment variables."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from functools import cache
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec import inspect
+from multidict import MultiMapping
+
+from cluster.api.errors import ProblemError
+from cluster.api.http.request_body_decoding import pointer_of
+from quorate.wire.parsing.booleans import parse_switch
+from quorate.wire.parsing.durations import parse_duration
+from quorate.wire.parsing.timestamps import parse_moment
+
+T = TypeVar("T")
+
+# An unescaped + arrives as a space. A space between a time and its offset must be such a +.
+_LOST_PLUS = re.compile(r"(:\d\d(?:\.\d+)?) (?=\d\d:?\d\d(?:\[|\Z))")
+
+
+def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
+    """The parameters as a struct. Raises ProblemError."""
+    readers = _readers(kind)  # type: ignore[arg-type]  # classes do have a hash
+    values: dict[str, object] = dict(query)
+    lists = values.keys() & _lists(kind)  # type: ignore[arg-type]  # classes do have a hash
+    for name in lists:
+        values[name] = query.getall(name)
+    if len(values) < len(query):  # Otherwise only the first of several values would count.
+        for name, value in query.items():
+            if name not in lists and value != values[name]:
+                raise _wrong(
+                    "this is given with two values, and takes one: give this query parameter "
+                    "only once",
+                    f"/{name}",
+                )
+    for name in values.keys() & readers:
+        try:
+            values[name] = readers[name](query[name])
+        except ValueError as error:
+            raise _wrong(str(error), f"/{name}") from None
+    try:
+        return msgspec.convert(values, kind, strict=False)
+    except msgspec.ValidationError as error:
+        pointer, text = pointer_of(error, kind)
+        raise _wrong(text, pointer) from None
+
+
+def check_places(found: Mapping[str, str], kinds: Mapping[str, Any]) -> None:
+    """Raises ProblemError if a path parameter does not match its type."""
+    for name, kind in kinds.items():
+        try:
+            msgspec.convert(found[name], kind)
+        except msgspec.ValidationError as error:
+            _, text = pointer_of(error, kind)
+            raise ProblemError("validation", f"{name} in the address: {text}") from None
+
+
+def _wrong(text: str, pointer: str) -> ProblemError:
+    return ProblemError("validation", f"query parameter: {text}", pointer=pointer)
+
+
+@cache
+def _lists(kind: type) -> frozenset[str]:
+    """The fields that may be given several times."""
+    fields = inspect.type_info(kind).fields  # type: ignore[attr-defined]
+    plain = {f.encode_name: f.type for f in fields}
+    return frozenset(name for name, each in plain.items() if _is_list(each))
+
+
+def _is_list(kind: Any) -> bool:
+    if isinstance(kind, inspect.Metadata):
+        return _is_list(kind.type)
+    return isinstance(kind, inspect.ListType | inspect.VarTupleType)
+
+
+@cache
+def _readers(kind: type) -> dict[str, Callable[[str], object]]:
+    """Returns custom parsers for fields that msgspec would misread, such as `2027` as Unix time."""
+    fields = inspect.type_info(kind).fields  # type: ignore[attr-defined]
+    found = {field.encode_name: _reader(field.type) for field in fields}
+    return {name: reader for name, reader in found.items() if reader is not None}
+
+
+def _reader(kind: Any) -> Callable[[str], object] | None:
+    match kind:
+        case inspect.Metadata():
+            return _reader(kind.type)
+        case inspect.UnionType():
+            return next(filter(None, map(_reader, kind.types)), None)
+        case inspect.DateTimeType():
+            return _moment
+        case inspect.BoolType():
+            return parse_switch
+        case inspect.FloatType():  # Every float parameter is a duration in seconds.
+            return parse_duration
+    return None
+
+
+def _moment(text: str) -> datetime:
+    return parse_moment(_LOST_PLUS.sub(r"\1+", text))

@@ -1,0 +1,322 @@
+"""Decodes request bodies strictly into typed values, and reports errors with JSON pointers.
+
+JSON is decoded once, in C, into the route's type. Payloads are kept as raw text and never parsed.
+MessagePack is converted to JSON first, so the rest of the node handles only one payload format.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from codecs import BOM_UTF8
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any, Generic, TypeVar
+
+import msgspec
+from msgspec import Raw
+
+from cluster.actors.time_slicing import Slices
+from cluster.api.errors import ProblemError, require_rules
+from cluster.api.http.json_item_count import FIELDS_MAX, crowded_field
+from cluster.api.http.validation_hints import (
+    choices,
+    most_items,
+    parts_of,
+    response_only_fields,
+    rule,
+    similar_field,
+)
+from cluster.api.msgpack_json import PIECE_BYTES, to_json
+from cluster.clock import Clock
+from cluster.machine.base.yielding_generators import Steps, at_once
+from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
+from quorate.wire.parsing.text_encodings import decode_text
+from quorate.wire.parsing.unpaired_surrogates import HALF_CHARACTER, find_half
+
+T = TypeVar("T")
+
+MSGPACK_TYPES = ("application/msgpack", "application/x-msgpack", "application/vnd.msgpack")
+NDJSON_TYPES = ("application/x-ndjson", "application/ndjson", "application/jsonl")
+
+_AT = re.compile(r" - at `(?:key` in `)?(?P<path>\$[^`]*)`$")
+_CHARSET = re.compile(r";\s*charset\s*=\s*\"?([\w-]+)", re.IGNORECASE)
+_STEP = re.compile(r"\.([^.\[\]]+)|\[(\d+|\.\.\.)\]")
+_NAMED = re.compile(r"(?:unknown field|missing required field) `(?P<field>.*)`$", re.DOTALL)
+
+_POINTED = re.compile(r"Expected `.*\bint\b.*`, got `float`$")
+_BOUND = re.compile(r"Expected `(\w+)` (of length )?([<>])(=? \S+)$")
+_BOUND_WORDS = {  # the subject, and the fault for a maximum and for a minimum
+    "int": ("this number", "is too large", "is too small"),
+    "float": ("this number", "is too large", "is too small"),
+    "str": ("this text", "is too long", "is too short"),
+    "array": ("this list", "has too many items", "has too few items"),
+    "object": ("this object", "has too many fields", "has too few fields"),
+}
+_NUMBER = re.compile(rb"-?\d{1,19}(?:\.\d{1,99})?(?:[eE][+-]?\d\d?)?")
+START_BYTES = 24  # how much of a non-JSON body an error quotes
+TOLD_CHARACTERS = 4_000  # kept from each end of an error that quotes the body
+ITEMS_AT_ONCE = 30_000  # Any this many items decode in a few ms.
+WHOLE_PLACES_MIN = 20  # Fixes of `3.0` to `3` allowed in any body. Each one decodes it again.
+WHOLE_BYTES_MAX = 4 << 20  # the total bytes that further fixes may decode
+
+_fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
+_list_of = msgspec.json.Decoder(list[Raw]).decode
+encode_json = msgspec.json.Encoder().encode
+
+
+def media_type(content_type: str | None) -> str:
+    """The bare media type of a Content-Type header, in lower case."""
+    return (content_type or "").partition(";")[0].strip().lower()
+
+
+def escape(step: str) -> str:
+    """Escapes one segment of a JSON pointer (RFC 6901)."""
+    return step.replace("~", "~0").replace("/", "~1")
+
+
+def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, str]:
+    """Returns the JSON pointer and the message for a validation error. If the expected type `kind`
+    is given, the message also says what would be valid.
+
+    msgspec appends the path (``- at `$.a[0].b` ``). For an unknown or missing field it names only
+    the parent, so the field's own name is added here.
+    """
+    text, steps = _place(error)
+    named = _NAMED.search(text)
+    if named is not None:
+        steps.append(named["field"])
+        text = text.replace("Object contains unknown field", "there is no field")
+        if kind is not None and text.startswith("there is no field"):
+            text += similar_field(kind, tuple(steps))
+        text = text.replace("Object missing required field", "this field is required:")
+    elif (bound := _BOUND.match(text)) and bound[1] in _BOUND_WORDS:
+        subject, above, below = _BOUND_WORDS[bound[1]]
+        fault = above if bound[3] == "<" else below
+        verb = "have a length" if bound[2] else "be"
+        text = f"{subject} {fault}: it must {verb} {bound[3]}{bound[4]}"
+    elif kind is not None and text.startswith("Invalid enum value"):
+        text += f": write one of {choices(kind, tuple(steps))}"
+    elif kind is not None and text.startswith("Expected `object"):
+        text += parts_of(kind, tuple(steps))
+    elif "RFC3339" in text:
+        text += ": write one like 2030-01-01T10:00:00+01:00, without the zone's name"
+    elif kind is not None and "matching regex" in text:
+        text = f"this value does not have the required format: {rule(kind, tuple(steps))}"
+    return _pointer(steps), text
+
+
+def _place(error: msgspec.ValidationError) -> tuple[str, list[str]]:
+    """Splits a validation error into its message and its path segments."""
+    text = _shortened(str(error))
+    match = _AT.search(text)
+    if match is None:
+        return text, []
+    return text[: match.start()], [a or b for a, b in _STEP.findall(match["path"])]
+
+
+def _shortened(text: str) -> str:
+    """Cuts the middle out of a very long error message. The path at its end is kept."""
+    if len(text) <= 2 * TOLD_CHARACTERS:
+        return text
+    return f"{text[:TOLD_CHARACTERS]}...{text[-TOLD_CHARACTERS:]}"
+
+
+def decode_with_integral_floats(
+    decode: Callable[[bytes], T], raw: bytes, error: msgspec.ValidationError
+) -> T:
+    """Retries a decode that failed with `error`, with numbers such as `3.0` rewritten as `3`.
+
+    Some languages write every number with a decimal point, which msgspec rejects for an integer
+    field. Payloads are not changed. Raises msgspec.ValidationError, or another DecodeError if the
+    text later turns out not to be JSON.
+    """
+    sent, raw = raw, raw.strip()
+    try:
+        for _ in range(max(WHOLE_PLACES_MIN, WHOLE_BYTES_MAX // max(len(raw), 1_000))):
+            text, steps = _place(error)
+            if not _POINTED.match(text):
+                break
+            whole = _without_point(raw, steps)
+            if whole == raw:
+                break
+            raw = whole
+            try:
+                return decode(raw)
+            except msgspec.ValidationError as another:
+                error = another
+        raise error
+    except msgspec.ValidationError:
+        raise
+    except msgspec.DecodeError:
+        msgspec.json.decode(sent)  # reports the error's position in the original body
+        raise
+    finally:
+        del error  # breaks a reference cycle that would keep the body in memory
+
+
+def _without_point(raw: bytes, steps: Sequence[str]) -> bytes:
+    """Rewrites `3.0` as `3` at the path `steps`. The path applies to every item of a list, and the
+    segment "..." applies to every value of a mapping."""
+    if not steps:
+        value = float(raw) if _NUMBER.fullmatch(raw) else 0.5
+        return b"%d" % int(value) if value.is_integer() else raw
+    step, *rest = steps
+    if raw.startswith(b"["):
+        items = [bytes(item) for item in _list_of(raw)]
+        whole = [_without_point(item, rest) for item in items]
+        return raw if whole == items else encode_json([Raw(item) for item in whole])
+    fields = _fields_of(raw) if raw.startswith(b"{") else {}
+    names = list(fields) if step == "..." else [step] if step in fields else []
+    before = {name: bytes(fields[name]) for name in names}
+    after = {name: _without_point(text, rest) for name, text in before.items()}
+    if after == before:
+        return raw
+    return encode_json(fields | {name: Raw(text) for name, text in after.items()})
+
+
+def _pointer(steps: Iterable[str]) -> str:
+    return "".join("/" + escape(step) for step in steps)
+
+
+def invalid(error: msgspec.ValidationError, kind: Any = None) -> ProblemError:
+    pointer, text = pointer_of(error, kind)
+    return ProblemError("validation", text, pointer=pointer)
+
+
+def explain_read_only_fields(
+    problem: ProblemError, raw: bytes, kind: Any, answer: Any
+) -> ProblemError:
+    """Improves the error for a client that sent a GET response back as an update. The new error
+    lists all read-only fields at once, instead of one per attempt."""
+    if "there is no field" not in problem.detail or len(raw) > PIECE_BYTES:
+        return problem
+    with suppress(msgspec.DecodeError, ProblemError):
+        names = response_only_fields(kind, answer, _fields_of(as_utf8(raw, None)))
+        if problem.pointer in [_pointer([name]) for name in names]:
+            message = f"leave out these read-only fields: {', '.join(names)}"
+            return ProblemError(problem.code, message, pointer=problem.pointer)
+    return problem
+
+
+def unreadable(error: msgspec.DecodeError, raw: bytes) -> ProblemError:
+    """Builds the error for a body that is not valid JSON."""
+    start = raw.lstrip()[:START_BYTES].decode(errors="replace")
+    if not start:
+        return ProblemError("invalid_json", "the body is empty")
+    if start[0] not in "{[":  # a form, YAML, CSV ...
+        return ProblemError(
+            "invalid_json", f"this is not JSON, it begins with {start!r}: send JSON"
+        )
+    steps = find_half(raw)
+    if steps is None:
+        return ProblemError("invalid_json", str(error))
+    return ProblemError("invalid_json", HALF_CHARACTER, pointer=_pointer(steps))
+
+
+def as_utf8(raw: bytes, content_type: str | None) -> bytes:
+    """Returns the body as UTF-8 without a byte-order mark. It validates the encoding, because the
+    decoder skips payloads. Raises ProblemError with the position of an invalid byte."""
+    if 0 not in raw[:2]:  # ASCII in UTF-16 has a zero byte.
+        if raw.isascii():
+            return raw
+        if not raw.startswith(BOM_UTF8):
+            with suppress(UnicodeDecodeError):
+                str(raw, "utf-8")
+                return raw
+    declared = _CHARSET.search(content_type or "")
+    try:
+        return decode_text(raw, declared[1] if declared else "").encode()
+    except ValueError as error:
+        raise ProblemError("invalid_json", str(error)) from None
+
+
+class BodyDecoder(Generic[T]):
+    """Decodes request bodies into one type and checks that type's validation rules. Raises
+    ProblemError with the code invalid_json or validation."""
+
+    def __init__(self, kind: type[T], optional: bool, becomes: Any = None) -> None:
+        """`becomes` is the type that defines the fields, if `kind` itself does not."""
+        self._kind = kind
+        self._becomes: Any = becomes or kind
+        self._decode = msgspec.json.Decoder(kind).decode
+        self._optional = optional
+        self._has_rules = hasattr(kind, "RULES")
+        self._has_slow_rules = hasattr(kind, "HAS_SLOW_RULES")
+
+    async def read(self, raw: bytes, content_type: str | None, clock: Clock) -> T:
+        """Decodes like `decode`, but lets other tasks run while a large body is processed."""
+        if len(raw) <= PIECE_BYTES:
+            return self.decode(raw, content_type)
+        slices = Slices(clock)
+        if media_type(content_type) in MSGPACK_TYPES:
+            raw = await slices.run(to_json(raw))
+        else:
+            raw = as_utf8(raw, content_type)
+        if len(raw) > ITEMS_AT_ONCE:
+            await slices.run(self._count(raw))
+        if self._has_slow_rules:
+            return await asyncio.to_thread(self.decode_json, raw)
+        body = self.decode_json(raw)
+        await asyncio.sleep(0)  # Yield, because handling such a large body is slow too.
+        return body
+
+    def _count(self, raw: bytes) -> Steps[None]:
+        """Rejects a body with too many items before the decoder allocates them all."""
+        most = most_items(self._becomes)
+        if not most or raw.count(b",") < ITEMS_AT_ONCE:
+            return
+        name = yield from crowded_field(raw, most)
+        if name:
+            message = f"this takes at most {most[name]:,} items"
+            raise ProblemError("validation", message, pointer=_pointer([name]))
+        if name is not None:
+            message = f"a request has at most {FIELDS_MAX:,} fields"
+            raise ProblemError("validation", message, pointer="")
+
+    def decode(self, raw: bytes, content_type: str | None) -> T:
+        if not raw:
+            if not self._optional:
+                raise ProblemError("invalid_json", "the body is empty")
+            raw = b"{}"
+        elif content_type is not None and media_type(content_type) in MSGPACK_TYPES:
+            raw = at_once(to_json(raw))
+        else:
+            raw = as_utf8(raw, content_type)
+        return self.decode_json(raw)
+
+    def decode_json(self, raw: bytes) -> T:
+        body = self._typed(raw)
+        if self._has_rules:
+            require_rules(body)
+        return body
+
+    def _typed(self, raw: bytes) -> T:
+        try:
+            if is_too_deep(raw, BODY_NESTED_MAX):
+                raise RecursionError
+            try:
+                return self._decode(raw)
+            except msgspec.ValidationError as error:
+                return decode_with_integral_floats(self._decode, raw, error)
+        except msgspec.ValidationError as final:
+            raise self._with_hint(invalid(final, self._kind), raw) from None
+        except msgspec.DecodeError as error:
+            raise self._with_hint(unreadable(error, raw), raw) from None
+        except RecursionError:
+            raise ProblemError("validation", "the body is nested too deeply", pointer="") from None
+
+    def _with_hint(self, problem: ProblemError, raw: bytes) -> ProblemError:
+        """Adds a hint to the error if the client sent several values where one is expected, or a
+        stringified JavaScript object."""
+        if raw.startswith(b"[object "):
+            message = (
+                "this is not JSON but a JavaScript object converted to a string: encode "
+                "it with JSON.stringify"
+            )
+            return ProblemError("invalid_json", message)
+        many = getattr(self._kind, "TAKES_MANY", "")
+        is_list = problem.pointer == "" and raw.lstrip()[:1] == b"["
+        if not many or not (is_list or "trailing characters" in problem.detail):
+            return problem
+        return ProblemError(problem.code, f"{problem.detail}: {many}", pointer=problem.pointer)

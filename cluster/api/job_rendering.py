@@ -1,0 +1,209 @@
+"""Converts jobs to their API representation, with RFC 3339 times and unparsed payloads.
+
+Payloads were validated as JSON on submission. Outputs come from workers, so they are checked before
+they are embedded in a response.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import date, datetime
+from functools import lru_cache
+from typing import Any, cast
+
+import msgspec
+
+from cluster.api.access.error_redaction import shown_error
+from cluster.api.access.queue_scope import unique_key_of
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.jobs.unique_key_format import shown_key
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.creator_tag import split_tags
+from cluster.machine.jobs.description_and_metadata import read_notes
+from cluster.machine.jobs.ending.outcome_encoding import as_json
+from cluster.machine.shared_value_types import RetrySpec
+from cluster.machine.views import JobView
+from cluster.machine.workers.attempt_cost import Spent, micros
+from cluster.machine.workers.job_requirements import PARTS, Wants
+from cluster.policy.dispatch import shut
+from cluster.projections.job_gate_facts import facts_of
+from quorate.wire import jobs as wire
+from quorate.wire.jobs import TimelineEvent
+
+NULL = msgspec.Raw(b"null")
+EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
+DAY_S = 86_400
+# A response may have tens of thousands of timestamps. Building them from these tables is ten times
+# faster than `datetime`.
+_MINUTES = [f"T{minute // 60:02d}:{minute % 60:02d}:" for minute in range(1440)]
+_SECONDS = [f"{second:02d}." for second in range(60)]
+_MILLISECONDS = [f"{ms:03d}Z" for ms in range(1000)]
+
+
+@lru_cache(maxsize=4096)
+def _day_text(day: int) -> str:
+    return date.fromordinal(EPOCH_ORDINAL + day).isoformat()
+
+
+def time_text(epoch_ms: int) -> str | None:
+    """Formats a time as RFC 3339 in UTC with milliseconds. Returns None for 0 and for the start
+    time of a job that waits for other jobs."""
+    if not epoch_ms or epoch_ms == lifecycle.FOR_JOBS_MS:
+        return None
+    second, ms = divmod(epoch_ms, 1000)
+    day, second = divmod(second, DAY_S)
+    return f"{_day_text(day)}{_MINUTES[second // 60]}{_SECONDS[second % 60]}{_MILLISECONDS[ms]}"
+
+
+# `time_text`, typed for response fields that clients read as `datetime`. The value is really a
+# string for the encoder, so do not compute with it.
+time_field = cast(Callable[[int], datetime | None], time_text)
+
+
+def seconds_or_none(duration_ms: int) -> float | None:
+    return duration_ms / 1000 if duration_ms else None
+
+
+def worker_text(worker_id: int) -> str | None:
+    return f"w{worker_id}" if worker_id else None
+
+
+def output_json(output: bytes | None) -> msgspec.Raw:
+    """A worker's output as JSON; what is not JSON text is shown as a string."""
+    return NULL if output is None else msgspec.Raw(as_json(output))
+
+
+@lru_cache(maxsize=1024)
+def retry_answer(retry: RetrySpec) -> Any:
+    """Returns the API form of a retry policy, which clients read as a `dict`."""
+    return wire.RetryAnswer(
+        retry.strategy, retry.base_ms / 1000, retry.max_ms / 1000, bool(retry.jitter)
+    )
+
+
+def _total_seconds(view: JobView) -> float | None:
+    """Reconstructs the submitted total timeout. It is rounded, because the deadline was computed a
+    few ms before the job was created."""
+    if not view.deadline_ms:
+        return None
+    total_ms = view.deadline_ms - view.created_ms
+    return round(total_ms / 1000, 1) if total_ms > 1000 else total_ms / 1000
+
+
+def reason_of(view: JobView) -> str | None:
+    """Returns the `reason` why a job is pending, or None if it is not pending."""
+    if view.state == lifecycle.READY:
+        return next(shut(facts_of(view)), lifecycle.REASON[view.state])
+    if view.run_at_ms == lifecycle.FOR_JOBS_MS:
+        return "locks" if view.needs_lock else "dependencies"
+    return "waiting" if view.is_away else lifecycle.REASON.get(view.state)
+
+
+def job_answer(
+    view: JobView, progress: tuple[float | None, str | None] | None = None, ends_ms: int = 0
+) -> wire.JobView:
+    """A live job, dead letter or finished job as clients see it."""
+    spec, state = view.spec, view.state
+    tags, maker = split_tags(spec)
+    text_id = str(view.id)
+    waits = state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
+    due = time_field(view.run_at_ms)
+    return wire.JobView(
+        text_id,
+        text_id,
+        spec.name,
+        shown(spec.queue),
+        spec.priority,
+        lifecycle.STATUS[state],
+        reason_of(view),
+        view.attempt,
+        view.failures,
+        spec.max_retries,
+        retry_answer(spec.retry),
+        msgspec.Raw(view.payload.rstrip()) if view.payload else NULL,
+        tags,  # type: ignore[arg-type]  # a tuple is written like a list
+        time_field(view.created_ms),
+        due,
+        due if waits else None,
+        time_field(view.started_ms),
+        time_field(view.finished_ms),
+        worker_text(view.worker_id),
+        shown_error(view.error_message) or None,
+        view.error_type or None,
+        output_json(view.output),
+        unique_key_of(spec.queue, shown_key(view.unique_key)) or None,
+        shown(view.schedule_id) or None,
+        time_field(view.nominal_ms),
+        spec.timeout_ms / 1000,
+        time_field(view.expires_at_ms),
+        _total_seconds(view),
+        wire.Progress(*progress, time_field(ends_ms)) if progress is not None else None,
+        maker,
+        {shown(key.name): key.value for key in view.keys} or None,
+        None if view.wants is None else _placement(view.wants, view.unmet),
+        *_noted(view.notes),
+        _cost(view) if view.spent is not None or view.uses else None,
+    )
+
+
+def _cost(view: JobView) -> Any:
+    spent = view.spent or Spent()
+    known = [use for use in view.uses if use.cpu_us or use.memory_bytes]
+    uses = [wire.UseAnswer(e.attempt, e.cpu_us / 1e6, e.memory_bytes or None) for e in known]
+    return wire.CostAnswer(micros(spent.paid), micros(spent.wasted), uses)
+
+
+def _noted(text: bytes) -> tuple[str | None, dict[str, str] | None]:
+    if not text:
+        return None, None
+    notes = read_notes(text)
+    return notes.description or None, notes.metadata or None
+
+
+def _placement(wants: Wants, unmet: str) -> Any:
+    resources = {name: amount / PARTS for name, amount in wants.resources}
+    requires, avoids, prefers = map(dict, (wants.requires, wants.avoids, wants.prefers))
+    return wire.PlacementAnswer(resources, requires, avoids, prefers, unmet or None)
+
+
+def timeline(view: JobView) -> list[TimelineEvent]:
+    """Returns the events of a job's timeline, oldest first."""
+    events = [TimelineEvent(time_field(view.created_ms), "created", None, None, None)]
+    attempts = view.attempts or []
+    for a in attempts:
+        worker = worker_text(a.worker_id)
+        events.append(TimelineEvent(time_field(a.started_ms), "started", a.number, worker, None))
+        detail = _error_text(a.error_type, a.error_message)
+        events.append(TimelineEvent(time_field(a.ended_ms), a.outcome, a.number, worker, detail))
+    ended = attempts[-1].number if attempts else 0
+    if view.started_ms and view.attempt > ended:
+        events.append(
+            TimelineEvent(
+                time_field(view.started_ms), "started", view.attempt,
+                worker_text(view.worker_id), None,
+            )
+        )  # fmt: skip
+    events.append(_last_event(view, bool(ended) and ended == view.attempt))
+    return events
+
+
+def _error_text(error_type: str, message: str) -> str | None:
+    message = shown_error(message)
+    return f"{error_type}: {message}".removesuffix(": ") if error_type else message or None
+
+
+def _last_event(view: JobView, is_attempt_listed: bool) -> TimelineEvent:
+    """Returns the event for the job's current state or its end. If the final failed attempt is
+    already in the timeline, this is a plain `dead_letter` event."""
+    attempt = view.attempt or None
+    if lifecycle.is_finished(view.state):
+        detail = _error_text(view.error_type, view.error_message)
+        name = lifecycle.STATUS[view.state]
+        if is_attempt_listed and view.state == lifecycle.FAILED:
+            name, attempt, detail = "dead_letter", None, None
+        return TimelineEvent(time_field(view.finished_ms), name, attempt, None, detail)
+    if view.state == lifecycle.RUNNING:
+        worker = worker_text(view.worker_id)
+        return TimelineEvent(None, "running", attempt, worker, None)
+    name = "waiting" if view.is_away else lifecycle.REASON[view.state]
+    return TimelineEvent(time_field(view.run_at_ms), name, attempt, None, None)

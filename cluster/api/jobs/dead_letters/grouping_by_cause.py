@@ -1,0 +1,213 @@
+"""Groups dead letters by cause, and filters them for listing, replaying and purging.
+
+Dead letters form one group if they have the same task, error type and message. Numbers and ids in
+the message are ignored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable
+from functools import lru_cache
+from hashlib import blake2b
+from sys import intern
+from typing import Any, NamedTuple, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.error_redaction import sees_errors
+from cluster.api.access.principals import WHO
+from cluster.api.access.queue_scope import only_own
+from cluster.api.access.response_decryption import plain_text
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.jobs.dead_letters.query_parameters import FailuresQuery
+from cluster.api.jobs.description_and_metadata import pairs_of, search_of
+from cluster.machine import views
+from cluster.machine.access import views as access_views
+from cluster.machine.views import Failure, JobFilter
+from quorate.wire.dead_letters import DeadFilterRequest
+
+MESSAGE_CHARACTERS_MAX = 300
+QUEUES_MAX = 10
+SCANS_MAX = 32
+# The size of the cache of group ids. Every scan reads the same messages in the same order, so a
+# smaller LRU cache would never hit. A queue keeps 100,000 dead letters by default.
+GROUPED_MAX = 1 << 17
+OLD_MS = 1_000
+IDLE_FACTOR = 20  # limits scanning to a twentieth of the time
+
+# Matches the parts of a message that vary between jobs: ids first, then other numbers.
+_VARIES = re.compile(
+    r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
+    r"|\b0x[0-9a-f]+\b"
+    r"|\b(?=[a-z]*\d)[0-9a-f]{8,}\b"
+    r"|(?:(?<!\w)-)?\d+(?:[.,:]\d+)*",
+    re.IGNORECASE,
+)
+
+T = TypeVar("T")
+Wants = Callable[[Failure], bool]
+
+
+class Group(Struct):
+    """A group of dead letters with the same cause."""
+
+    id: str
+    name: str
+    error_type: str
+    message: str
+    example: str
+    newest_id: int
+    queues: list[str]
+    tenant: str
+    count: int = 0
+    first_ms: int = 0
+    last_ms: int = 0
+
+    def add(self, failure: Failure) -> None:
+        at_ms, queue = failure.finished_ms, failure.spec.queue
+        self.count += 1
+        self.first_ms = min(self.first_ms or at_ms, at_ms)
+        self.last_ms = max(self.last_ms, at_ms)
+        if queue not in self.queues and len(self.queues) < QUEUES_MAX:
+            self.queues.append(queue)
+
+
+def cleaned(message: str) -> str:
+    """Truncates an error message and replaces its ids and numbers with `#`."""
+    return _VARIES.sub("#", message[:MESSAGE_CHARACTERS_MAX]).strip()
+
+
+@lru_cache(maxsize=GROUPED_MAX)
+def group_id(name: str, error_type: str, message: str, tenant: str = "") -> str:
+    """Returns the id of a failure group. The id is a hash, so it is the same on every node."""
+    text = "\0".join((name, error_type, cleaned(message), *filter(None, (tenant,))))
+    return intern(blake2b(text.encode("utf-8", "replace"), digest_size=8).hexdigest())
+
+
+def _group_of(failure: Failure, tenants: Collection[str]) -> tuple[str, str]:
+    """Returns the group id and the tenant of a failure. Tenants never share a group."""
+    tenant, dot, _ = failure.spec.queue.partition(".")
+    tenant = tenant if dot and tenant in tenants else ""
+    named = failure.spec.name, failure.error_type, failure.error_message
+    return group_id(*named, tenant), tenant
+
+
+def filter_of(query: FailuresQuery) -> DeadFilterRequest:
+    return DeadFilterRequest(
+        query.queue or None, query.name or None, query.tag or None, query.error or None,
+        query.group or None, None, dict(pairs_of(query.metadata)) or None,
+        query.description or None,
+    )  # fmt: skip
+
+
+def _kind_of(wanted: DeadFilterRequest) -> JobFilter:
+    """Builds the filter on queue, task, tag and notes. Raises ProblemError if the caller may not
+    see the queue."""
+    noted = search_of(wanted.metadata, wanted.description)
+    kind = "", own(wanted.queue or ""), wanted.name or "", wanted.tag or ""
+    return only_own(JobFilter(*kind, notes=noted))
+
+
+def _wants(wanted: DeadFilterRequest, tenants: Collection[str]) -> Wants:
+    """Returns a predicate for the rest of the filter: failure time, group and error text."""
+    group, text = wanted.group, (wanted.error or "").casefold()
+    until_ms = None if wanted.before is None else round(wanted.before.timestamp() * 1000)
+
+    def fits(failure: Failure) -> bool:
+        return (
+            (until_ms is None or failure.finished_ms < until_ms)
+            and (group is None or _group_of(failure, tenants)[0] == group)
+            and (not text or text in f"{failure.error_type}: {failure.error_message}".casefold())
+        )
+
+    return fits
+
+
+async def fitting(
+    services: Services,
+    wanted: DeadFilterRequest,
+    before_id: int = 0,
+    slices: Slices | None = None,
+) -> AsyncIterator[Failure]:
+    """Yields the matching dead letters with ids below `before_id` (0: all), newest first. Raises
+    ProblemError if the caller may not see the queue."""
+    slices = slices or Slices(services.clock)
+    fits = _wants(wanted, access_views.tenants(services.raft.state))
+    is_blind = not sees_errors()
+    for found in views.failures(services.raft.state, _kind_of(wanted), before_id):
+        for failure in found:
+            if services.data_keys.is_on:
+                message = plain_text(services, failure.error_message)
+                failure = replace(failure, error_message=message)  # noqa: PLW2901
+            if is_blind:  # Redact before filtering, or a filter could reveal the message.
+                failure = replace(failure, error_message="")  # noqa: PLW2901
+            if fits(failure):
+                yield failure
+        await slices.step()
+
+
+class Scan(NamedTuple):
+    """The cached result of one scan over all dead letters."""
+
+    mark: tuple[int, ...]  # identifies the set of dead letters that was scanned
+    until_ms: int  # stale reads may use the result until this time
+    found: Any
+
+
+class Scans:
+    """Caches scans of the dead letters and runs one scan at a time. There may be a million dead
+    letters, and every open dashboard asks for the same scan."""
+
+    def __init__(self) -> None:
+        self._known: OrderedDict[Hashable, Scan] = OrderedDict()
+        self._lock = asyncio.Lock()
+
+    async def find(
+        self,
+        services: Services,
+        asked: Hashable,
+        scan: Callable[[Slices], Awaitable[T]],
+        *,
+        may_be_old: bool,
+    ) -> T:
+        """Returns the cached result for the query `asked`, or runs `scan` and caches its result."""
+        clock = services.clock
+        asked = WHO.get().queues, sees_errors(), asked  # cached per set of permissions
+        async with self._lock:
+            mark = views.dead_mark(services.raft.state)
+            known = self._known.get(asked)
+            if known is not None and (
+                known.mark == mark or (may_be_old and clock.monotonic_ms() < known.until_ms)
+            ):
+                return known.found  # type: ignore[no-any-return]
+            slices = Slices(clock)
+            found = await scan(slices)
+            until_ms = clock.monotonic_ms() + max(OLD_MS, IDLE_FACTOR * slices.worked_ms)
+            self._known[asked] = Scan(mark, until_ms, found)
+            self._known.move_to_end(asked)
+            if len(self._known) > SCANS_MAX:
+                self._known.popitem(last=False)
+            return found
+
+
+async def groups_of(services: Services, wanted: DeadFilterRequest, slices: Slices) -> list[Group]:
+    """Returns the groups of the matching dead letters, largest first."""
+    groups: dict[str, Group] = {}
+    tenants = access_views.tenants(services.raft.state)
+    async for failure in fitting(services, wanted, slices=slices):
+        key, tenant = _group_of(failure, tenants)
+        group = groups.get(key)
+        if group is None:
+            message = cleaned(failure.error_message)
+            group = groups[key] = Group(
+                key, failure.spec.name, failure.error_type, message, failure.error_message,
+                failure.id, [], tenant,
+            )  # fmt: skip
+        group.add(failure)
+    return sorted(groups.values(), key=lambda each: (-each.count, each.name, each.id))

@@ -1,0 +1,421 @@
+"""Fills the options that a task has declared into the requests that leave them out.
+
+Every path that creates jobs calls this module before it turns a request into a command, so the log
+holds each job's final options, and a later declaration changes no job that exists.
+
+A declaration applies only in the queues that the declaring worker serves. That keeps apart two
+applications that use the same task name, and a key that is limited to some queues cannot change
+the jobs of other queues. A task therefore has a list of variants, each with its own queues.
+
+Invariant: a default never makes an acceptable request invalid or forbidden. A default that
+contradicts the request, or that needs a queue which the submitter may not use, is left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import lru_cache
+from operator import attrgetter
+from types import NoneType
+from typing import Any, TypeVar, cast
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import asdict, replace
+
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO, prefix_of
+from cluster.api.access.queue_scope import ANY, queue_scoped_key
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.intake import ms, priority_of, retry_of
+from cluster.api.jobs.keys_and_worker_requirements import are_plain
+from cluster.api.jobs.many.homogeneous_batch import CompactBatch, take_payloads
+from cluster.api.jobs.unique_key_format import stored_key
+from cluster.machine import views
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.levels import ISOLATION
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.task_declarations import Declaration, declarations, row_name
+from cluster.machine.workers.remembered_pools import have_served
+from quorate.wire.jobs import JobRequest
+from quorate.wire.parsing.job_fields import TAGS_MAX, CallbackRequest, LaterRequest, TaskOptions
+
+R = TypeVar("R", bound=JobRequest | LaterRequest)
+
+DEFAULT_QUEUE = "default"
+OPTIONS = TaskOptions.__struct_fields__
+FOLLOW_UPS = ("on_success", "on_failure")
+# The options that are part of a `JobSpec`, which the fast path can fill in after it has read a job.
+SPEC_OPTIONS = frozenset(("queue", "priority", "max_retries", "retry", "timeout_seconds", "tags"))
+# Tags that say where a job came from. They are added to the declared tags and do not replace them.
+ORIGIN_TAGS = ("hook:", "rule:", "template:")
+CHAIN_MAX = 3  # a follow-up job this many links from the first job gets no declared follow-ups
+JOBS_AT_ONCE = 100
+NO_LIMIT = 1 << 62
+
+_options_of = attrgetter(*OPTIONS)
+_name_of = attrgetter("name")
+
+
+class Variant(Struct, frozen=True, eq=False, omit_defaults=True):
+    """The task options that the workers of some queues declared. Queue names omit the tenant.
+
+    `routes`: the declaring key may use both `default` and the declared queue, so jobs that name no
+    queue may be moved there. `confined`: the key was limited to some queues, so the follow-up jobs
+    that it declared get no follow-ups from other declarations.
+    """
+
+    queues: tuple[str, ...]
+    options: TaskOptions
+    routes: bool = False
+    confined: bool = False
+    release: str = ""
+    declared_ms: int = 0
+
+
+Variants = tuple[Variant, ...]  # oldest first; no queue is in two of them
+_parse = lru_cache(maxsize=2_048)(msgspec.json.Decoder(Variants).decode)
+
+
+def has_declarations(services: Services) -> bool:
+    return bool(declarations(services.raft.state).by_name)
+
+
+def find_declaration(services: Services, tenant: str, task: str) -> Declaration | None:
+    return declarations(services.raft.state).find(row_name(tenant, task))
+
+
+def variants_of(services: Services, tenant: str, task: str) -> Variants:
+    """Returns the declared variants of a task. Raises KeyMissing if they cannot be decrypted."""
+    row = find_declaration(services, tenant, task)
+    if row is None:
+        return ()
+    data_keys = services.data_keys
+    if not data_keys.is_on:
+        return _parse(row.definition)
+    try:
+        return _parse(data_keys.opened(row.definition, tenant or NO_TENANT))
+    except msgspec.ValidationError:
+        return ()  # the tenant's key was deleted, and with it everything that it encrypted
+
+
+def declared_since(services: Services, request: Any, since_ms: int) -> bool:
+    """Returns whether the task of a request, or of one of its follow-up jobs, was declared at or
+    after `since_ms`."""
+    tenant = WHO.get().tenant or tenant_and_queue(services, request.queue or DEFAULT_QUEUE)[0]
+    rows = [find_declaration(services, owner, request.name or "") for owner in {tenant, ""}]
+    follow_ups = filter(None, (request.on_success, request.on_failure))
+    return any(row is not None and row.changed_ms >= since_ms for row in rows) or any(
+        declared_since(services, each, since_ms) for each in follow_ups
+    )
+
+
+def serving(variants: Variants, queue: str) -> Variant | None:
+    """Returns the variant that applies in this queue, if any."""
+    for wanted in (queue, ANY):
+        for variant in variants:
+            if wanted in variant.queues:
+                return variant
+    return None
+
+
+def tenant_and_queue(services: Services, queue: str) -> tuple[str, str]:
+    """Splits a queue name as the current principal writes it. A principal without a tenant names
+    the queues of tenants in full: `red.mail`."""
+    if (tenant := WHO.get().tenant) or "." not in queue:
+        return tenant, queue
+    owner = services.data_keys.owner_of(queue)
+    return ("", queue) if owner == NO_TENANT else (owner, queue.removeprefix(f"{owner}."))
+
+
+def default_queue(services: Services, tenant: str, task: str, variants: Variants) -> str:
+    """The queue of a job that names none. It is the declared queue only if a worker has served that
+    queue, so that a job which would run in `default` is not stranded."""
+    if not variants:
+        return DEFAULT_QUEUE
+    in_default, prefix = serving(variants, DEFAULT_QUEUE), prefix_of(tenant)
+    for variant in reversed(variants) if in_default is None else (in_default,):
+        queue = variant.options.queue
+        if queue is None or not variant.routes or serving(variants, queue) is None:
+            continue
+        if in_default is None and have_served(services.raft.state, prefix + DEFAULT_QUEUE, task):
+            break  # a worker that declares nothing runs a task of this name there
+        if WHO.get().sees(prefix + queue):
+            return queue
+    return DEFAULT_QUEUE
+
+
+def _declared(
+    services: Services, task: str, queue: str | None, unique_key: str | None = None
+) -> tuple[str, str, Variant | None]:
+    """Returns the tenant and the queue of a job, and the variant that applies to it."""
+    tenant, name = (WHO.get().tenant, "") if queue is None else tenant_and_queue(services, queue)
+    variants = variants_of(services, tenant, task)
+    if queue is None:
+        name = _queue_with_key(services, task, variants, unique_key) or default_queue(
+            services, tenant, task, variants
+        )
+    variant = serving(variants, name)
+    if variant is None and tenant:  # a worker of the whole cluster may serve all queues
+        variant = serving(variants_of(services, "", task), ANY)
+    return tenant, name, variant
+
+
+def _queue_with_key(services: Services, task: str, variants: Variants, key: str | None) -> str:
+    """The queue in which this unique key is taken, or "". For tenants and queue-limited keys,
+    unique keys count per queue, so a repeat must go where the first job went before the declared
+    queue changed."""
+    who = WHO.get()
+    if key is None or not who.queues or not variants:
+        return ""
+    for queue in (DEFAULT_QUEUE, *(queue for variant in variants for queue in variant.queues)):
+        stored = stored_key(queue_scoped_key(who.prefix + queue, key), task)
+        if views.key_holder(services.raft.state, stored) and who.sees(who.prefix + queue):
+            return queue
+    return ""
+
+
+def given_options(request: Any) -> frozenset[str]:
+    """The names of the options that a job request sets itself."""
+    try:
+        values = _options_of(request)
+    except AttributeError:  # the undo of a call takes no follow-up jobs
+        values = tuple(getattr(request, name, None) for name in OPTIONS)
+    given = _given(tuple(map(type, values)))
+    if request.tags and all(tag.startswith(ORIGIN_TAGS) for tag in request.tags):
+        return given - {"tags"}
+    return given
+
+
+@lru_cache(maxsize=256)
+def _given(kinds: tuple[type, ...]) -> frozenset[str]:
+    """Takes the types of the values, which most requests have in common."""
+    pairs = zip(OPTIONS, kinds, strict=True)
+    return frozenset(name for name, kind in pairs if kind not in (NoneType, UnsetType))
+
+
+def with_defaults(services: Services, request: R, only: Collection[str] | None = None) -> R:
+    """Returns the request with its missing options filled in from the declarations, also in its
+    follow-up jobs. If `only` is given, only those options are filled in. Raises KeyMissing."""
+    if not has_declarations(services):
+        return request
+    changes = _changes(services, request, ())
+    if only is not None:
+        changes = {name: value for name, value in changes.items() if name in only}
+    return cast(R, _changed(request, changes))
+
+
+def confining_queues(services: Services) -> tuple[str, ...]:
+    """The queues of the current key if it is limited to some, for `with_defaults_within`. Below the
+    feature level of declarations there is no place to store them."""
+    who = WHO.get()
+    is_confined = not who.has_tenant and services.raft.feature_level >= ISOLATION
+    return tuple(sorted(who.queues)) if is_confined else ()
+
+
+def with_defaults_within(services: Services, request: R, queues: Sequence[str]) -> R:
+    """`with_defaults` for a job that the cluster starts on behalf of a key with these queues. No
+    queues means that the key was not limited."""
+    if not queues:
+        return with_defaults(services, request)
+    beginnings = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
+    token = WHO.set(WHO.get()._replace(queues=frozenset(queues), beginnings=beginnings))
+    try:
+        return with_defaults(services, request)
+    finally:
+        WHO.reset(token)
+
+
+def _changed(request: Any, changes: dict[str, Any]) -> Any:
+    if not changes:
+        return request
+    if isinstance(request, LaterRequest) or changes.keys() <= set(request.__struct_fields__):
+        return replace(request, **changes)
+    return JobRequest(**{**asdict(request), **changes})  # it was read as a type with few fields
+
+
+def _changes(
+    services: Services, request: Any, chain: tuple[str, ...], *, may_extend: bool = True
+) -> dict[str, Any]:
+    """Returns the fields to set on a request. `chain` lists the tasks that precede this follow-up
+    job. `may_extend` says whether the job may get declared follow-up jobs."""
+    task, changes = request.name, dict[str, Any]()
+    for name in FOLLOW_UPS:
+        if (follow_up := getattr(request, name, None)) is not None:
+            inner = _changes(services, follow_up, (*chain, task), may_extend=may_extend)
+            changes.update({name: replace(follow_up, **inner)} if inner else {})
+    if task is UNSET or request.command is not None:
+        return changes
+    asked = None if request.queue is UNSET else request.queue
+    tenant, queue, variant = _declared(services, task, asked, getattr(request, "unique_key", None))
+    if asked is None and queue != DEFAULT_QUEUE:
+        changes["queue"] = queue
+    if variant is None:
+        return changes
+    # The prefix that this principal needs in order to name something in the job's tenant.
+    prefix = prefix_of(tenant).removeprefix(WHO.get().prefix)
+    missing = _missing(variant, prefix).copy()
+    for name in given_options(request):
+        missing.pop(name, None)
+    for name in FOLLOW_UPS:
+        follow_up = missing.pop(name, None)
+        if follow_up is None or not (may_extend and hasattr(request, name)):
+            continue
+        if task not in chain and len(chain) < CHAIN_MAX:
+            follow_up = _of_tenant(services, follow_up, tenant) if prefix else follow_up
+            inner = _changes(services, follow_up, (*chain, task), may_extend=not variant.confined)
+            if (allowed := _allowed(replace(follow_up, **inner))) is not None:
+                changes[name] = allowed
+    if not missing.keys() <= SPEC_OPTIONS or "tags" in missing:
+        _reconcile(services, request, missing)
+    return changes | missing
+
+
+@lru_cache(maxsize=2_048)
+def _missing(variant: Variant, prefix: str = "") -> dict[str, Any]:
+    """The declared options of a variant by name, except its queue. Do not change the result."""
+    options = {name: value for name, value in asdict(variant.options).items() if value is not None}
+    options.pop("queue", None)
+    return options | _prefixed(variant.options, prefix) if prefix else options
+
+
+def _prefixed(options: TaskOptions | CallbackRequest, prefix: str) -> dict[str, Any]:
+    """Returns the keys, costs and locks of `options` with the tenant's prefix on their names."""
+    found: dict[str, Any] = {}
+    for name, values in (("keys", options.keys), ("costs", options.costs)):
+        if values:
+            found[name] = {prefix + key: value for key, value in values.items()}
+    if options.locks:
+        found["locks"] = [prefix + lock for lock in options.locks]
+    return found
+
+
+def _of_tenant(services: Services, job: CallbackRequest, tenant: str) -> CallbackRequest:
+    """Adds the tenant's prefix to the queues, keys and locks of a declared follow-up job."""
+    prefix, queue = prefix_of(tenant), job.queue
+    if queue is UNSET:
+        task = job.name or ""
+        queue = default_queue(services, tenant, task, variants_of(services, tenant, task))
+    return replace(
+        job,
+        queue=prefix + queue,
+        on_success=job.on_success and _of_tenant(services, job.on_success, tenant),
+        on_failure=job.on_failure and _of_tenant(services, job.on_failure, tenant),
+        **_prefixed(job, prefix),
+    )
+
+
+def _allowed(job: CallbackRequest | None) -> CallbackRequest | None:
+    """Removes from a tree of declared follow-up jobs those in queues that the caller may not
+    use."""
+    who = WHO.get()
+    if job is None or not who.queues:
+        return job
+    if not who.sees(who.prefix + (job.queue or DEFAULT_QUEUE)):
+        return None
+    return replace(job, on_success=_allowed(job.on_success), on_failure=_allowed(job.on_failure))
+
+
+def _reconcile(services: Services, request: Any, missing: dict[str, Any]) -> None:
+    """Removes from `missing` what contradicts the options that the request sets itself."""
+    if "tags" in missing and request.tags:
+        missing["tags"] = [*missing["tags"][: TAGS_MAX - len(request.tags)], *request.tags]
+    if "costs" in missing:
+        keys = missing.get("keys") or request.keys or ()
+        missing["costs"] = {key: cost for key, cost in missing["costs"].items() if key in keys}
+    for name, opposite in (("requires", request.avoids), ("avoids", request.requires)):
+        if name in missing and opposite:
+            missing[name] = dict(missing[name].items() - opposite.items())
+    if getattr(request, "expires_at", None) is not None:
+        missing.pop("queue_timeout_seconds", None)
+    if (total_s := missing.get("total_timeout_seconds")) is not None:
+        wait_ms = ms(getattr(request, "delay_seconds", None) or 0)
+        if (run_at := getattr(request, "run_at", None)) is not None:
+            wait_ms = round(run_at.timestamp() * 1000) - services.clock.now_ms()
+        if ms(total_s) <= wait_ms:
+            del missing["total_timeout_seconds"]
+
+
+def batch_with_defaults(
+    services: Services, items: list[JobRequest | ProblemError] | CompactBatch
+) -> Steps[list[JobRequest | ProblemError] | CompactBatch]:
+    """`with_defaults` for a batch. Jobs that differ only in their payloads are filled in once."""
+    if isinstance(items, list) and are_plain(items):
+        jobs = cast(list[Any], items)
+        if not _may_apply(services, jobs):
+            return items
+        payloads = [job.payload for job in jobs]
+        if take_payloads(jobs, NO_LIMIT) is not None:
+            items = CompactBatch(jobs[0], payloads)
+    if isinstance(items, CompactBatch):
+        if items.head.unique_key is None:
+            items.head = with_defaults(services, items.head)
+            return items
+        items = [*items.apart()]
+    last: Any = None
+    changes: dict[str, Any] = {}
+    for place, job in enumerate(items):
+        if place % JOBS_AT_ONCE == 0:
+            yield
+        if isinstance(job, ProblemError):
+            continue
+        # The queue may depend on the unique key only where such keys count per queue.
+        key = job.unique_key if WHO.get().queues and job.queue is UNSET else None
+        like = replace(job, payload=UNSET, unique_key=key)
+        if like != last:
+            last, changes = like, _changes(services, job, ())
+        items[place] = _changed(job, changes)
+    return items
+
+
+def _may_apply(services: Services, jobs: Sequence[Any]) -> bool:
+    """Whether any of these jobs, which have no follow-ups, may belong to a declared task."""
+    tenant = WHO.get().tenant
+    if not tenant and any("." in (queue or "") for queue in {job.queue for job in jobs}):
+        return True
+    return any(
+        find_declaration(services, tenant, task) or find_declaration(services, "", task)
+        for task in set(map(_name_of, jobs))
+        if task is not UNSET
+    )
+
+
+def follows_from_declarations(services: Services, spec: JobSpec, given: frozenset[str]) -> bool:
+    """Whether `spec_with_defaults` gives the same result until a declaration changes. Otherwise the
+    result also depends on which tenants exist, or on which queues workers have served."""
+    tenant = WHO.get().tenant
+    if "queue" in given:
+        return bool(tenant) or "." not in spec.queue
+    variants = variants_of(services, tenant, spec.name)
+    is_routed = any(variant.routes and variant.options.queue is not None for variant in variants)
+    return not is_routed or serving(variants, DEFAULT_QUEUE) is not None
+
+
+def spec_with_defaults(services: Services, spec: JobSpec, given: frozenset[str]) -> JobSpec | None:
+    """Applies `with_defaults` to a `JobSpec`, for the fast path. `given` is the result of
+    `given_options` for the request. Returns None if the job needs a default that a spec cannot
+    hold; the ordinary route then handles the request."""
+    prefix = WHO.get().prefix
+    asked = spec.queue.removeprefix(prefix) if "queue" in given else None
+    _, queue, variant = _declared(services, spec.name, asked)
+    return _filled_spec(spec, given, variant, spec.queue if asked else prefix + queue)
+
+
+@lru_cache(maxsize=2_048)
+def _filled_spec(
+    spec: JobSpec, given: frozenset[str], variant: Variant | None, queue: str
+) -> JobSpec | None:
+    missing = {} if variant is None else _missing(variant)
+    missing = {name: value for name, value in missing.items() if name not in given}
+    if not missing.keys() <= SPEC_OPTIONS or len(missing.get("tags", ())) >= TAGS_MAX:
+        return None
+    return replace(
+        spec,
+        queue=queue,
+        priority=priority_of(missing.get("priority", spec.priority)),
+        max_retries=missing.get("max_retries", spec.max_retries),
+        retry=retry_of(missing["retry"]) if "retry" in missing else spec.retry,
+        timeout_ms=ms(missing.get("timeout_seconds", 0)) or spec.timeout_ms,
+        tags=(*missing.get("tags", ()), *spec.tags),
+    )

@@ -1,0 +1,135 @@
+"""Converts a job's notes (its description and metadata) to their stored form, and parses the
+filters that search them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
+from typing import Any, cast
+
+from msgspec import Struct
+
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.keys_and_worker_requirements import (
+    are_plain,
+    keys_of,
+    needs_of_copy,
+    needs_something,
+)
+from cluster.api.jobs.name_validation import refuse
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.jobs.description_and_metadata import Notes, Search, texts_of, words_of
+from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.views import JobView
+from quorate.wire.jobs import JobChangesRequest, JobRequest
+from quorate.wire.parsing.job_fields import LaterRequest
+
+AT_ONCE = 1_000  # jobs processed between yields
+_SPLIT = re.compile("[:=]")
+
+
+def notes_of(request: JobRequest | LaterRequest) -> bytes:
+    """Returns the request's notes in stored form, or b"" if it has none. Raises ProblemError."""
+    if request.description is None and request.metadata is None:
+        return b""
+    return text_of(request.description, request.metadata)
+
+
+def text_of(description: str | None, metadata: Mapping[str, str] | None) -> bytes:
+    """Encodes a description and metadata for storage. Raises ProblemError for an invalid name."""
+    for name in metadata or ():
+        if _SPLIT.search(name):
+            message = (
+                f"{name!r:.50}: write the name without : and =, because filters use them "
+                "to separate name and value"
+            )
+            raise refuse("/metadata", message)
+    return Notes(description or "", dict(metadata or {})).text
+
+
+class Noted(Struct, frozen=True, gc=False):
+    """The keys and the encoded notes of a submitted job that has notes."""
+
+    keys: Mapping[str, str] | KeySet | None
+    notes: bytes
+
+
+def take_notes(
+    requests: Sequence[JobRequest | ProblemError], keys: dict[int, Any]
+) -> Steps[dict[int, Any]]:
+    """Removes the notes from the requests, so that otherwise equal jobs can share a group.
+
+    `keys` has the keys that were removed earlier. Returns each job's keys and notes by position.
+    The notes stay in the requests if any job must be checked individually.
+    """
+    jobs = cast(Sequence[JobRequest], requests)
+    if not are_plain(requests) or "metadata" not in jobs[0].__struct_fields__:
+        return keys
+    if any(job.keys is not None for job in jobs):  # Even empty keys make a job differ.
+        return keys
+    if any(map(_SPLIT.search, {*chain.from_iterable([job.metadata or () for job in jobs])})):
+        for at, each in keys.items():
+            jobs[at].keys = each
+        return {}
+    extras = dict(keys)
+    for start in range(0, len(jobs), AT_ONCE):
+        if start:
+            yield
+        some = jobs[start : start + AT_ONCE]
+        texts = texts_of([Notes(job.description or "", job.metadata or {}) for job in some])
+        extras.update(
+            [(at, Noted(keys.get(at), text)) for at, text in enumerate(texts, start) if text]
+        )
+        for job in some:
+            job.description = job.metadata = None
+    return extras
+
+
+def with_notes(keys: KeySet | None, notes: bytes) -> KeySet | Noted | None:
+    return Noted(keys, notes) if notes else keys
+
+
+def extras_of(request: JobRequest) -> KeySet | Noted | None:
+    """Returns the keys, worker requirements and notes of a request. Raises ProblemError."""
+    return with_notes(keys_of(request) if needs_something(request) else None, notes_of(request))
+
+
+def extras_of_clone(view: JobView, changes: JobChangesRequest) -> KeySet | Noted | None:
+    """Returns the keys, worker requirements and notes for a clone of this job."""
+    return with_notes(needs_of_copy(view, changes), view.notes)
+
+
+def pairs_of(texts: Iterable[str]) -> list[tuple[str, str]]:
+    """Parses metadata filters such as `order:42` from a query string. Raises ProblemError."""
+    pairs = [*dict.fromkeys(map(_pair_of, texts))]
+    if len({name for name, _ in pairs}) < len(pairs):
+        raise refuse("/metadata", "the same name is given with two values, so no job can match")
+    return pairs
+
+
+def _pair_of(text: str) -> tuple[str, str]:
+    name, *value = _SPLIT.split(text, maxsplit=1)
+    if not (name and value):
+        raise refuse(
+            "/metadata",
+            "this metadata filter is not valid: write a name and its value, as order:42",
+        )
+    return name, value[0]
+
+
+def search_of(
+    metadata: Mapping[str, str] | Iterable[str] | None, words: str | None
+) -> Search | None:
+    """Builds the search for metadata and description words, or returns None if neither is given.
+    Raises ProblemError."""
+    if not metadata and not words:
+        return None
+    pairs = metadata.items() if isinstance(metadata, Mapping) else pairs_of(metadata or ())
+    found = words_of(words or "")
+    if words and not found:
+        raise refuse(
+            "/description",
+            "there is no word in this text; descriptions are searched by whole words",
+        )
+    return Search.of(pairs, found)

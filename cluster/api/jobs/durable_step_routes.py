@@ -1,0 +1,389 @@
+"""The routes that save and show the steps of durable functions (see `docs/use/functions.md`).
+
+A worker reports each operation of a function, such as a finished step or a wait, as a *move*.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack
+from typing import Annotated
+
+from msgspec import UNSET, DecodeError, Meta, Raw, json
+from msgspec.structs import replace
+
+from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO
+from cluster.api.access.role_permissions import CONTENTS, REPORT
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
+from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs import questions
+from cluster.api.jobs.child_calls import as_job, call_again, call_of, refused
+from cluster.api.jobs.intake import ms, payload_of
+from cluster.api.jobs.lookup import find_job, parse_job_id, parse_worker_id
+from cluster.api.jobs.mailbox_log_records import MAILBOX_KINDS, mailbox_move
+from cluster.api.jobs.proposal_helpers import NO_ROOM, propose
+from cluster.api.jobs.secret_reference_escaping import with_data_quoted
+from cluster.api.jobs.step_journal_queries import function_of, records_before_step
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.command_results import PerJob, Rejected
+from cluster.machine.durable import step_journal as records
+from cluster.machine.durable.step_journal import (
+    OWN,
+    AdvanceFunctions,
+    Await,
+    Close,
+    Function,
+    Leave,
+    Record,
+    Renew,
+    Save,
+    Says,
+    Wait,
+)
+from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.levels import RELAYS
+from cluster.machine.mailboxes.delivery import is_receive
+from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.shared_value_types import RetrySpec
+from cluster.machine.views import JobView
+from cluster.policy.retry_backoff import retry_delay_ms
+from cluster.step_result_spilling import with_values
+from quorate.wire import durable as wire
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT
+
+routes = Routes("jobs")
+
+ANSWER_BYTES = 4 << 20
+TRIED_MAX = 1_000_000
+FAR_MS = 30 * 86_400_000
+KINDS = {
+    "completed": records.COMPLETED,
+    "failed": records.FAILED,
+    "tried": records.TRIED,
+    "clean_up": records.CLEAN_UP,
+}
+SHOWN = {
+    records.COMPLETED: ("step", "completed"),
+    records.FAILED: ("step", "failed"),
+    records.TRIED: ("step", "retrying"),
+    records.SLEPT: ("sleep", "completed"),
+    records.HEARD: ("event", "completed"),
+    records.MISSED: ("event", "missed"),
+    records.ENDED: ("job", "completed"),
+    records.BROKEN: ("job", "failed"),
+    records.ANSWER: ("question", "completed"),
+    records.SILENCE: ("question", "missed"),
+    records.CLEAN_UP: ("clean_up", "completed"),
+    records.CANCELLED: ("cancellation", "completed"),
+}
+AFTER_ALL = wire.STEPS_MAX + 1  # higher than any record number
+STEPS = (records.COMPLETED, records.FAILED, records.TRIED)
+_rng = random.SystemRandom()
+
+
+@routes.add(
+    "POST",
+    "/v1/steps",
+    "Save the steps and waits of running durable functions",
+    need=REPORT,
+    large=True,
+    problems=("feature_level",),
+)
+async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
+    """The response has one result for each move, in the order of the request."""
+    services, body = call.services, call.body
+    require_level(services.raft.feature_level, RELAYS, "steps of functions need")
+    worker_id = 0 if body.worker_id is None else parse_worker_id(body.worker_id)
+    booked, answers = list[tuple[int, Says]](), [wire.MoveAnswer()] * len(body.moves)
+    faulty = set[int]()  # Jobs with a rejected move. Their later moves are rejected too.
+    codes, now_ms = list[int](), services.raft.now_ms
+
+    async def propose_so_far() -> None:
+        moves = [operation for _, operation in booked[len(codes) :]]
+        outcome = await _propose_moves(services, worker_id, moves)
+        faulty.update(
+            operation.job_id for operation, code in zip(moves, outcome, strict=True) if code
+        )
+        codes.extend(outcome)
+        await rooms.aclose()
+
+    async with AsyncExitStack() as rooms:
+        for place, move in enumerate(body.moves):
+            # A call is checked even after a rejection. Otherwise, if a thousand calls found the
+            # queue full, all but the first would be resent at once, a thousand times over.
+            if (job_id := parse_job_id(move.job_id)) in faulty and move.kind != "call":
+                answers[place] = refused(Rejected.AFTER_REFUSED)
+                continue
+            try:
+                command, pause_ms, quotas = await _prepared(services, job_id, move, now_ms)
+                if quotas:
+                    if not services.under_way.has_room(quotas):
+                        await propose_so_far()  # Otherwise it may wait for quota that it holds.
+                    await rooms.enter_async_context(services.under_way.reserved(quotas))
+            except ProblemError as problem:
+                if problem.code not in NO_ROOM or not _is_already_saved(services, job_id, move):
+                    answers[place] = wire.MoveAnswer(problem.code, problem.detail)
+                    faulty.add(job_id)
+                continue
+            if job_id in faulty:
+                answers[place] = refused(Rejected.AFTER_REFUSED)
+                continue
+            answers[place] = wire.MoveAnswer(seconds=pause_ms / 1000)
+            booked.append((place, command))
+        await propose_so_far()
+    saved = dict[int, list[int]]()  # the positions of the saved records, by job
+    for (place, operation), code in zip(booked, codes, strict=True):
+        if code == Rejected.JOB_OVER:
+            answers[place] = await call_again(services, worker_id, body.moves[place])
+        elif code:
+            answers[place] = refused(code)
+        elif isinstance(operation, Save):
+            saved.setdefault(operation.job_id, []).append(place)
+    _number(services, saved, answers)
+    return wire.MovesAnswer(answers)
+
+
+def _is_already_saved(services: Services, job_id: int, move: wire.Move) -> bool:
+    """Returns whether an earlier request, whose response was lost, already saved this move. The job
+    that it called may have filled the queue, and a rejection would make the function call a second
+    job later."""
+    row = services.raft.state.tables.functions.find(job_id)
+    return row is not None and row.attempt == move.attempt and move.number <= row.said
+
+
+def _number(
+    services: Services, saved: Mapping[int, list[int]], answers: list[wire.MoveAnswer]
+) -> None:
+    """Adds the record number of each saved step to its result. A function sends one request at a
+    time, so these are the last records that it saved itself."""
+    for job_id, places in saved.items():
+        number, pause = AFTER_ALL, services.step_room.pause_seconds(job_id)
+        for place in reversed(places):
+            number = last_own(services, job_id, number)
+            answers[place] = replace(answers[place], number=number, room_pause_seconds=pause)
+
+
+def last_own(services: Services, job_id: int, before: int) -> int:
+    """Returns the number of the last record below `before` that the function saved itself (as
+    opposed to an event or a child's result), or 0."""
+    row = services.raft.state.tables.functions.find(job_id)
+    ended = row.records if row is not None else ()
+    number = max(min(before - 1, len(ended)), 0)
+    while number and ended[number - 1].kind not in OWN:
+        number -= 1
+    return number
+
+
+async def _propose_moves(services: Services, worker_id: int, moves: list[Says]) -> list[int]:
+    if not moves:
+        return []
+    command = AdvanceFunctions(worker_id, [*moves])
+    called = [
+        move.groups[0] for move in moves if isinstance(move, records.Call) and move.keys is None
+    ]
+    if not called:
+        outcome: PerJob = await propose(services, command)
+        return outcome.codes
+    result = await services.submissions.submit_calls(command, called)
+    if isinstance(result, Rejected):
+        raise refusal(result, about=command)
+    assert isinstance(result, PerJob)
+    return result.codes
+
+
+async def _prepared(
+    services: Services, job_id: int, move: wire.Move, now_ms: int
+) -> tuple[Says, int, Sequence[Quota]]:
+    """Validates a move. Returns its log record, the retry delay in ms, and the quotas to reserve.
+    Raises ProblemError if the move cannot be saved."""
+    job = wait_reasons.live_row(services.raft.state, job_id)
+    if job is None or not WHO.get().sees(job.kind.spec.queue):
+        raise ProblemError("unknown_job", "no running job has this id")
+    if len(bytes(move.name)) > wire.NAME_BYTES_MAX:
+        outcome = f"the name of a step has at most {wire.NAME_BYTES_MAX} bytes"
+        raise ProblemError("payload_too_large", outcome)
+    try:
+        json.decode(move.name)
+    except DecodeError as error:
+        outcome = f"the name of this step cannot be read ({error}): use a string as its name"
+        raise ProblemError("validation", outcome) from None
+    if outcome := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
+        raise ProblemError("payload_too_large", outcome)
+    if move.kind in MAILBOX_KINDS:
+        return mailbox_move(services, now_ms, job_id, move), 0, ()
+    spec = job.kind.spec
+    if move.kind == "clean_up":
+        require_level(services.raft.feature_level, ISOLATION, "clean-up after a cancellation needs")
+    if move.kind in ("call", "again"):
+        with as_job(services, spec.queue, job_id):
+            move = await with_data_quoted(services, spec, job.payload, move)
+    if move.kind == "call":
+        called, quotas = await call_of(services, spec.queue, move)
+        return called, 0, quotas
+    with as_job(services, spec.queue, job_id):
+        if move.question is not None:
+            questions.require_askable(services, move.question)
+        return *_command(services, now_ms, job_id, spec.retry, move), ()
+
+
+def _command(
+    services: Services, now_ms: int, job_id: int, retry: RetrySpec, move: wire.Move
+) -> tuple[Says, int]:
+    """Converts a move to its log record. Also returns the retry delay of a failed step in ms."""
+    who = job_id, move.attempt, move.number
+    name, took_ms = bytes(move.name), ms(move.seconds)
+    if move.kind == "leave":
+        if move.seconds >= wire.WAIT_SECONDS_MAX:  # The function has no deadline of its own.
+            now_ms -= now_ms % FAR_MS  # Rounding lets thousands of jobs share one timer.
+        return Leave(*who, move.known, now_ms + took_ms), 0
+    if move.kind == "wait":
+        events = tuple(map(own, move.events))
+        if any(name.startswith(MAILBOX) for name in events):
+            raise ProblemError("validation", "The name of an event must be printable.")
+        wait = Wait(move.wait, name, now_ms + took_ms if took_ms else 0, events, move.began)
+        return Await(*who, wait, questions.question_of(move.question)), 0
+    if move.kind == "close":
+        return Close(*who, move.wait), 0
+    if move.kind == "again":
+        return Renew(*who, payload_of(move.value, services.settings)), 0
+    value = ABSENT if move.value is UNSET else bytes(move.value)
+    if move.kind in ("sleep", "slept"):
+        record = Record(name, records.SLEPT, value, move.began, now_ms + took_ms, took_ms)
+        return Save(*who, record), 0
+    if move.kind == "missed":
+        row = services.raft.state.tables.functions.find(job_id)
+        ended = None if row is None else row.wait(move.wait)
+        kind = records.SILENCE if ended is not None and ended.question else records.MISSED
+        record = Record(name, kind, b"", move.began, now_ms, took_ms)
+        return Save(*who, record, move.wait), 0
+    pause_ms = 0
+    if move.kind == "tried":
+        pause_ms = _pause_ms(retry, move.known) if move.pause is None else ms(move.pause)
+    record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
+    return Save(*who, record), pause_ms
+
+
+def _pause_ms(retry: RetrySpec, failures: int) -> int:
+    """Returns the delay before a step's next try, according to the job's retry policy."""
+    tries = min(max(failures, 1), TRIED_MAX)
+    return retry_delay_ms(retry.strategy, tries, retry.base_ms, retry.max_ms, retry.jitter, _rng)
+
+
+class StepsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+    after: Annotated[int, Meta(ge=0)] = 0
+    limit: Annotated[
+        int,
+        Meta(
+            ge=0,
+            description="The most steps to return. 0 means as many as fit in a page.",
+        ),
+    ] = 0
+    from_step: str = ""  # show only what a retry from this step would run again
+    news: bool = False  # omit the return values of steps
+
+
+@routes.add(
+    "GET",
+    "/v1/jobs/{job_id}/steps",
+    "Show the steps of a durable function, and what it waits for",
+    need=CONTENTS,
+)
+async def get_steps(call: Call[None, StepsQuery]) -> wire.StepsAnswer:
+    """Steps are listed in the order in which they ended, followed by the open waits."""
+    services = call.services
+    view = await find_job(services, parse_job_id(call.path("job_id")))
+    row = await function_of(services, view) or Function(view.id)
+    after = call.query.after
+    if call.query.from_step:
+        after = max(after, records_before_step(services, row, call.query.from_step))
+    row, query = replace(row), replace(call.query, after=after)  # The row may change meanwhile.
+    page = await with_values(_page(row, query))
+    with as_job(services, view.spec.queue, view.id):  # shows event names without the tenant
+        return _answer(services, view, row, after, page)
+
+
+def _page(row: Function, query: StepsQuery) -> list[Record]:
+    """Returns the records for one page, limited by count and by size."""
+    page, size = list[Record](), 0
+    for whole in row.records[query.after :]:
+        record = replace(whole, value=b"") if query.news and whole.kind in STEPS else whole
+        size += record.size
+        if page and (size > ANSWER_BYTES or len(page) == query.limit):
+            break
+        page.append(record)
+    return page
+
+
+def _answer(
+    services: Services, view: JobView, row: Function, after: int, page: list[Record]
+) -> wire.StepsAnswer:
+    tables, now_ms = services.raft.state.tables, services.raft.now_ms
+    is_over = lifecycle.is_finished(view.state)
+    ended = [_ended(each, n, now_ms, is_over=is_over) for n, each in enumerate(page, after + 1)]
+    last = after + len(ended)
+    is_last = last >= len(row.records)
+    return wire.StepsAnswer(
+        [*ended, *(_waiting(row.waits, now_ms) if is_last else ())],
+        None if is_last else str(last),
+        time_field(view.created_ms),
+        row.restarts,
+        has_holds(services, view),
+        [each.number for each in view.attempts or () if each.log],
+        view.id in tables.stopping.by_job,
+        room_pause_seconds=services.step_room.pause_seconds(view.id),
+        has_stopping_calls=bool(tables.callers.stopping_of(view.id)),
+    )
+
+
+def has_holds(services: Services, view: JobView) -> bool:
+    """Returns whether the running job holds a lock, key or limit that other jobs may wait for."""
+    state = services.raft.state
+    is_alone = state.tables.turns.get(view.id) is None and view.id not in state.tables.job_keys.jobs
+    return not is_alone or wait_reasons.takes_place(state, view)
+
+
+def _ended(record: Record, number: int, now_ms: int, *, is_over: bool) -> wire.StepView:
+    kind, status = SHOWN[record.kind]
+    is_ahead = record.kind in (records.SLEPT, records.TRIED) and record.at_ms > now_ms
+    if is_ahead and kind == "sleep":
+        status = "cancelled" if is_over else "waiting"
+    value = bytes(record.value)
+    is_answer, is_message = record.kind == records.ANSWER, record.event.startswith(MAILBOX)
+    return wire.StepView(
+        Raw(record.name), "message" if is_message else kind, status, number,
+        record.began, Raw(value if value not in (b"", ABSENT) else b"null"),
+        None if is_answer else _event_name(record.event) or None, record.attempt,
+        record.took_ms / 1000,
+        None if is_ahead else time_field(record.at_ms),
+        time_field(record.at_ms) if is_ahead else None,
+        (record.at_ms - now_ms) / 1000 if is_ahead else None,
+        by=record.event if is_answer else None,
+        message_id=str(record.heard) if is_message else None,
+    )  # fmt: skip
+
+
+def _waiting(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:
+    for wait in waits:
+        yield wire.StepView(
+            Raw(wait.name), _kind_of(wait), "waiting", wait.number, wait.began,
+            event=", ".join(map(_event_name, wait.events)) or None,
+            due_at=time_field(wait.due_ms),
+            due_seconds=max(wait.due_ms - now_ms, 0) / 1000 if wait.due_ms else None,
+            job_id=str(wait.awaited_job) if wait.awaited_job else None,
+        )  # fmt: skip
+
+
+def _event_name(name: str) -> str:
+    """The name of an event, or the topic of a message, as the function knows it."""
+    return name.removeprefix(MAILBOX) if name.startswith(MAILBOX) else shown(name)
+
+
+def _kind_of(wait: Wait) -> str:
+    if is_receive(wait):
+        return "message"
+    return "question" if wait.question else "event" if wait.events else "job"

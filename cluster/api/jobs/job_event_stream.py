@@ -1,0 +1,290 @@
+"""/v1/jobs/{id}/events: streams a job's state, progress, log and chunks as server-sent events.
+
+A chunk ("piece") is partial output that a job sends while it runs. Each client gets only what is
+new since the last poll, so a log line is never sent twice. For a finished job, everything is sent
+at once. A slow client blocks nobody: it gets a `gap` event for chunks that were dropped, and is
+disconnected if it stops reading.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from typing import Annotated, Any, Literal
+
+from aiohttp import web
+from msgspec import Meta
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.workers.stream_chunks import KEPT_S, START, BufferedStream, Place
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.role_permissions import CONTENTS
+from cluster.api.endpoint_framework import Call, Header, ReadQuery, Routes
+from cluster.api.errors import ProblemError
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.jobs.job_routes import log_texts
+from cluster.api.jobs.lookup import answer, find_job, parse_job_id
+from cluster.machine.jobs import lifecycle
+from cluster.machine.views import JobView
+from quorate.wire.parsing.log_tail_diff import added, added_since, place
+
+routes = Routes("jobs")
+
+LOOK_SECONDS = 0.25  # The end of the job is sent without waiting for the next poll.
+SILENT_SECONDS = 15.0  # idle time before a keep-alive comment is sent
+LATE_SECONDS = 30.0  # A client that reads nothing for this long is disconnected.
+LIFE_SECONDS = 600.0  # After this time the stream ends and the client reconnects.
+END = "end"
+ATTEMPTS_IN_ID = 3  # An event id has the log positions of this many latest attempts.
+DIGITS_MAX = 10
+LAST_EVENT = Header(
+    "Last-Event-ID", "The id of the last event received. Any node can resume the stream from it."
+)
+HEADERS = {
+    "Content-Type": "text/event-stream; charset=utf-8",
+    "Cache-Control": "no-store",
+    "X-Accel-Buffering": "no",  # stops nginx from buffering the events
+}
+
+
+class FollowQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+    pieces: Annotated[
+        Literal["all", "new"],
+        Meta(
+            description=(
+                "`all` includes the chunks that the job has already sent; `new` sends only later "
+                "ones."
+            )
+        ),
+    ] = "all"
+
+
+class JobEvents:
+    """Tracks what one client has received about one job, and builds the next events. Each event id
+    holds the client's position in the chunks and logs, so any node can resume the stream."""
+
+    def __init__(self, last_id: str = "") -> None:
+        self._state: dict[str, Any] = {}
+        self._progress: Any = None
+        self._texts: dict[int, str] = {}
+        self._places: dict[int, str] = {}
+        self.place = START  # the position in the chunk stream
+        first, _, rest = last_id.partition("-")
+        if first.startswith("p"):
+            self.place, last_id = _place_in(first[1:]), rest
+        for each in last_id.split("-")[-ATTEMPTS_IN_ID:]:
+            attempt, _, at = each.partition(".")
+            if _is_number(attempt):
+                self._places[int(attempt)] = at
+        self._seen_before = min(self._places, default=0)  # earlier logs were already sent
+
+    def news(self, services: Services, view: JobView) -> Iterator[bytes]:
+        """Yields events for new state, progress and log text, and for the end of the job."""
+        job = answer(services, view)
+        state = {name: getattr(job, name) for name in ("status", "reason", "attempt", "worker_id")}
+        if state != self._state:
+            self._state = state
+            yield self.event("state", state)
+        if job.progress is not None and job.progress != self._progress:
+            self._progress = job.progress
+            yield self.event("progress", job.progress)
+        for attempt, text in sorted(log_texts(services, view).items()):
+            if attempt in self._texts:
+                new = added(self._texts[attempt], text)
+            elif attempt in self._places:
+                new = added_since(self._places[attempt], text)
+            else:
+                new = text if attempt >= self._seen_before else ""
+            if text != self._texts.get(attempt):
+                self._texts[attempt], self._places[attempt] = text, place(text)
+            if new := new.removeprefix("\n").removesuffix("\n"):
+                yield self.event("log", {"attempt": attempt, "text": new})
+        if lifecycle.is_finished(view.state):
+            yield self.event("end", job)
+
+    def pieces(self, sent: BufferedStream | None) -> bytes:
+        """Returns events for the next unsent chunks, or b"" if there are none."""
+        if sent is None or self.place >= sent.last:
+            return b""
+        text, self.place = sent.after(self.place, self._logs_in_id())
+        return text
+
+    def move_to(self, place: Place) -> bytes:
+        """Moves the chunk position and returns a bare event id that tells the client about it."""
+        self.place = place
+        return b"id: p%d.%d%b\n\n" % (*place, self._logs_in_id())
+
+    def _logs_in_id(self) -> bytes:
+        last = sorted(self._places.items())[-ATTEMPTS_IN_ID:]
+        return "".join(f"-{attempt}.{at}" for attempt, at in last).encode()
+
+    def event(self, kind: str, data: Any) -> bytes:
+        if kind == END:
+            id_ = END.encode()
+        else:
+            id_ = self._logs_in_id()
+            id_ = b"p%d.%d%b" % (*self.place, id_) if self.place != START else id_[1:] or b"0"
+        return b"event: %b\nid: %b\ndata: %b\n\n" % (kind.encode(), id_, encode_json(data))
+
+
+def _is_number(text: str) -> bool:
+    return text.isascii() and text.isdigit() and len(text) < DIGITS_MAX
+
+
+def _place_in(text: str) -> Place:
+    attempt, _, number = text.partition(".")
+    return (int(attempt), int(number)) if _is_number(attempt) and _is_number(number) else START
+
+
+@routes.add(
+    "GET",
+    "/v1/jobs/{job_id}/events",
+    "Stream a job's server-sent events: state, progress, log, piece, restart, gap, and "
+    "end with the finished job",
+    need=CONTENTS,
+    gives="text/event-stream",
+    patience_s=2 * SILENT_SECONDS,
+    headers=(LAST_EVENT,),
+)
+async def follow_job(call: Call[None, FollowQuery]) -> web.StreamResponse:
+    services, job_id = call.services, parse_job_id(call.path("job_id"))
+    view = await find_job(services, job_id)  # raises before the stream starts
+    response = web.StreamResponse(headers=HEADERS)
+    if call.request.method == "HEAD":  # A body would be parsed as the next response.
+        return response
+    last_id = call.request.headers.get("Last-Event-ID", "")
+    if last_id == END:  # Browsers keep reconnecting until they get a 204.
+        return web.Response(status=204)
+    await response.prepare(call.request)
+    writer = EventWriter(services, response, JobEvents(last_id))
+    if call.query.pieces == "new" and not last_id:  # A reconnecting client resumes at its id.
+        writer.skip_existing(view)
+    with contextlib.suppress(ConnectionError, ProblemError):  # the client or the job is gone
+        try:
+            async with asyncio.timeout(None) as writer.limit:
+                await writer.run(view)
+        except TimeoutError:
+            if call.request.transport is not None:
+                call.request.transport.abort()  # A graceful close would wait for the client.
+    return response
+
+
+class EventWriter:
+    """Writes a job's events to one connection. `limit` expires if the client stops reading."""
+
+    limit: asyncio.Timeout
+
+    def __init__(
+        self,
+        services: Services,
+        response: web.StreamResponse,
+        events: JobEvents,
+    ) -> None:
+        self._services = services
+        self._response = response
+        self._events = events
+        self._loop = asyncio.get_running_loop()
+        self._last_write_s = self._loop.time()
+
+    async def run(self, view: JobView) -> None:
+        services, loop = self._services, self._loop
+        ends_s, led = loop.time() + LIFE_SECONDS, services.raft.is_leader
+        with services.live.pieces.reader(view.id) as news:
+            while services.raft.is_leader or not led:  # Stop if leadership is lost.
+                next_poll_s = loop.time() + LOOK_SECONDS
+                self.limit.reschedule(next_poll_s + LATE_SECONDS)
+                has_ended = lifecycle.is_finished(view.state)
+                await self._write_pieces(view)
+                if has_ended and self._may_lack_some(view):
+                    has_ended = False
+                else:
+                    for text in [*self._final_events(view)] if has_ended else ():
+                        await self._write(text)
+                    for text in self._events.news(services, view):
+                        await self._write(plain(services, text))
+                if has_ended or loop.time() >= ends_s or services.draining:
+                    return
+                if loop.time() - self._last_write_s >= SILENT_SECONDS:
+                    await self._write(b": nothing new\n\n")
+                await self._follow(view, news, next_poll_s)
+                view = await find_job(services, view.id)
+
+    def skip_existing(self, view: JobView) -> None:
+        """Skips the chunks that the job has sent so far."""
+        if (sent := self._sent(view)) is not None:
+            self._events.place = sent.last
+
+    async def _follow(self, view: JobView, news: asyncio.Event, until_s: float) -> None:
+        """Sends chunks as they arrive, until the next poll is due or the job ends."""
+        jobs = self._services.raft.state.tables.jobs
+        was_live = view.id in jobs
+        while self._loop.time() < until_s and (view.id in jobs) == was_live:
+            timer = self._loop.call_at(until_s, news.set)
+            await news.wait()
+            timer.cancel()
+            news.clear()
+            await self._write_pieces(view)
+
+    async def _write(self, text: bytes) -> None:
+        await self._response.write(text)
+        self._last_write_s = self._loop.time()
+
+    async def _write_pieces(self, view: JobView) -> None:
+        while text := self._past_end(view) or self._next_pieces(view):
+            await self._write(text)
+
+    def _past_end(self, view: JobView) -> bytes:
+        """If the client has every chunk of a finished attempt, returns an event id that moves it to
+        the next attempt."""
+        attempt, number = self._events.place
+        if not number or self._services.live.pieces.ends_of(view.id).get(attempt) != number:
+            return b""
+        return self._events.move_to((attempt + 1, 0))
+
+    def _next_pieces(self, view: JobView) -> bytes:
+        sent, (attempt, number) = self._sent(view), self._events.place
+        board = self._services.live.pieces
+        if sent is not None and number and sent.last[0] > attempt and not sent.known(attempt):
+            is_awaited = board.is_young and attempt not in board.ends_of(view.id)
+            if is_awaited and not sent.is_whole:
+                return b""  # The worker of the reader's attempt may still report where it ended.
+        return self._events.pieces(sent)
+
+    def _sent(self, view: JobView) -> BufferedStream | None:
+        return self._services.live.pieces.sent(view.id, view.worker_id, view.attempt)
+
+    def _may_lack_some(self, view: JobView) -> bool:
+        """Returns whether the worker may still resend the job's last chunks to this new leader."""
+        place = self._events.place
+        if place == START or place[0] > view.attempt or not self._services.live.pieces.is_young:
+            return False
+        sent = self._sent(view)
+        if sent is not None and place < sent.last:
+            return True
+        if self._was_silent(view) and self._services.live.pieces.has_led_since(view.finished_ms):
+            return False
+        return sent is None or not (sent.is_whole or sent.over >= view.attempt)
+
+    def _was_silent(self, view: JobView) -> bool:
+        """Whether the job has sent nothing since the last attempt that the reader has in full. Its
+        worker lives and would still have the pieces, but has reported none to this leader."""
+        services, (attempt, number) = self._services, self._events.place
+        ends = services.live.pieces.ends_of(view.id)
+        if number or any(count for each, count in ends.items() if each >= attempt):
+            return False
+        is_recent = services.raft.now_ms - view.finished_ms < KEPT_S * 1000
+        return is_recent and view.worker_id in services.raft.state.tables.workers
+
+    def _final_events(self, view: JobView) -> Iterator[bytes]:
+        """Yields the `gap` and `restart` events that must precede the `end` event."""
+        sent, place = self._sent(view), self._events.place
+        if (
+            sent is None
+            and place != START
+            and place[0] <= view.attempt
+            and not self._was_silent(view)
+        ):
+            yield self._events.event("gap", {"pieces": None})
+        if sent is not None and sent.void_at_end(view.attempt):
+            yield self._events.event("restart", {})

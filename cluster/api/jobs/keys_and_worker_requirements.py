@@ -1,0 +1,188 @@
+"""Reads a job's keys (for limits and fairness) and its worker requirements (resources, labels and
+release) from a request. Most jobs have neither."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from operator import attrgetter
+from typing import Any, cast
+
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, JobKey, KeySet
+from cluster.machine.views import JobView
+from cluster.machine.workers.job_requirements import PARTS, Wants, release_of, with_release
+from quorate.wire.jobs import JobChangesRequest, JobPatchRequest, JobRequest
+from quorate.wire.parsing.app_release_label import ANY, RELEASE, SAME
+from quorate.wire.parsing.job_fields import LaterRequest
+from quorate.wire.parsing.name_validation import is_printable
+
+CHARACTERS_AT_ONCE = 1 << 20
+NEEDS = "keys", "costs", "resources", "requires", "avoids", "prefers", "release"
+BESIDE = (*NEEDS, "description", "metadata")
+_beside, _NONE = attrgetter(*BESIDE), (None,) * len(BESIDE)
+_needs, _NO_NEEDS = attrgetter(*NEEDS), (None,) * len(NEEDS)
+
+Keyed = JobRequest | LaterRequest | JobPatchRequest
+
+
+def is_keyed(request: JobRequest) -> bool:
+    """Returns whether the request has keys, worker requirements, a description or metadata."""
+    return _beside(request) != _NONE
+
+
+def needs_something(request: JobRequest) -> bool:
+    """Returns whether the request has keys or worker requirements."""
+    return _needs(request) != _NO_NEEDS
+
+
+def are_plain(requests: Sequence[JobRequest | ProblemError]) -> bool:
+    """Returns whether all requests were decoded without error by a fast, reduced-field decoder."""
+    kinds = set(map(type, requests))
+    return bool(kinds) and not any(issubclass(kind, JobRequest | ProblemError) for kind in kinds)
+
+
+def columns_of(keys: Sequence[Mapping[str, str]]) -> Steps[dict[str, list[str]] | None]:
+    """Transposes the jobs' keys into one list of values per name. Returns None unless all jobs have
+    the same names."""
+    names = keys[0].keys()
+    if set(map(len, keys)) != {len(names)}:
+        return None
+    columns: dict[str, list[str]] = {}
+    for name in sorted(names):
+        yield
+        try:
+            columns[name] = [each[name] for each in keys]
+        except KeyError:
+            return None
+    return columns
+
+
+def take_keys(
+    requests: Sequence[JobRequest | ProblemError],
+) -> Steps[dict[int, Any]]:
+    """Removes the keys from the requests and returns them by position, so that the jobs can share a
+    group. Returns {} and changes nothing if the jobs may have other requirements, differ in their
+    key names, or have values that must be checked individually."""
+    if not are_plain(requests):
+        return {}
+    jobs = cast(Sequence[JobRequest], requests)
+    if not jobs[0].keys or None in (keys := [job.keys for job in jobs]):
+        return {}
+    columns = (yield from columns_of(cast(list[Mapping[str, str]], keys))) or {}
+    for name, values in columns.items():
+        yield
+        text = "|".join([name, *values])
+        if len(text) > CHARACTERS_AT_ONCE or not text.isprintable() or text != text.strip():
+            return {}
+        if " |" in text or "| " in text:
+            return {}
+    if not columns:
+        return {}
+    yield
+    for job in jobs:
+        job.keys = None
+    return dict(enumerate(keys))
+
+
+def are_labels(keys: Mapping[str, str]) -> bool:
+    """Returns whether `keys` is not empty and all of its names and values are valid."""
+    for name, value in keys.items():
+        if (
+            not (is_printable(name) and is_printable(value))
+            or value != value.strip()
+            or name != name.strip()
+        ):
+            return False
+    return bool(keys)
+
+
+def only_keys(request: JobRequest) -> dict[str, str] | None:
+    """Returns the request's keys if they are valid and it has no requirements or notes."""
+    keys, request.keys = request.keys, None
+    says_more = is_keyed(request)
+    request.keys = keys
+    return None if says_more or keys is None or not are_labels(keys) else keys
+
+
+def without_keys(request: JobRequest) -> None:
+    """Clears the request's keys, requirements and notes, so that it can be compared for
+    grouping."""
+    for name in BESIDE:
+        if getattr(request, name) is not None:  # Reduced-field requests lack some fields.
+            setattr(request, name, None)
+
+
+def keys_of(request: Keyed) -> KeySet | None:
+    """Returns the request's keys and worker requirements, or None. Raises ProblemError."""
+    keys, wants = job_keys_of(request.keys or {}, request.costs or {}), wants_of(request)
+    return KeySet(keys, wants) if keys or wants is not None else None
+
+
+def job_keys_of(keys: Mapping[str, str], costs: Mapping[str, int]) -> tuple[JobKey, ...]:
+    """Validates keys and costs, and returns them sorted by name. Raises ProblemError."""
+    for name in costs:
+        if name not in keys:
+            raise refuse(
+                f"/costs/{name}",
+                "a cost is given for a key, but the job has no such key: name it in `keys`, too",
+            )
+    if len(keys) > KEYS_MAX:
+        detail = (
+            f"the job has {len(keys)} keys, including those of its workflow: {KEYS_MAX} are allowed"
+        )
+        raise refuse("/keys", detail)
+    for name, value in keys.items():
+        check_label(name, "/keys")
+        check_label(value, f"/keys/{name}")
+    return tuple(JobKey(own(n), v, costs.get(n, 1)) for n, v in sorted(keys.items()))
+
+
+def asked_release(request: JobRequest | JobChangesRequest) -> str:
+    """Returns the release that the request asks for, or "" for any. Raises ProblemError."""
+    if request.release == SAME:
+        message = (
+            "only the submitter knows its own release: write the name of the release here, "
+            "as the Python client does"
+        )
+        raise refuse("/release", message)
+    if request.release in (None, ANY):
+        return ""
+    return check_label(request.release, "/release")
+
+
+def needs_of_copy(view: JobView, changes: JobChangesRequest) -> KeySet | None:
+    """Returns the keys and requirements for a clone of this job. The clone is not pinned to the
+    original's release unless `changes` asks for it. Raises ProblemError."""
+    wants, release = view.wants, asked_release(changes)
+    if release or release_of(wants):
+        wants = with_release(wants, release)
+    return KeySet(view.keys, wants) if view.keys or wants else None
+
+
+def wants_of(request: Keyed) -> Wants | None:
+    """Returns the request's worker requirements, or None if it has none. Raises ProblemError."""
+    resources, requires = request.resources or {}, request.requires or {}
+    avoids = request.avoids or {}
+    if not isinstance(request, LaterRequest) and (release := asked_release(request)):
+        requires = {**requires, RELEASE: release}
+    for name, value in requires.items():
+        if avoids.get(name) == value:
+            raise refuse(
+                f"/avoids/{name}",
+                "the job both requires and avoids this label, so no worker can run it",
+            )
+    for place in ("resources", "requires", "avoids", "prefers"):
+        for name, value in (getattr(request, place) or {}).items():
+            check_label(name, f"/{place}")
+            if isinstance(value, str):
+                check_label(value, f"/{place}/{name}")
+    wants = Wants(
+        tuple((name, round(amount * PARTS)) for name, amount in sorted(resources.items())),
+        tuple(sorted(requires.items())),
+        tuple(sorted(avoids.items())),
+        tuple(sorted((request.prefers or {}).items())),
+    )
+    return None if wants == Wants() else wants

@@ -1,0 +1,61 @@
+"""Converts the mailbox operations that workers report for durable functions into log records."""
+
+from __future__ import annotations
+
+import re
+
+from msgspec import UNSET
+
+from cluster.actors.services_for_api import Services
+from cluster.api.errors import ProblemError, require_level
+from cluster.api.jobs.intake import ms
+from cluster.machine.durable.step_journal import (
+    Await,
+    CloseMailbox,
+    GiveBack,
+    Publish,
+    Reply,
+    Says,
+    Wait,
+)
+from cluster.machine.levels import ISOLATION
+from cluster.machine.mailboxes.table import MAILBOX
+from quorate.wire.durable import Move
+from quorate.wire.mailboxes import NAME_PATTERN, NAME_RULE, VALUE_BYTES_MAX
+from quorate.wire.parsing.nesting_depth import is_too_deep
+from quorate.wire.parsing.payload_whitespace_flags import NULL
+from quorate.wire.parsing.stored_secret_references import quoted
+
+MAILBOX_KINDS = frozenset(("receive", "reply", "reject", "give_back", "publish", "close_mailbox"))
+
+
+def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> Says:
+    """Validates one mailbox operation and builds its record for the log. Raises ProblemError."""
+    require_level(services.raft.feature_level, ISOLATION, "mailboxes need")
+    who = job_id, move.attempt, move.number
+    if move.kind == "close_mailbox":
+        return CloseMailbox(*who)
+    if move.kind == "give_back":
+        return GiveBack(*who, move.wait, move.known)
+    if move.kind == "receive":
+        topics = tuple(MAILBOX + name for name in _names(move))
+        due_ms = now_ms + ms(move.seconds) if ms(move.seconds) else 0
+        return Await(*who, Wait(move.wait, bytes(move.name), due_ms, topics, move.began))
+    value = NULL if move.value is UNSET else bytes(move.value)
+    if len(value) > VALUE_BYTES_MAX:
+        text = (
+            f"The value has {len(value):,} bytes, and {VALUE_BYTES_MAX:,} are allowed. Store the "
+            "data elsewhere and give its address."
+        )
+        raise ProblemError("payload_too_large", text)
+    if is_too_deep(value):
+        raise ProblemError("validation", "The value is nested too deeply.")
+    if move.kind == "publish":
+        return Publish(*who, _names(move)[0], quoted(value))
+    return Reply(*who, move.wait, quoted(value), move.kind == "reject")
+
+
+def _names(move: Move) -> list[str]:
+    if not move.events or not all(re.fullmatch(NAME_PATTERN, name) for name in move.events):
+        raise ProblemError("validation", f"`events` must have names of {NAME_RULE}.")
+    return move.events

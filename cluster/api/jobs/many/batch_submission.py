@@ -1,0 +1,330 @@
+"""POST /v1/jobs/batch: submits many jobs in one request. This is the API's hot path.
+
+Valid jobs are accepted even if other jobs in the request are invalid.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import islice
+
+from aiohttp import web
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.role_permissions import SUBMIT_JOBS
+from cluster.api.endpoint_framework import BODY_BYTES_MAX, Also, Call, Query, Routes, respond
+from cluster.api.errors import ProblemError
+from cluster.api.http.idempotency import REPLAYED
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.jobs.admission import refusals, wanted_by
+from cluster.api.jobs.declared_task_defaults import batch_with_defaults, has_declarations
+from cluster.api.jobs.intake import group_jobs
+from cluster.api.jobs.job_dependencies import UnknownJobs
+from cluster.api.jobs.key_and_metadata_commands import Said
+from cluster.api.jobs.many.batch_body import check_count, decode_batch
+from cluster.api.jobs.many.homogeneous_batch import Grouped
+from cluster.api.jobs.proposal_helpers import (
+    IDEMPOTENCY_KEY,
+    KEY_NUMBER,
+    KEY_TTL,
+    PREFER,
+    AtomicBatchKey,
+    answered_before,
+    earlier_result,
+    ids_of,
+    propose,
+    request_key,
+    submit_admitted,
+    unique_conflict,
+)
+from cluster.machine import views
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import Submitted
+from cluster.machine.commands import JobGroup, SubmitJobs
+from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.levels import BILLS
+from cluster.machine.views import JobFilter
+from quorate.wire.bulk_operations import (
+    TAKES_ALIKE,
+    TAKES_HEADER,
+    BatchAnswer,
+    BatchError,
+    BatchMinimal,
+    BatchRequest,
+)
+
+routes = Routes("jobs")
+
+ERRORS_AT_ONCE = 200
+WARNINGS_MAX = 20
+LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
+
+
+@routes.add(
+    "POST",
+    "/v1/jobs/batch",
+    "Submit up to 10,000 jobs; 207 when some were refused",
+    need=SUBMIT_JOBS,
+    body=BatchRequest,
+    decodes=False,
+    large=True,
+    fills_memory=True,
+    answer=BatchAnswer,
+    status=201,
+    also=(
+        Also(201, BatchMinimal, "With `Prefer: return=minimal`: only the first and last id"),
+        Also(207, BatchAnswer, "Some jobs were refused; `errors` lists them"),
+        Also(
+            207,
+            BatchMinimal,
+            "Some jobs were refused, and the request had `Prefer: return=minimal`",
+        ),
+    ),
+    media=("application/json", "application/x-ndjson", "application/msgpack"),
+    headers=(IDEMPOTENCY_KEY, KEY_TTL, KEY_NUMBER, PREFER),
+    problems=("queue_full", "idempotency_mismatch"),
+)
+async def submit_batch(call: Call[None, Query]) -> web.Response:
+    services, request = call.services, call.request
+    key = request_key(request, call.raw, services)
+    slices = Slices(services.clock)
+    kind = request.headers.get("Content-Type")
+    items, pointer = await slices.run(decode_batch(call.raw, kind, _job_bytes_max(services)))
+    check_count(len(items), pointer)
+    if has_declarations(services):
+        items = await slices.run(batch_with_defaults(services, items))
+    grouped = await slices.run(group_jobs(items, services.clock.now_ms(), services.settings))
+    full = await slices.run(_refuse_overflow(services, grouped))
+    warnings: list[str] = []
+    if isinstance(key, AtomicBatchKey):
+        with _by_place(grouped, pointer):
+            result = await submit_whole(services, key, grouped, full)
+        count = max(len(items), len(grouped.accepted))
+        answer = await slices.run(_answer(grouped, result, count, pointer, False, warnings))
+        if key.is_counted:
+            answer.headers[KEY_NUMBER.name] = key.key.rpartition(".")[2]
+        return answer
+    while grouped.groups:
+        keys = [grouped.keys.get(at) for at in grouped.accepted] if grouped.keys else ()
+        try:
+            with _by_place(grouped, pointer):
+                result = await submit_admitted(services, grouped.groups, key, keys)
+        except ProblemError as problem:
+            if problem.code != "queue_full":
+                raise
+            # A queue filled up meanwhile. Reject its jobs and try again with the others.
+            full += await slices.run(_refuse_overflow(services, grouped))
+        else:
+            warnings = _unmet(services, result, keys)
+            break
+    else:
+        answered = await earlier_result(services, key)
+        if answered is None and full and len(full) == len(items):
+            raise full[0]
+        result = answered or Submitted(0, 0)
+    if result.replayed and len(ids_of(result)) != len(grouped.accepted):
+        grouped = await _as_first_time(call, result)
+    minimal = "return=minimal" in request.headers.get("Prefer", "")
+    if not grouped.errors and result.ids is None and not warnings:
+        headers, body = accepted(result, minimal, services.raft.feature_level)
+        return respond(body, 201, headers)
+    return await slices.run(_answer(grouped, result, len(items), pointer, minimal, warnings))
+
+
+def accepted(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, str], bytes]:
+    """Returns the headers and body of the response for a fully accepted batch. `level` is the
+    cluster's feature level."""
+    offers_compact = (
+        result.count > 1 and level >= BILLS
+    )  # The compact form does not help single jobs.
+    headers = {TAKES_HEADER: TAKES_ALIKE} if offers_compact else {}
+    if result.replayed:
+        headers.update(REPLAYED)
+    if not minimal:
+        return headers, _all_ids(result)
+    headers["Preference-Applied"] = "return=minimal"
+    return headers, encode_json(_minimal(result, []))
+
+
+@contextmanager
+def _by_place(grouped: Grouped, pointer: str) -> Iterator[None]:
+    """Makes an `UnknownJobs` error, which rejects the whole batch, point at the faulty jobs."""
+    try:
+        yield
+    except UnknownJobs as unknown:
+        raise unknown.among(pointer, grouped.accepted) from None
+
+
+def _refuse_overflow(services: Services, grouped: Grouped) -> Steps[list[ProblemError]]:
+    """Rejects all of the batch's jobs for each queue that cannot take them all. Updates `grouped`
+    and returns one error per rejected job."""
+    full = yield from refusals(services, wanted_by(grouped.groups))
+    if not full:
+        return []
+    kept: list[JobGroup] = []
+    accepted: list[int] = []
+    refused: list[ProblemError] = []
+    positions = iter(grouped.accepted)
+    for group in grouped.groups:
+        members = [next(positions) for _ in group.payloads]
+        problem = full.get(group.spec.queue)
+        if problem is None:
+            kept.append(group)
+            accepted += members
+        else:
+            refused += [problem] * len(members)
+            grouped.errors.update(dict.fromkeys(members, problem))
+    grouped.groups, grouped.accepted = kept, accepted
+    return refused
+
+
+def _job_bytes_max(services: Services) -> int:
+    """Returns the size limit of one job in a batch, which equals that of a single submission."""
+    return BODY_BYTES_MAX + services.settings.payload_max_bytes
+
+
+async def _as_first_time(call: Call[None, Query], result: Submitted) -> Grouped:
+    """Reconstructs which jobs a repeated batch created the first time, when some of them would be
+    rejected now. It validates them at time 0, because their timestamps were valid then."""
+    slices, kind = Slices(call.services.clock), call.request.headers.get("Content-Type")
+    items, _ = await slices.run(decode_batch(call.raw, kind, _job_bytes_max(call.services)))
+    grouped = await slices.run(group_jobs(items, 0, call.services.settings))
+    if len(ids_of(result)) == len(grouped.accepted):
+        return grouped
+    last = result.first + result.count - 1
+    raise ProblemError(
+        "conflict",
+        f"this batch was accepted before, in part, as jobs {result.first} to {last}; the "
+        "node can no longer match those ids to the items of the batch",
+    )
+
+
+def _answer(
+    grouped: Grouped,
+    result: Submitted,
+    count: int,
+    pointer: str,
+    minimal: bool,
+    warnings: list[str],
+) -> Steps[web.Response]:
+    problems = dict(grouped.errors)
+    if result.ids is not None:
+        for position, job_id in zip(grouped.accepted, result.ids, strict=True):
+            if not job_id:
+                problems[position] = unique_conflict()
+    errors: list[BatchError] = []
+    for index, problem in sorted(problems.items()):
+        if index % ERRORS_AT_ONCE == 0:
+            yield
+        errors.append(_error(index, problem, pointer))
+    status = 207 if errors else 201
+    headers = dict(REPLAYED) if result.replayed else {}
+    if minimal and result.ids is None:
+        headers["Preference-Applied"] = "return=minimal"
+        return respond(_minimal(result, errors), status, headers)
+    existing = _existing(grouped.accepted, result)
+    body = BatchAnswer(_ids(grouped.accepted, result, count), errors, existing, warnings)
+    return respond(body, status, headers or None)
+
+
+def _unmet(services: Services, result: Submitted, keys: Sequence[Said]) -> list[str]:
+    """Returns warnings about requirements that no worker meets, from one job per distinct set."""
+    if KeySet not in map(type, keys):
+        return []
+    first: dict[KeySet, int] = {}
+    for job_id, each in zip(ids_of(result), keys, strict=False):
+        if job_id and isinstance(each, KeySet) and each.wants is not None:
+            first.setdefault(each, job_id)
+    state = services.raft.state
+    found = views.jobs_of(state, islice(first.values(), WARNINGS_MAX), JobFilter())
+    views.add_gate_facts(state, found)
+    return [f"job {view.id}: {view.unmet}" for view in found if view.unmet]
+
+
+def _minimal(result: Submitted, errors: list[BatchError]) -> BatchMinimal:
+    if not result.count:
+        return BatchMinimal(None, None, 0, errors)
+    last = result.first + result.count - 1
+    return BatchMinimal(str(result.first), str(last), result.count, errors)
+
+
+def _error(index: int, problem: ProblemError, pointer: str) -> BatchError:
+    place = None if problem.pointer is None else f"{pointer}/{index}{problem.pointer}"
+    return BatchError(index, problem.code, problem.detail, place)
+
+
+def _ids(accepted: Sequence[int], result: Submitted, count: int) -> list[str | None]:
+    ids: list[str | None] = [None] * count
+    for position, job_id in zip(accepted, ids_of(result), strict=True):
+        ids[position] = str(job_id) if job_id else None
+    return ids
+
+
+def _existing(accepted: Sequence[int], result: Submitted) -> list[int]:
+    """Returns the positions of duplicates: jobs that existed before or occur earlier in the
+    batch."""
+    if result.ids is None:
+        return []
+    created = set(range(result.first, result.first + result.count))
+    found = []
+    for position, job_id in zip(accepted, result.ids, strict=True):
+        if job_id in created:
+            created.remove(job_id)
+        elif job_id:
+            found.append(position)
+    return found
+
+
+def _all_ids(result: Submitted) -> bytes:
+    """Builds the response body for a fully accepted batch. Ids need no JSON escaping."""
+    if not result.count:
+        return encode_json(BatchAnswer([], []))
+    ids = '","'.join(_texts_of(result.first, result.first + result.count))
+    return b'{"ids":["%b"],"errors":[]}' % ids.encode()
+
+
+def _texts_of(first: int, end: int) -> Iterator[str]:
+    """Yields the ids in [first, end) as runs joined by `","`. Up to a thousand consecutive ids
+    differ only in their last three digits, so each run takes a single join."""
+    while first < end:
+        thousands, at = divmod(first, 1_000)
+        until = min(end, first - at + 1_000)
+        if thousands:
+            head = str(thousands)
+            yield head + f'","{head}'.join(LAST_DIGITS[at : at + until - first])
+        else:
+            yield '","'.join(map(str, range(first, until)))
+        first = until
+
+
+async def submit_whole(
+    services: Services, key: AtomicBatchKey, grouped: Grouped, full: Sequence[ProblemError]
+) -> Submitted:
+    """Submits an atomic batch, as outbox relays send it: either all jobs are accepted or none.
+    Updates `grouped` to show which. A repeated request gets the original outcome.
+
+    A relay resends the jobs of a rejected batch in a new batch. Rejection therefore uses up the
+    idempotency key, so that a delayed copy of the old request cannot submit the jobs twice. If the
+    only errors are for lack of room, the first one is raised and the key stays unused.
+    """
+    count = len(grouped.accepted) + len(grouped.errors)
+    if full and len(full) == len(grouped.errors):
+        answered = answered_before(services, key)
+        if answered is None:
+            raise full[0]
+        result = answered
+    elif grouped.errors:
+        result = await propose(services, SubmitJobs([], key.key, key.fingerprint, key.ttl_ms))
+    else:
+        keys = [grouped.keys.get(at) for at in grouped.accepted] if grouped.keys else ()
+        result = await submit_admitted(services, grouped.groups, key, keys)
+    if ids := ids_of(result):
+        grouped.errors, grouped.accepted = {}, range(len(ids))
+    else:
+        grouped.accepted = range(0)
+    assert len(ids) in (0, count) or not count, (
+        "a repeated batch has a different number of jobs than the original"
+    )
+    return result

@@ -1,0 +1,205 @@
+"""POST /v1/jobs/cancel, /retry and /status: act on jobs selected by ids or by a filter, and return
+one result per job.
+
+A request with a filter handles a limited number of jobs and reports whether more match, so that it
+does not block the node for long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from itertools import repeat
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
+from cluster.api.errors import ProblemError, refusal
+from cluster.api.http.forwarding import SESSION
+from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.job_routes import retry_command, with_failed_steps
+from cluster.api.jobs.lookup import filter_of, find_job, page, unknown_job
+from cluster.api.jobs.many.selection import (
+    Selection,
+    by_ids,
+    dead_by_filter,
+    live_by_filter,
+    seen_by_ids,
+)
+from cluster.api.jobs.peer_lookup import NotInLocalHistoryError, statuses
+from cluster.api.jobs.proposal_helpers import MANY_PATIENCE_S, PART_JOBS, propose_in_parts
+from cluster.api.undo.record_creation import open_undo
+from cluster.machine import views
+from cluster.machine.command_results import Rejected
+from cluster.machine.commands import CancelJobs, RetryJobs
+from cluster.machine.durable.steps_kept_on_retry import why_not_retryable
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.dead_letters.table import failed_steps_of
+from cluster.machine.levels import RELAYS
+from cluster.machine.views import JobFilter
+from quorate.wire.bulk_operations import (
+    IDS_MAX,
+    BulkAnswer,
+    BulkRequest,
+    BulkRetryRequest,
+    ItemResult,
+    StatusRequest,
+)
+from quorate.wire.jobs import JobChangesRequest
+
+LOOKED_UP = 250  # jobs per lookup for a filter; each lookup reads three sources
+
+routes = Routes("jobs")
+
+
+async def select(
+    services: Services,
+    request: BulkRequest,
+    by_filter: Callable[[Services, JobFilter], Awaitable[Selection]],
+) -> Selection:
+    if request.filter is None:
+        return seen_by_ids(services, request.ids or [])
+    return await by_filter(services, filter_of(request.filter, services.clock.now_ms()))
+
+
+def failed_item(shown: str, problem: ProblemError) -> ItemResult:
+    return ItemResult(shown, False, None, problem.code, problem.detail)
+
+
+async def items_of(
+    services: Services, chosen: Selection, codes: list[int], status: str
+) -> list[ItemResult]:
+    """Builds one result per job. `codes` has the result codes of the valid ids, in order."""
+    answers, items, slices = iter(codes), list[ItemResult](), Slices(services.clock)
+    if len(codes) == len(chosen.ids) and not any(codes):  # the usual case: all succeeded
+        for start in range(0, len(codes), PART_JOBS):
+            shown = chosen.shown[start : start + PART_JOBS]
+            items += map(ItemResult, shown, repeat(True), repeat(status))
+            await asyncio.sleep(0)
+        return items
+    for job_id, text in zip(chosen.ids, chosen.shown, strict=True):
+        await slices.step()
+        code = Rejected.UNKNOWN_JOB if job_id is None else next(answers)
+        if code == Rejected.UNKNOWN_JOB:  # Hidden jobs get the same message as missing ones.
+            items.append(failed_item(text, unknown_job(text)))
+        elif code:
+            items.append(failed_item(text, refusal(Rejected(code))))
+        else:
+            items.append(ItemResult(text, True, status))
+    return items
+
+
+async def _dry_run(services: Services, chosen: Selection, retry: RetryJobs | None) -> BulkAnswer:
+    """Answers a dry run: lists the dead letters that `retry` would run again or, without `retry`,
+    the unfinished jobs."""
+    state, is_dead = services.raft.state, retry is not None
+    items, slices = list[ItemResult](), Slices(services.clock)
+    for job_id in chosen.valid():
+        await slices.step()
+        view = views.job(state, job_id)
+        if retry is not None and why_not_retryable(state, job_id, failed_steps_of(retry)):
+            continue
+        if view is not None and (view.state == lifecycle.FAILED) == is_dead:
+            items.append(ItemResult(str(job_id), True, lifecycle.STATUS[view.state]))
+    return BulkAnswer(items, chosen.more)
+
+
+async def cancel_in_parts(services: Services, command: CancelJobs, job_ids: list[int]) -> list[int]:
+    """Cancels jobs over several log entries and returns one result code per job. Pending jobs may
+    start between the entries."""
+    if services.raft.feature_level < RELAYS:
+        command = replace(command, only_pending=False)
+    return await propose_in_parts(services, lambda part: replace(command, job_ids=part), job_ids)
+
+
+@routes.add(
+    "POST",
+    "/v1/jobs/cancel",
+    "Cancel many jobs",
+    need=SUBMIT_QUEUE,
+    once=lambda body: body.filter is not None,
+    patience_s=MANY_PATIENCE_S,
+)
+async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
+    services = call.services
+    chosen = await select(services, call.body, live_by_filter)
+    if call.body.dry_run:
+        return await _dry_run(services, chosen, None)
+    valid = chosen.valid()
+    undo = await open_undo(services, "cancel jobs", len(valid), call.body.undo)
+    is_pending = call.body.filter is not None and call.body.filter.status == "pending"
+    command = CancelJobs([], "cancelled by a client", undo.id, is_pending)
+    codes = await cancel_in_parts(services, command, valid)
+    items = await items_of(services, chosen, codes, "cancelled")
+    return BulkAnswer(items, chosen.more, undo.response_id(codes))
+
+
+@routes.add(
+    "POST",
+    "/v1/jobs/retry",
+    "Run many failed jobs again",
+    need=SUBMIT_QUEUE,
+    once=True,
+    patience_s=MANY_PATIENCE_S,
+)
+async def retry_jobs(call: Call[BulkRetryRequest, Query]) -> BulkAnswer:
+    services = call.services
+    chosen = await select(services, call.body, dead_by_filter)
+    command = retry_command(services, [], JobChangesRequest())
+    command = with_failed_steps(services, command, call.body.failed_steps)
+    if call.body.dry_run:
+        return await _dry_run(services, chosen, command)
+    valid = chosen.valid()
+    async with room_for_jobs(services, len(valid)):
+        undo = await open_undo(services, "retry jobs", len(valid), call.body.undo)
+        command = replace(command, undo_id=undo.id)
+        codes = await propose_in_parts(services, lambda part: replace(command, job_ids=part), valid)
+    items = await items_of(services, chosen, codes, "pending")
+    return BulkAnswer(items, chosen.more, undo.response_id(codes))
+
+
+@routes.add("POST", "/v1/jobs/status", "Show the status of many jobs", need=READ_QUEUE)
+async def status_jobs(call: Call[StatusRequest, ReadQuery]) -> BulkAnswer:
+    services, request = call.services, call.body
+    if request.filter is not None:
+        wanted = filter_of(request.filter, services.clock.now_ms())
+        items, before_id = list[ItemResult](), 0
+        while len(items) < IDS_MAX:
+            limit = min(LOOKED_UP, IDS_MAX - len(items))
+            found, before_id = await page(services, wanted, before_id, limit)
+            items += [ItemResult(str(v.id), True, lifecycle.STATUS[v.state]) for v in found]
+            if not before_id:
+                break
+            await asyncio.sleep(0)
+        return BulkAnswer(items, bool(before_id))
+    return BulkAnswer(await _statuses(call, by_ids(request.ids or [])), False)
+
+
+async def _statuses(call: Call[StatusRequest, ReadQuery], chosen: Selection) -> list[ItemResult]:
+    """Returns one status per job, and asks other nodes for jobs missing from the local history."""
+    services = call.services
+    items, slices = list[ItemResult](), Slices(services.clock)
+    missing: dict[str, list[int]] = {}  # positions in the response, by job id
+    for job_id, text in zip(chosen.ids, chosen.shown, strict=True):
+        await slices.step()
+        if job_id is None:
+            items.append(failed_item(text, unknown_job(text)))
+            continue
+        try:
+            view = await find_job(services, job_id)
+        except ProblemError as problem:
+            if isinstance(problem, NotInLocalHistoryError):
+                missing.setdefault(str(job_id), []).append(len(items))
+            items.append(failed_item(text, problem))
+        else:
+            items.append(ItemResult(text, True, lifecycle.STATUS[view.state]))
+    if missing and call.query.consistency != "stale":
+        told = await statuses(call.request, services, call.request.app[SESSION], list(missing))
+        for known, item in told.items():
+            for place in missing[known]:
+                items[place] = msgspec.structs.replace(item, id=items[place].id)
+    return items

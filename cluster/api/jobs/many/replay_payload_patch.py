@@ -1,0 +1,134 @@
+"""Applies a JSON merge patch (RFC 7396) to the payloads of dead letters that are replayed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+import msgspec
+from msgspec import Raw
+from msgspec.structs import replace
+
+from cluster.actors.proposals.audit_context import SIGNER, one_entry
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.response_decryption import plain
+from cluster.api.errors import ProblemError
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.jobs.intake import check_payload
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.proposal_helpers import PART_JOBS, propose
+from cluster.machine import views
+from cluster.machine.command_results import PerJob, Rejected
+from cluster.machine.commands import JobChanges, RetryJobs
+from cluster.machine.jobs import lifecycle
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT, mark_of, marked
+from quorate.wire.parsing.stored_secret_references import respelled
+
+Fields = Mapping[str, Raw]
+GROWTH_BYTES_MAX = 64 << 20  # the most that one request may add to all payloads together
+
+_fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
+
+
+def merged_payload(job_id: int, payload: bytes, changes: Fields) -> bytes:
+    """Returns the job's payload with `changes` merged in. Raises ProblemError if the payload is not
+    an object, because merging would discard it."""
+    text = payload.strip()
+    if text not in (b"", ABSENT) and not text.startswith(b"{"):
+        message = (
+            f"the payload of job {job_id} is not a JSON object, so there is nothing to merge into"
+        )
+        raise refuse("/payload_merge", f"{message}: choose other jobs, or give a whole `payload`")
+    return marked(respelled(merged(payload, changes), payload), mark_of(payload))
+
+
+def merged(payload: bytes | Raw, changes: Fields) -> bytes:
+    """Merges `changes` into a JSON object and leaves the other fields byte for byte as they were. A
+    value that is not an object is replaced by one.
+
+    Inner values stay views of the request. A copy at each level would multiply a deep change.
+    """
+    try:
+        fields = _fields_of(payload)
+    except msgspec.MsgspecError:
+        fields = {}
+    for name, change in changes.items():
+        start = bytes(memoryview(change)[:4])  # The decoder has stripped the whitespace.
+        if start == b"null":
+            fields.pop(name, None)
+        elif start.startswith(b"{"):
+            fields[name] = Raw(merged(fields.get(name, b""), _fields_of(change)))
+        else:
+            fields[name] = change
+    return encode_json(fields)
+
+
+async def replay_merged(
+    services: Services, command: RetryJobs, job_ids: list[int], changes: Fields
+) -> list[int]:
+    """Replays dead letters with `changes` merged into each payload, and returns one result code per
+    job. Raises ProblemError before any replay if a payload is not an object or gets too large."""
+    by_payload: dict[bytes, list[int]] = {}
+    slices, grown = Slices(services.clock), 0
+    for job_id in job_ids:
+        await slices.step()
+        view = views.job(services.raft.state, job_id)
+        is_dead = view is not None and view.state == lifecycle.FAILED
+        # The state machine rejects a job that is no longer a dead letter, whatever its payload.
+        text = (
+            merged_payload(job_id, plain(services, view.payload), changes)
+            if view is not None and is_dead
+            else b""
+        )
+        if text and text not in by_payload:
+            check_payload(text, services.settings)
+            grown += len(text) - len(view.payload if view is not None else b"")
+            if grown > GROWTH_BYTES_MAX:
+                message = (
+                    f"the change is copied into each payload, which would add over "
+                    f"{GROWTH_BYTES_MAX} bytes in all: replay fewer jobs at a time"
+                )
+                raise ProblemError("payload_too_large", message, pointer="/payload_merge")
+        by_payload.setdefault(text, []).append(job_id)
+    codes: dict[int, int] = {}
+    parts = _parts(by_payload)
+    asked = len(job_ids) if sum(map(len, parts)) > 1 else 0
+    with one_entry(asked, services.raft.feature_level) as record_audit:
+        for part in parts:
+            commands = [_with_payload(command, ids, text) for text, ids in part]
+            results: list[PerJob] = []
+            try:
+                # until the audit entry is written
+                while SIGNER.get() and len(results) < len(commands):
+                    results.append(await propose(services, commands[len(results)]))
+                    record_audit(results[-1].codes)
+                left = commands[len(results) :]
+                results += await asyncio.gather(*(propose(services, each) for each in left))
+            except (NotLeader, Overloaded, ProblemError):
+                if not codes and len(commands) == 1:
+                    raise
+                raise OutcomeUnknown from None  # Part of the request may have been applied.
+            for (_, ids), result in zip(part, results, strict=True):
+                codes.update(zip(ids, result.codes, strict=True))
+    return [codes.get(job_id, int(Rejected.NOT_DEAD)) for job_id in job_ids]
+
+
+def _with_payload(command: RetryJobs, job_ids: list[int], payload: bytes) -> RetryJobs:
+    changes = command.changes or JobChanges()
+    return replace(command, job_ids=job_ids, changes=replace(changes, payload=payload or None))
+
+
+def _parts(by_payload: dict[bytes, list[int]]) -> list[list[tuple[bytes, list[int]]]]:
+    """Splits the jobs into parts of at most PART_JOBS, so that no log entry blocks the nodes."""
+    parts: list[list[tuple[bytes, list[int]]]] = [[]]
+    size = 0
+    for text, ids in by_payload.items():
+        for start in range(0, len(ids), PART_JOBS):
+            few = ids[start : start + PART_JOBS]
+            if size + len(few) > PART_JOBS and parts[-1]:
+                parts.append([])
+                size = 0
+            parts[-1].append((text, few))
+            size += len(few)
+    return [part for part in parts if part]

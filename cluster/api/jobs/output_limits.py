@@ -1,0 +1,83 @@
+"""Checks job outputs against the size and nesting limits, however the result is reported."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cluster.api.access.principals import WHO
+from cluster.api.access.role_permissions import FINISH
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.jobs.lookup import parse_job_id, unknown_job
+from cluster.api.payload_file_prefixes import marks_of
+from cluster.machine import views
+from cluster.machine.workflows.views import is_output_consumed, is_output_inspected
+from cluster.raft_state import RaftState
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep_if_json
+from quorate.wire.workers import OutputLimitAnswer
+
+TOO_LARGE = "output_too_large"
+TOO_DEEP = "output_too_deep"
+PASSED_ON_BYTES_MAX = 4 << 20  # for an output that a later workflow step receives
+# Larger outputs go to the worker's external store, unless the cluster must read them.
+REFERENCE_FROM_BYTES = 1 << 20
+
+routes = Routes("jobs")
+
+
+class Fault(NamedTuple):
+    """The reason why an output is rejected."""
+
+    code: str
+    message: str
+
+
+def fault_of(output: bytes | None, bytes_max: int) -> Fault | None:
+    """Returns the reason to reject an output, or None if the output is acceptable."""
+    if output is None:
+        return None
+    if len(output) > bytes_max:
+        message = f"the output has {len(output)} bytes; {bytes_max} are allowed (output_max_bytes)"
+        return Fault(TOO_LARGE, f"{message}: start the worker with --large-outputs")
+    if is_too_deep_if_json(output):
+        return Fault(TOO_DEEP, f"the output is nested too deeply: {NESTED_MAX} levels are allowed")
+    return None
+
+
+class Outputs(NamedTuple):
+    """Checks the outputs of running jobs. An output that a later workflow step receives, such as a
+    list of 100,000 items, has a higher limit."""
+
+    raft: RaftState
+    bytes_max: int
+
+    def fault_of(self, job_id: int, output: bytes | None) -> Fault | None:
+        fault = fault_of(output, self.bytes_max)
+        if fault is None or fault.code != TOO_LARGE:
+            return fault
+        if not is_output_consumed(self.raft.state, job_id):
+            return fault
+        return fault_of(output, max(self.bytes_max, PASSED_ON_BYTES_MAX))
+
+    def wanted_max(self, job_id: int) -> int:
+        """Returns the size above which the worker should store the output externally."""
+        if is_output_inspected(self.raft.state, job_id):
+            return PASSED_ON_BYTES_MAX
+        if is_output_consumed(self.raft.state, job_id):
+            return REFERENCE_FROM_BYTES
+        return min(self.bytes_max, REFERENCE_FROM_BYTES)
+
+
+@routes.add(
+    "GET",
+    "/v1/jobs/{job_id}/output-limit",
+    "Show the output size limit of a running job",
+    need=FINISH,
+)
+async def output_limit(call: Call[None, Query]) -> OutputLimitAnswer:
+    """The job's worker uses the limit to decide whether to store the output externally."""
+    raft, job_id = call.services.raft, parse_job_id(call.path("job_id"))
+    view = views.job(raft.state, job_id)
+    if view is None or not WHO.get().sees(view.spec.queue):
+        raise unknown_job(job_id)
+    outputs = Outputs(raft, call.services.settings.output_max_bytes)
+    return OutputLimitAnswer(outputs.wanted_max(job_id), marks_of(call.services).own)

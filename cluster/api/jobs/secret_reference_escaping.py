@@ -1,0 +1,82 @@
+"""Keeps the data that a durable function has received from becoming references to secrets.
+
+A function decodes step results, events, answers and its own payload, so quoting them is not enough:
+the function encodes them again when it passes them to `ctx.call` or begins again. The node has all
+of that data in the function's records. If the data mentions a secret, text references to that
+secret in the function's requests are quoted. Explicit references are not affected.
+
+This runs on the node, so it also protects functions on workers of older releases.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import NamedTuple
+
+import msgspec
+from msgspec import Raw
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.secrets import granted_names
+from cluster.api.jobs.lookup import parse_job_id
+from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.durable.step_journal import Record
+from cluster.machine.shared_value_types import JobSpec
+from cluster.step_result_spilling import with_values
+from quorate.wire import durable as wire
+from quorate.wire.parsing import stored_secret_references as references
+
+CACHED_JOBS_MAX = 256
+CACHED_NAMES_MAX = 100
+
+
+class _Scan(NamedTuple):
+    """The names in the first `length` records of a function. `last` is the last of those records;
+    if the function has another record in its place, the scan is outdated."""
+
+    length: int
+    last: Record
+    names: frozenset[str]
+
+
+_scans: OrderedDict[int, _Scan] = OrderedDict()
+
+
+async def with_data_quoted(
+    services: Services, spec: JobSpec, payload: bytes, move: wire.Move
+) -> wire.Move:
+    """Quotes the text references in a `call` or `again` move that came from the function's data.
+    `spec` and `payload` are those of the function's job."""
+    text = bytes(move.value) if isinstance(move.value, Raw) else b""
+    if not references.has_text_reference(text):
+        return move
+    names = _in_payload(services, spec, plain(services, payload))
+    names |= await _in_records(services, parse_job_id(move.job_id))
+    return msgspec.structs.replace(move, value=Raw(references.with_names_quoted(text, names)))
+
+
+def _in_payload(services: Services, spec: JobSpec, payload: bytes) -> set[str]:
+    """Returns the secret names that the payload mentions but that were not expanded in it."""
+    expanded = dict.fromkeys(granted_names(services, spec, payload), b"")
+    return references.mentioned_in(references.filled(payload, expanded))
+
+
+async def _in_records(services: Services, job_id: int) -> set[str]:
+    row = services.raft.state.tables.functions.find(job_id)
+    records = () if row is None else row.records
+    start, names = 0, set[str]()
+    scan = _scans.pop(job_id, None)
+    if scan is not None and scan.length <= len(records) and records[scan.length - 1] is scan.last:
+        start, names = scan.length, {*scan.names}
+    slices = Slices(services.clock)
+    for some in lists_by_weight(records[start:], lambda part: sum([each.size for each in part])):
+        for record in await with_values(some):
+            await slices.step()
+            names |= references.mentioned_in(plain(services, bytes(record.value)))
+    if records and len(names) <= CACHED_NAMES_MAX:
+        _scans[job_id] = _Scan(len(records), records[-1], frozenset(names))
+        if len(_scans) > CACHED_JOBS_MAX:
+            _scans.popitem(last=False)
+    return names

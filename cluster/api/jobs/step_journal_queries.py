@@ -1,0 +1,150 @@
+"""Reads the saved steps of a durable function, to describe what it waits for and to find the point
+from which a retry or clone runs again."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from cluster.actors.payloads.tenant_key_cache import tenant_of
+from cluster.actors.services_for_api import Services
+from cluster.actors.step_backpressure import ADVICE
+from cluster.api.access.principals import WHO
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.job_rendering import time_field, time_text
+from cluster.api.jobs.name_validation import refuse
+from cluster.machine.durable.cleanup_on_cancel import FORCE_AFTER_MS
+from cluster.machine.durable.step_journal import SLEPT, TRIED, AdvanceFunctions, Begin, Function
+from cluster.machine.jobs import lifecycle
+from cluster.machine.mailboxes.delivery import is_receive
+from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.views import JobView
+from cluster.step_result_spilling import with_values
+from quorate.wire.durable import STEP_BYTES_MAX, name_text
+from quorate.wire.jobs import TimelineEvent
+
+NAMES_TOLD_MAX = 20
+WAITS_TOLD_MAX = 10
+NO_ROOM = f"the cluster is short of room for step results. {ADVICE}"
+
+
+def _read(name: bytes) -> Any:
+    """The name of a step. Earlier releases saved names such as 1e999, which are shown as text."""
+    try:
+        return msgspec.json.decode(name)
+    except msgspec.DecodeError:
+        return name.decode(errors="replace")
+
+
+async def function_of(services: Services, view: JobView) -> Function | None:
+    """Returns a job's saved steps and waits, from the state or else from this node's history."""
+    row = services.raft.state.tables.functions.find(view.id)
+    if row is None and lifecycle.is_finished(view.state):
+        row = await services.history.functions.find(view.id)
+    return row
+
+
+def records_before_step(services: Services, row: Function | None, wanted: Any) -> int:
+    """Returns how many records had been saved when the step `wanted` began. The step is given by
+    its name or its display text. Raises ProblemError, listing the existing names, if not found."""
+    records = row.records if row is not None else ()
+    names = [_read(plain(services, record.name)) for record in records]
+    texts = [name_text(name) for name in names]
+    found = [n for n, name in enumerate(names) if name == wanted and type(name) is type(wanted)]
+    found = found or [n for n, text in enumerate(texts) if text == wanted]
+    if found:
+        return min(records[n].began for n in found)
+    detail = "the job has saved no steps"
+    if texts and WHO.get().sees_payloads:
+        some = [*dict.fromkeys(texts)]
+        more = ", ..." if len(some) > NAMES_TOLD_MAX else ""
+        detail = f"its steps are: {', '.join(some[:NAMES_TOLD_MAX])}{more}"
+    elif texts:
+        detail = "step names are shown only to API keys that may see payloads"
+    raise refuse("/from_step", f"no step of this job is named {name_text(wanted)!r:.200}; {detail}")
+
+
+async def steps_for(
+    services: Services, row: Function | None, step: Any, queues: tuple[str, str]
+) -> AdvanceFunctions:
+    """Builds the command that gives a clone the original's records from before `step`. `queues`
+    holds the original's queue and the clone's. Raises ProblemError."""
+    first = records_before_step(services, row, step)
+    kept = row.records[:first] if row is not None else ()
+    if sum(record.size for record in kept) > STEP_BYTES_MAX:
+        detail = (
+            f"the results before this step have more than {STEP_BYTES_MAX} bytes: clone the "
+            "job without from_step"
+        )
+        raise refuse("/from_step", detail)
+    if len({*map(tenant_of, queues)}) > 1:
+        raise refuse(
+            "/queue",
+            "saved steps cannot be copied to another tenant; choose a queue of the same tenant",
+        )
+    return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(await with_values(kept)))])
+
+
+def has_left_for_room(view: JobView) -> bool:
+    """Whether a function has left its worker before it saved anything. It does so only to wait for
+    room. Any other attempt that ends is recorded."""
+    if view.state != lifecycle.RETRYING or view.is_away or view.error_type:
+        return False
+    return all(each.number != view.attempt for each in view.attempts or ())
+
+
+def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
+    """Yields a description and a deadline (0 if none) for each thing that a function waits for."""
+    functions, now_ms = services.raft.state.tables.functions, services.raft.now_ms
+    row = functions.find(view.id)
+    is_running, level = view.state == lifecycle.RUNNING, services.raft.state.level
+    if services.step_room.pause_seconds(view.id, takes_turn=False):
+        # Until a job has saved something, nobody knows whether it is a durable function.
+        subject = "it cannot" if row is not None else "if it is a durable function, it cannot"
+        yield f"{subject} start a step: {NO_ROOM}", 0
+    elif row and is_running and not functions.has_room(row, STEP_BYTES_MAX, level):
+        yield "step storage is nearly full, so a large step result would have to wait for room", 0
+    if row is None:
+        return
+    if row.cancellation() is not None:
+        again = f"cancel it again at least {FORCE_AFTER_MS // 1000} seconds after the first time"
+        yield f"it was cancelled and ends after its clean-up steps; to skip them, {again}", 0
+    for wait in row.waits[:WAITS_TOLD_MAX]:
+        what = f"job {wait.awaited_job}" if wait.awaited_job else _named(services, wait.name)
+        if is_receive(wait):
+            topics = " or ".join(name.removeprefix(MAILBOX) for name in wait.events)
+            what = f"a message with topic {topics} (`quorate messages send {view.id}`)"
+        elif wait.events:
+            events = " or ".join(map(shown, wait.events))
+            what = f"event {events}"
+        elif wait.question:
+            what = f"an answer to question {wait.question} (`quorate questions list`)"
+        until = f" until {time_text(wait.due_ms)}" if wait.due_ms else ""
+        yield f"it waits for {what}{until}", wait.due_ms
+    latest = {record.name: record for record in row.records if record.at_ms > now_ms}
+    for record in [*latest.values()][:WAITS_TOLD_MAX]:
+        name, at = _named(services, record.name), time_text(record.at_ms)
+        if record.kind == SLEPT:
+            yield f"it sleeps ({name}) until {at}", record.at_ms
+        elif record.kind == TRIED:
+            yield f"{name} has failed and is tried again at {at}", record.at_ms
+
+
+def _named(services: Services, name: bytes) -> str:
+    """Returns a step's display name. It is hidden like a payload, as it may have personal data."""
+    return name_text(_read(plain(services, name))) if WHO.get().sees_payloads else "a step"
+
+
+def add_waits(events: list[TimelineEvent], row: Function | None) -> None:
+    """Adds one `waited` event to the timeline that sums up all suspensions of the function."""
+    if row is None or not row.times_away:
+        return
+    often = "once" if row.times_away == 1 else f"{row.times_away} times"
+    detail = TimelineEvent(
+        time_field(row.left_ms), "waited", None, None, f"{often}, without occupying a worker"
+    )
+    later = (n for n, each in enumerate(events) if n and (not each.at or each.at > detail.at))  # type: ignore[operator]
+    events.insert(next(later, len(events)), detail)

@@ -1,0 +1,120 @@
+"""/v1/cluster/backup and /v1/cluster/log: download a node's state or its Raft log as a tar file."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from functools import partial
+
+from aiohttp import web
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import ADMIN
+from cluster.api.endpoint_framework import HISTORY_HEADER, Call, Consistency, Query, Routes
+from cluster.api.errors import ProblemError
+from cluster.api.http.consistency import confirm
+from cluster.api.http.file_streaming import send
+from cluster.backup import BackupError
+from cluster.backup.raft_log_download import NodeLog
+from cluster.backup.take_backup import Taken, take
+from cluster.backup.tar_format import size_of
+from cluster.consensus_settings import backup_name
+from quorate.wire.parsing.job_fields import Instant
+
+routes = Routes("cluster")
+
+MEDIA = "application/x-tar"
+LOG_FROM_HEADER = "X-Quorate-Log-From"  # epoch milliseconds
+LOG_BYTES_PER_S = 64 << 20  # Under full load, this rate costs 2 % of two slow cores.
+
+
+class BackupQuery(Query, forbid_unknown_fields=True, frozen=True):
+    """`history` includes the finished jobs. With `consistency=stale`, a node without a quorum
+    returns the state that it has. `leader` means the same as `stale` here."""
+
+    history: bool = False
+    consistency: Consistency = "linearizable"
+
+
+class LogQuery(Query, forbid_unknown_fields=True, frozen=True):
+    """`since` extends the download back to that time, using the node's retained log or its
+    backups."""
+
+    since: Instant | None = None
+
+
+@routes.add(
+    "POST",
+    "/v1/cluster/backup",
+    "Take a backup: a tar file of the whole state at one log index",
+    need=ADMIN,
+    gives=MEDIA,
+    local=True,
+    problems=("backup_failed", "no_quorum"),
+)
+async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
+    services, query = call.services, call.query
+    if query.consistency == "linearizable":
+        await confirm(services)
+    try:
+        taken = await take(
+            services.backups,
+            services.raft.state,
+            services.clock.now_ms(),
+            with_history=query.history,
+        )
+    except BackupError as error:
+        raise ProblemError("backup_failed", str(error)) from None
+    manifest = taken.manifest
+    lacking = {HISTORY_HEADER: "incomplete"} if manifest.history_lacks else {}
+    async with _closed_aside(taken):
+        response = web.StreamResponse(
+            headers={
+                "Content-Type": MEDIA,
+                "X-Quorate-Index": str(manifest.index),
+                "Content-Disposition": f'attachment; filename="quorate-{manifest.index}.tar"',
+                **lacking,
+            }
+        )
+        return await send(call.request, response, taken.parts(), size_of(manifest))
+
+
+@routes.add(
+    "GET",
+    "/v1/cluster/log",
+    "Download the log that this node still has, with the snapshots that it starts from",
+    need=ADMIN,
+    gives=MEDIA,
+    local=True,
+    problems=("backup_failed",),
+)
+async def node_log(call: Call[None, LogQuery]) -> web.StreamResponse:
+    """`quorate bisect` reads this tar file. It contains payloads."""
+    services, since = call.services, call.query.since
+    folder = services.settings.backup_folder
+    backups = folder / backup_name(services.raft.consensus) if folder is not None else None
+    since_ms = since.timestamp() * 1000 if since is not None else None
+    try:
+        log = await asyncio.to_thread(NodeLog, services.settings.data, since_ms, backups)
+    except BackupError as error:
+        raise ProblemError("backup_failed", str(error)) from None
+    with closing(log):
+        headers = {"Content-Type": MEDIA, LOG_FROM_HEADER: str(log.from_ms)}
+        response = web.StreamResponse(headers=headers)
+        return await send(call.request, response, log.parts(), log.size, partial(_rest_s, services))
+
+
+def _rest_s(services: Services, sent: int) -> float:
+    """Returns the pause after sending `sent` bytes. It grows with the load, so jobs keep their
+    pace."""
+    return sent / LOG_BYTES_PER_S * services.vitals.loop.load()
+
+
+@asynccontextmanager
+async def _closed_aside(file: Taken) -> AsyncIterator[None]:
+    """Closes the file in a thread, because freeing gigabytes on disk takes a while."""
+    try:
+        yield
+    finally:
+        await asyncio.to_thread(file.close)

@@ -1,0 +1,227 @@
+"""/v1/stats/report: outcomes, durations and cost of finished jobs, by task, queue, tag or tenant.
+
+The report is built from aggregates in this node's history, without reading individual jobs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import csv
+import io
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Annotated, Any, NamedTuple
+
+from aiohttp import web
+from msgspec import Meta
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO, Principal
+from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.endpoint_framework import Call, Routes
+from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import time_field, time_text
+from cluster.api.nodes.cluster import ClusterQuery
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, uncounted_ms
+from cluster.machine.access import views
+from cluster.machine.jobs.creator_tag import MARK_START
+from cluster.machine.workers.attempt_cost import PER_MICRO, Spent, micros
+from cluster.vitals.cpu_thread_throttling import Pace
+from quorate.wire.finished_job_report import By, Order, ReportAnswer, ReportRow, Span
+
+routes = Routes("stats")
+
+STEPS = {"day": (HOUR_MS, 24), "week": (DAY_MS, 7), "month": (DAY_MS, 30)}
+MILLION = 1_000_000
+LATE_MS = 120_000  # Jobs that finished longer ago than this are normally in the aggregates.
+# Spreadsheets treat a cell with one of these prefixes as a formula.
+FORMULA = ("=", "+", "-", "@", "\t", "\r")
+
+
+class ReportQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
+    """`span` is the last 24 hours, 7 days or 30 days. `order` sorts the rows, highest first, by the
+    number of `jobs`, the number of `failed` jobs, the median duration (`slowest`), the worker time
+    (`busy`), `cost` or `waste`."""
+
+    by: By = "task"
+    span: Span = "day"
+    order: Order = "jobs"
+    limit: Annotated[int, Meta(ge=1, le=10_000)] = 100
+
+
+ORDERS: dict[str, Callable[[ReportRow], float]] = {
+    "jobs": lambda row: row.completed + row.failed + row.cancelled + row.skipped,
+    "failed": lambda row: row.failed,
+    "slowest": lambda row: row.median_seconds or 0,
+    "busy": lambda row: row.worker_seconds,
+    "cost": lambda row: row.cost_micros or 0,
+    "waste": lambda row: row.waste_micros or 0,
+}
+
+
+class _Group(NamedTuple):
+    ended: Counter[str]
+    total: Total
+    micros: Counter[str]  # Keyed by the field names of `Spent`.
+
+
+@routes.add(
+    "GET",
+    "/v1/stats/report",
+    "Success, durations, worker time and cost of the last day, week or month",
+    need=READ_QUEUE,
+    past=True,
+    problems=("history_unavailable",),
+)
+async def get_report(call: Call[None, ReportQuery]) -> ReportAnswer:
+    """Jobs that finished less than a minute ago may be missing. `notes` says if older jobs are
+    missing too."""
+    return await _report(call.services, call.query)
+
+
+@routes.add(
+    "GET",
+    "/v1/stats/report.csv",
+    "Download the job report as CSV",
+    need=READ_QUEUE,
+    gives="text/csv",
+    past=True,
+    problems=("history_unavailable",),
+)
+async def get_report_csv(call: Call[None, ReportQuery]) -> web.Response:
+    answer = await _report(call.services, call.query)
+    text = io.StringIO()
+    text.write("\ufeff")  # Without a BOM, Excel assumes a legacy code page.
+    writer = csv.writer(text)
+    writer.writerow([call.query.by, *ReportRow.__struct_fields__[1:]])
+    for row in answer.items:
+        cells = [getattr(row, name) for name in ReportRow.__struct_fields__[1:]]
+        writer.writerow([as_text(row.name or ""), *cells])
+    name = f"quorate-{call.query.by}-{call.query.span}.csv"
+    return web.Response(
+        text=text.getvalue(),
+        content_type="text/csv",
+        charset="utf-8",
+        headers={"Content-Disposition": f'attachment; filename="{name}"'},
+    )
+
+
+def as_text(text: str) -> str:
+    """Escapes a cell so that a spreadsheet does not evaluate it as a formula."""
+    return f"'{text}" if text.startswith(FORMULA) else text
+
+
+async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
+    who = WHO.get()
+    if asked.by == "tag" and who.queues and not who.has_tenant:
+        raise ProblemError(
+            "forbidden",
+            "a report by tag covers all queues, and this key is for some queues only: group "
+            "by task or queue instead",
+        )
+    span_ms, steps = STEPS[asked.span]
+    now_ms = services.clock.now_ms()
+    since_ms = now_ms - now_ms % span_ms - (steps - 1) * span_ms
+    kind = "tag" if asked.by == "tag" else "task"
+    pace = Pace(services.vitals.loop.load)
+    found = _seen(await services.history.totals(span_ms, since_ms, kind, pace), who)
+    tenants = views.tenants(services.raft.state) if asked.by == "tenant" else set()
+    # With a thousand tasks, this would block the event loop for too long.
+    rows = await asyncio.to_thread(_rows, found, asked, tenants, pace.of)
+    notes = _notes(asked.by, [*found.values()])
+    if len(rows) > asked.limit:
+        left = len(rows) - asked.limit
+        notes.append(f"{left:,} further rows are not shown; raise the limit to see them")
+    left_ms = await services.history.search(lambda store: uncounted_ms(store.db))
+    if 0 < left_ms < now_ms - LATE_MS:
+        services.history.hurry()
+        notes.append(
+            f"some jobs that ended after {time_text(left_ms)} are not counted yet: try "
+            "again in a few minutes"
+        )
+    return ReportAnswer(time_field(since_ms), rows[: asked.limit], notes)
+
+
+def _seen(found: dict[Key, Total], who: Principal) -> dict[Key, Total]:
+    """Keeps the totals of the caller's queues. A total without a queue covers all queues."""
+    if not who.queues:
+        return found
+    return {key: each for key, each in found.items() if key.queue and who.sees(key.queue)}
+
+
+def _notes(by: str, totals: list[Total]) -> list[str]:
+    """Returns notes that explain how to read the costs, if there are any costs."""
+    priced, ran = sum(each.priced for each in totals), sum(each.ran for each in totals)
+    notes = []
+    if priced and by == "tag":
+        notes.append("a job counts for each of its tags, so the sums may exceed the whole")
+    if any(each.spent and each.spent.preemptible and each.spent.wasted for each in totals):
+        notes.append(
+            "the savings from preemptible workers include lost attempts that a regular "
+            "worker would have finished: subtract the waste from them"
+        )
+    if 0 < priced < ran:
+        notes.append(
+            "some jobs have no cost: their workers declared no price, or an older release ran them"
+        )
+    return notes
+
+
+def _rows(
+    found: dict[Key, Total],
+    asked: ReportQuery,
+    tenants: set[str],
+    paced: Callable[[Iterable[Any]], Iterable[Any]] = iter,
+) -> list[ReportRow]:
+    groups: dict[str, _Group] = {}
+    for key, total in paced(found.items()):
+        name = _name(asked.by, key, tenants)
+        group = groups.get(name)
+        if group is None:
+            group = groups[name] = _Group(Counter(), Total(), Counter())
+        group.ended[key.status] += total.jobs
+        group.total.add(total)
+        if total.spent is not None:  # Round before adding, so that all sums agree.
+            for field in Spent.__struct_fields__:
+                group.micros[field] += micros(getattr(total.spent, field))
+    rows = [_row(name, group) for name, group in paced(groups.items())]
+    rows.sort(key=lambda row: (-ORDERS[asked.order](row), row.name or ""))
+    return rows
+
+
+def _name(by: str, key: Key, tenants: set[str]) -> str:
+    if by == "queue":
+        return shown(key.queue) if key.name else ""  # A total without a name covers several queues.
+    if by == "tenant":
+        tenant = key.queue.partition(".")[0]
+        return tenant if tenant in tenants else "default"
+    return key.name.removeprefix(MARK_START)  # A job's creator is stored as a tag.
+
+
+def _row(name: str, group: _Group) -> ReportRow:
+    ended, total = group.ended, group.total
+    judged = ended["completed"] + ended["failed"]
+    return ReportRow(
+        name or None, ended["completed"], ended["failed"], ended["cancelled"], ended["skipped"],
+        round(ended["completed"] / judged, 6) if judged else None, total.busy_ms / 1000,
+        _seconds(total.quantile_ms(0.5)), _seconds(total.quantile_ms(0.95)),
+        total.longest_ms / 1000 if total.ran else None,
+        round(total.waited_ms / total.ran / 1000, 3) if total.ran else None,
+        total.priced, *_money(total, group.micros),
+        total.cpu_us / 1e6 if total.cpu_us else None, total.memory_bytes or None,
+    )  # fmt: skip
+
+
+Money = tuple[int | None, int | None, int | None, int | None, int | None]
+
+
+def _money(total: Total, sums: Counter[str]) -> Money:
+    if total.spent is None:
+        return None, None, None, None, None
+    million_jobs = round(total.spent.paid * MILLION / PER_MICRO / total.priced)
+    return sums["paid"], sums["wasted"], million_jobs, sums["off_peak"], sums["preemptible"]
+
+
+def _seconds(ms: float | None) -> float | None:
+    return None if ms is None else round(ms / 1000, 3)

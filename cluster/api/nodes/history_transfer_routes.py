@@ -1,0 +1,125 @@
+"""/v1/cluster/history: reports gaps in a node's job history, and serves chunks of it to peers."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta, Struct
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import NODE, Need
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import time_field
+from cluster.api.nodes.peer_history_client import HISTORY_PATH, PIECE_PATH
+from cluster.history.transfer.durable_range import holding
+from cluster.history.transfer.gaps import LogPlace
+from cluster.history.transfer.peer_exchange_thread import BusyError, LackingError
+from quorate.wire.base import Time
+
+routes = Routes("cluster")
+
+MEDIA = "application/octet-stream"
+ENTRY_MAX = (1 << 62) - 1
+
+Entry = Annotated[int, Meta(ge=1, le=ENTRY_MAX)]
+
+
+class LackAnswer(Struct):
+    """A gap: this node lacks some jobs that finished in the log entries from `first_index` to
+    `last_index`. All those jobs finished at or before `until`."""
+
+    first_index: int
+    last_index: int
+    until: Time | None
+
+
+class HistoryAnswer(Struct):
+    """The state of this node's job history. It is complete up to the log entry `complete_to`,
+    except for the gaps in `lacks`. Jobs that finished before `kept_from` may have been pruned.
+    `activity` is complete, waiting (for the next try), fetching (from `source`), or unavailable (no
+    member has the missing jobs)."""
+
+    node_id: str
+    cluster_id: str
+    complete: bool
+    activity: str
+    complete_to: int
+    kept_from: Time | None
+    lacks: list[LackAnswer]
+    source: str | None
+    rows_fetched: int
+    bytes_fetched: int
+    pieces_fetched: int
+    pieces_refused: int
+    last_error: str | None
+
+
+class PieceQuery(Query, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """Selects the jobs that finished after the job `after_id` in the log entry `index`, up to the
+    entry `last_index`. Jobs that finished before `since_ms` are left out."""
+
+    index: Entry
+    last_index: Entry
+    after_id: Annotated[int, Meta(ge=0, le=ENTRY_MAX)] = 0
+    since_ms: Annotated[int, Meta(ge=0, le=ENTRY_MAX)] = 0
+
+
+@routes.add(
+    "GET",
+    HISTORY_PATH,
+    "Show the gaps in this node's job history",
+    need=Need(("read", "node")),
+    local=True,
+    problems=("history_unavailable",),
+)
+async def get_history(call: Call[None, Query]) -> HistoryAnswer:
+    return await _status(call.services)
+
+
+async def _status(services: Services) -> HistoryAnswer:
+    history, fetcher = services.history, services.fetcher
+    held = await holding(history, services.raft.applied_index)
+    counts = history.exchange.counts
+    return HistoryAnswer(
+        node_id=services.raft.node_id,
+        cluster_id=fetcher.cluster_id,
+        complete=history.is_complete and not held.gaps,
+        activity=fetcher.activity,
+        complete_to=held.complete_to,
+        kept_from=time_field(held.pruned_ms),
+        lacks=[
+            LackAnswer(gap.first_index, gap.last_index, time_field(gap.until_ms))
+            for gap in held.gaps
+        ],
+        source=fetcher.source_id or None,
+        rows_fetched=counts["rows_fetched"],
+        bytes_fetched=counts["bytes_fetched"],
+        pieces_fetched=fetcher.counts["pieces_fetched"],
+        pieces_refused=fetcher.counts["pieces_refused"],
+        last_error=fetcher.last_error or None,
+    )
+
+
+@routes.add(
+    "GET",
+    PIECE_PATH,
+    "Get a chunk of this node's job history (called by nodes that lack it)",
+    need=NODE,
+    media=(MEDIA,),
+    local=True,
+    problems=("history_lacking", "overloaded", "history_unavailable"),
+)
+async def get_piece(call: Call[None, PieceQuery]) -> web.Response:
+    query, services = call.query, call.services
+    start = LogPlace(query.index, query.after_id)
+    try:
+        sealed = await services.history.exchange.offer(
+            services.fetcher.seal(), start, query.last_index, query.since_ms
+        )
+    except LackingError as error:
+        raise ProblemError("history_lacking", str(error)) from None
+    except BusyError as error:
+        raise ProblemError("overloaded", str(error)) from None
+    return web.Response(body=sealed, headers={"Content-Type": MEDIA})

@@ -1,0 +1,49 @@
+"""Asks another node for its clock, over the same HTTP that clients use."""
+
+from __future__ import annotations
+
+import ssl
+
+import aiohttp
+import msgspec
+
+from cluster.actors.time.clock_skew_monitor import AskError
+from cluster.actors.time.peer_clocks import ClockAnswer
+
+READING_PATH = "/v1/cluster/clock/reading"
+ANSWER_BYTES_MAX = 4_096
+KEPT_SECONDS = 30.0  # Reusing a connection keeps the round trip short.
+
+_decode = msgspec.json.Decoder(ClockAnswer).decode
+
+
+class PeerClockClient:
+    """Reads peers' clocks over one HTTP session. Call `ask` and `close` in the same event loop."""
+
+    def __init__(self, trusted: ssl.SSLContext | bool = True) -> None:
+        self._trusted = trusted
+        self._session: aiohttp.ClientSession | None = None
+
+    async def ask(self, base_url: str) -> ClockAnswer:
+        """Reads one peer's clock. Raises AskError. The caller sets the timeout."""
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(keepalive_timeout=KEPT_SECONDS, ssl=self._trusted),
+                cookie_jar=aiohttp.DummyCookieJar(),
+            )
+        try:
+            async with self._session.get(base_url + READING_PATH, allow_redirects=False) as answer:
+                if answer.status != 200 or (answer.content_length or 0) > ANSWER_BYTES_MAX:
+                    raise AskError(f"status {answer.status}")
+                body = await answer.read()
+        except (aiohttp.ClientError, OSError) as error:
+            raise AskError(str(error)) from error
+        try:
+            return _decode(body)
+        except msgspec.MsgspecError as error:
+            raise AskError(f"the response is not a clock reading: {error}") from error
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+            self._session = None

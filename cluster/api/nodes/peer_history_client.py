@@ -1,0 +1,118 @@
+"""Fetches chunks of job history from another node, over the same HTTP API that clients use."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable
+from typing import Self
+
+import aiohttp
+import msgspec
+
+from cluster.actors.history.gap_fetcher import AskError, AskLaterError, MemberHistory
+from cluster.api.access.principals import Keyring
+from cluster.api.http.tls import peer_context
+from cluster.clock import Clock
+from cluster.history.transfer.gaps import LogPlace
+from cluster.raft_state import RaftState
+from cluster.settings import Settings
+
+HISTORY_PATH = "/v1/cluster/history"
+PIECE_PATH = "/v1/cluster/history/piece"
+ANSWER_BYTES_MAX = 1 << 20
+PIECE_BYTES_MAX = 256 << 20  # a single job may be large
+KEPT_SECONDS = 30.0
+
+
+class _Lack(msgspec.Struct):
+    first_index: int
+    last_index: int
+
+
+class _Status(msgspec.Struct):
+    """The fields of the history status that this client needs."""
+
+    cluster_id: str
+    complete_to: int
+    lacks: list[_Lack]
+
+
+_decode = msgspec.json.Decoder(_Status).decode
+
+
+class PeerHistoryClient:
+    """Fetches job history from peers over one HTTP session. Call `close` in the event loop that
+    made the requests."""
+
+    def __init__(
+        self, token: Callable[[], str | None] = lambda: None, trusted: ssl.SSLContext | bool = True
+    ) -> None:
+        """`token()` returns this node's credential, or None if access control is off."""
+        self._token = token
+        self._trusted = trusted
+        self._session: aiohttp.ClientSession | None = None
+
+    @classmethod
+    def of(cls, raft: RaftState, clock: Clock, settings: Settings) -> Self:
+        """Creates the client from the node's settings. Raises NodeStartError."""
+        keyring = Keyring(raft, clock, settings.cluster_secret)
+        return cls(keyring.node_token, peer_context(settings))
+
+    async def held(self, base_url: str) -> MemberHistory:
+        """Returns which history a peer holds. Raises AskError. The caller sets the timeout."""
+        body = await self._get(base_url + HISTORY_PATH, {}, ANSWER_BYTES_MAX)
+        try:
+            status = _decode(body)
+        except msgspec.MsgspecError as error:
+            raise AskError(f"the response is not a history status: {error}") from error
+        gaps = [(lack.first_index, lack.last_index) for lack in status.lacks]
+        return MemberHistory(status.cluster_id, status.complete_to, gaps)
+
+    async def piece(self, base_url: str, start: LogPlace, last_index: int, since_ms: int) -> bytes:
+        """Fetches one chunk. Raises AskError, or AskLaterError if the peer is busy. The caller sets
+        the timeout."""
+        query = {
+            "index": start.entry,
+            "after_id": start.after_id,
+            "last_index": last_index,
+            "since_ms": since_ms,
+        }
+        return await self._get(base_url + PIECE_PATH, query, PIECE_BYTES_MAX)
+
+    async def _get(self, url: str, query: dict[str, int], bytes_max: int) -> bytes:
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(keepalive_timeout=KEPT_SECONDS, ssl=self._trusted),
+                cookie_jar=aiohttp.DummyCookieJar(),
+            )
+        token = self._token()
+        headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+        try:
+            async with self._session.get(
+                url, params=query, headers=headers, allow_redirects=False
+            ) as answer:
+                if (answer.content_length or 0) > bytes_max:
+                    raise AskError(f"the response is too large ({answer.content_length} bytes)")
+                body = await answer.read()
+        except (aiohttp.ClientError, OSError) as error:
+            raise AskError(str(error) or type(error).__name__) from error
+        if answer.status == 200:
+            return body
+        kind = AskLaterError if "Retry-After" in answer.headers else AskError
+        raise kind(f"status {answer.status}: {_detail(body)}")
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+            self._session = None
+
+
+class _Problem(msgspec.Struct):
+    detail: str
+
+
+def _detail(body: bytes) -> str:
+    try:
+        return msgspec.json.decode(body, type=_Problem).detail
+    except msgspec.MsgspecError:
+        return "no reason given"

@@ -1,0 +1,85 @@
+"""/v1/cluster/log/entries: streams committed log entries to a client that replays them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta
+
+from cluster.actors.maintenance.raft_log_streaming import LogFeed, LogGoneError
+from cluster.api.access.role_permissions import ADMIN
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.errors import ProblemError
+from quorate.wire.archived_log_format import MAGIC
+
+routes = Routes("cluster")
+
+SILENT_S = 1.0  # After this idle time, the last index is sent again.
+LATE_S = 30.0  # A reader that accepts no data for this long is disconnected.
+STREAM_MAX_S = 600.0  # After this time the reader must reconnect and authenticate again.
+READERS_MAX = 3  # Each reader can have up to 64 MB buffered.
+
+
+class FeedQuery(Query, forbid_unknown_fields=True, frozen=True):
+    """`after` is the index of the last entry that the client has, for example from a backup."""
+
+    after: Annotated[int, Meta(ge=0)]
+
+
+@routes.add(
+    "GET",
+    "/v1/cluster/log/entries",
+    "Stream this node's committed log entries, each with the state digest after it",
+    need=ADMIN,
+    gives="application/octet-stream",
+    local=True,
+    problems=("log_gone", "overloaded"),
+)
+async def follow_log(call: Call[None, FeedQuery]) -> web.StreamResponse:
+    """The stream has the format of the log files that are kept beside backups, and contains
+    payloads. It ends after ten minutes, or when the reader is too slow. To continue, send the last
+    index as `after`."""
+    services = call.services
+    if services.log_readers >= READERS_MAX:
+        raise ProblemError(
+            "overloaded",
+            f"{READERS_MAX} other clients already follow the log of this node: try another node",
+        )
+    response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
+    if call.request.method == "HEAD":  # A body would be read as the next response.
+        return response
+    services.log_readers += 1
+    try:
+        await services.raft.whole()
+        with LogFeed(services.raft, call.query.after) as feed:
+            await response.prepare(call.request)
+            with contextlib.suppress(ConnectionError):
+                await _stream(call, feed, response)
+    except LogGoneError:
+        raise ProblemError(
+            "log_gone",
+            "this node does not have the log entries after that index: take a backup "
+            "first, and continue from its index",
+        ) from None
+    finally:
+        services.log_readers -= 1
+    return response
+
+
+async def _stream(call: Call[None, FeedQuery], feed: LogFeed, response: web.StreamResponse) -> None:
+    loop = asyncio.get_running_loop()
+    ends_s, chunk = loop.time() + STREAM_MAX_S, MAGIC
+    while not (call.services.draining or call.is_gone()) and loop.time() < ends_s:
+        try:
+            async with asyncio.timeout(LATE_S):
+                await response.write(chunk)
+        except TimeoutError:
+            if call.request.transport is not None:
+                call.request.transport.abort()
+            return
+        if feed.is_late:
+            return
+        chunk = await feed.take(SILENT_S)

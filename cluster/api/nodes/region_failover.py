@@ -1,0 +1,117 @@
+"""/v1/cluster/switchover, failover and lease: moving a cluster between regions."""
+
+from __future__ import annotations
+
+import logging
+
+from cluster.actors.proposals.audit_context import SIGNER
+from cluster.actors.services_for_api import NotLeader, Services
+from cluster.api.access.role_permissions import ADMIN, Need
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.errors import ProblemError, outcome_unknown
+from cluster.api.job_rendering import time_field
+from cluster.api.nodes.members import CHANGE_MS, failover_view, regions_view
+from cluster.consensus import MembershipError
+from cluster.consensus.regions.region_coordinator import NO_REGIONS
+from quorate.wire.cluster import (
+    LEASE_SECONDS_MIN,
+    FailoverAnswer,
+    FailoverRequest,
+    LeaseRequest,
+    RegionsView,
+    SwitchoverRequest,
+)
+
+log = logging.getLogger("quorate.regions")
+
+routes = Routes("cluster")
+
+
+def _regions(services: Services) -> RegionsView:
+    """Return the cluster's regions. Raises ProblemError if it has none."""
+    if (view := regions_view(services)) is None:
+        raise ProblemError("region_refused", NO_REGIONS)
+    return view
+
+
+def _problem(services: Services, error: MembershipError) -> Exception:
+    if error.code == "unknown":
+        return outcome_unknown()
+    if error.code in ("not_leader", "refused"):
+        return NotLeader(services.raft.leader_http)
+    code = "change_pending" if error.code == "change_pending" else "region_refused"
+    return ProblemError(code, str(error))
+
+
+@routes.add(
+    "POST",
+    "/v1/cluster/switchover",
+    "Start moving the voters and the leader to another region, without losing anything",
+    need=Need(("admin",), noted="switch over"),
+    hands_over=True,
+    problems=("region_refused", "change_pending"),
+)
+async def switch_over(call: Call[SwitchoverRequest, Query]) -> RegionsView:
+    """The cluster finishes the switchover by itself, also if its leader fails. It is complete when
+    `regions.moving_to` in `GET /v1/cluster` is null again."""
+    services = call.services
+    _regions(services)
+    try:
+        await services.raft.consensus.switch_over(call.body.to, CHANGE_MS)
+    except MembershipError as error:
+        raise _problem(services, error) from None
+    call.proof.give()  # the change is in the log
+    return _regions(services)
+
+
+@routes.add(
+    "POST",
+    "/v1/cluster/failover",
+    "Make this node's region the primary by force, because the primary is lost",
+    need=ADMIN,
+    local=True,
+    problems=("region_refused", "failover_unfinished"),
+)
+async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
+    """Send this request to a member of the standby. It waits until the lease, if there is one, has
+    expired. Writes that the standby has not received are lost. The request may be repeated."""
+    services, request = call.services, call.body
+    raft, had_lease = services.raft, _regions(services).lease_seconds is not None
+    if services.region_watch is not None:
+        services.region_watch.check()
+    replicated_ms = raft.state.now_ms
+    log.warning("%s asks for a failover to %s", SIGNER.get() or "an operator", request.to)
+    try:
+        done = await raft.consensus.fail_over(request.to, ignore_obstacles=request.force)
+    except MembershipError as error:
+        code = "failover_unfinished" if error.code == "unknown" else "region_refused"
+        raise ProblemError(code, str(error)) from None
+    return FailoverAnswer(
+        request.to, failover_view(done.founding), time_field(replicated_ms),
+        round(done.silent_s, 3), had_lease,
+    )  # fmt: skip
+
+
+@routes.add(
+    "POST",
+    "/v1/cluster/lease",
+    "Set the standby lease, or lift it",
+    need=Need(("admin",), noted="set standby lease"),
+    local=True,  # A leader whose lease has expired takes no forwarded requests.
+    problems=("region_refused", "change_pending", "no_quorum"),
+)
+async def set_lease(call: Call[LeaseRequest, Query]) -> RegionsView:
+    """Only the elected leader accepts this request. With a lease, the primary stops when a majority
+    of the standby is that far behind, and a failover waits that long. Two regions then never start
+    jobs at the same time."""
+    services, seconds = call.services, call.body.seconds
+    if 0 < seconds < LEASE_SECONDS_MIN:
+        text = f"a lease must last at least {LEASE_SECONDS_MIN:g} seconds; 0 lifts it"
+        raise ProblemError("validation", text, pointer="/seconds")
+    _regions(services)
+    try:
+        await services.raft.consensus.set_lease(round(seconds * 1000), CHANGE_MS)
+    except MembershipError as error:
+        raise _problem(services, error) from None
+    log.warning("%s has set the standby lease to %g s", SIGNER.get() or "an operator", seconds)
+    return _regions(services)

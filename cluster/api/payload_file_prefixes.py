@@ -1,0 +1,43 @@
+"""The name prefixes that show which cluster and tenant own a file in the external store.
+
+Several clusters may share a store and have the same job ids, for example after a restore. File
+names therefore start with hashes of the cluster's incarnation and of the writer's tenant. A caller
+may clean up only files for which it can see every reference.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import NamedTuple
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO
+from cluster.consensus.members.incarnation import is_named
+from cluster.machine.splits import splits
+
+LIFE_DIGITS, TENANT_DIGITS = 10, 6
+
+
+class Marks(NamedTuple):
+    """`own` marks the files that the caller writes. `cleans` is the prefix that it may clean up."""
+
+    own: str
+    cleans: str
+
+
+def marks_of(services: Services) -> Marks:
+    """Returns the caller's prefixes. Both are empty if the cluster's incarnation has no name, as in
+    clusters created by older releases."""
+    life, tenant = services.raft.consensus.members().life, WHO.get().tenant
+    if not is_named(life):
+        return Marks("", "")
+    # After a split, this cluster no longer sees every reference to the files that it has written.
+    if cuts := splits(services.raft.state).cut():
+        life = f"{life} split {cuts[-1].number}"
+    of_life = _digits(f"life {life}", LIFE_DIGITS)
+    own = of_life + _digits(f"tenant {tenant} of {life}", TENANT_DIGITS)
+    return Marks(own, own if tenant else of_life)
+
+
+def _digits(text: str, count: int) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:count]

@@ -1,0 +1,107 @@
+"""/v1/store: tells workers and clients which files in the external store for large payloads and
+outputs can be deleted. Nodes never access that store and need no credentials for it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cluster.actors.payloads.referenced_file_scan import StateScanError, used_files
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import SUBMIT_QUEUE, WORK
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.errors import ProblemError
+from cluster.api.http.forwarding import SESSION
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.lookup import parse_job_id
+from cluster.api.jobs.peer_lookup import statuses
+from cluster.api.payload_file_prefixes import marks_of
+from cluster.machine import views
+from quorate.wire.large_value_store import (
+    StoredFilesAnswer,
+    StoredFilesRequest,
+    StoredJobsAnswer,
+    StoredJobsRequest,
+    StoreView,
+)
+
+routes = Routes("jobs")
+
+DAY_SECONDS = 86_400
+
+
+@routes.add(
+    "GET",
+    "/v1/store",
+    "Show the size from which payloads go to the external store, and how its files are named",
+    need=SUBMIT_QUEUE,
+)
+async def get_store(call: Call[None, Query]) -> StoreView:
+    services = call.services
+    settings, marks = services.settings, marks_of(services)
+    return StoreView(
+        settings.payload_max_bytes,
+        marks.own,
+        marks.cleans,
+        time_field(services.raft.state.now_ms),
+        settings.history_retention_days * DAY_SECONDS,
+    )
+
+
+@routes.add(
+    "POST",
+    "/v1/store/jobs",
+    "Report which jobs the cluster no longer keeps, so that their files can be deleted",
+    need=WORK,
+    past=True,
+    problems=("history_unavailable",),
+)
+async def forgotten_jobs(call: Call[StoredJobsRequest, Query]) -> StoredJobsAnswer:
+    """The check covers all tenants. A job that still exists and an id that was never issued are
+    both left out, so the response reveals nothing about other tenants' jobs."""
+    services = call.services
+    ids = dict.fromkeys(map(parse_job_id, call.body.job_ids))
+    await services.raft.whole()
+    if not services.history.is_complete:
+        return StoredJobsAnswer(complete=False)
+    # An id that was never issued may come from before this cluster was restored to a backup.
+    given = [job_id for job_id in ids if views.is_known(services.raft.state, job_id)]
+    gone = _without_live(services, given)
+    ended = await services.history.ids.known(gone)
+    gone = [job_id for job_id in gone if job_id not in ended]
+    if gone:  # Other nodes may keep a job for minutes or hours longer, and still show it.
+        request = call.request
+        there = await statuses(request, services, request.app[SESSION], [*map(str, gone)])
+        gone = [job_id for job_id in gone if str(job_id) not in there]
+    # A job may have been retried in the meantime.
+    return StoredJobsAnswer([str(job_id) for job_id in _without_live(services, gone)])
+
+
+def _without_live(services: Services, job_ids: Sequence[int]) -> list[int]:
+    """Returns the ids of the jobs that are neither in the state nor in the history's memory."""
+    state, history = services.raft.state, services.history
+    return [i for i in job_ids if views.job(state, i) is None and history.get(i) is None]
+
+
+@routes.add(
+    "POST",
+    "/v1/store/files",
+    "Report which files in the external store are still in use",
+    need=WORK,
+    patience_s=300.0,
+    problems=("overloaded",),
+)
+async def used(call: Call[StoredFilesRequest, Query]) -> StoredFilesAnswer:
+    """Files that the caller may not clean up are always reported as in use."""
+    services, files = call.services, call.body.files
+    cleans = marks_of(services).cleans
+    own = {each for each in files if cleans and each.startswith(cleans)}
+    keys, found = services.data_keys, set[str]()
+    try:
+        if own:
+            async with services.looking_through:
+                found = await used_files(services.raft, keys.opened if keys.is_on else None, own)
+    except (StateScanError, OSError) as error:
+        raise ProblemError("overloaded", str(error)) from None
+    if marks_of(services).cleans != cleans:  # A split has removed references during the scan.
+        own = set()
+    return StoredFilesAnswer([each for each in files if each in found or each not in own])

@@ -1,0 +1,573 @@
+"""Creates, replaces and patches schedules with optimistic concurrency control.
+
+Storing an unchanged definition does nothing, so code may declare its schedules at every start. An
+update is a compare-and-set on the version that it was computed from, and is retried after a
+conflict.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import nullcontext
+from functools import partial
+from typing import Annotated, Any, Literal, NamedTuple
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Meta, Raw
+from msgspec.structs import replace
+
+from cluster.actors.payloads.encryption_envelopes import literal
+from cluster.actors.proposals.audit_context import replacing
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Services
+from cluster.api.access.creator_tag import with_creator_of
+from cluster.api.access.queue_scope import require_queue
+from cluster.api.access.quota_enforcement import room_for_schedule
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Header
+from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.http.large_json_numbers import decode_any_numbers
+from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
+from cluster.api.jobs.declared_task_defaults import (
+    FOLLOW_UPS,
+    OPTIONS,
+    given_options,
+    with_defaults,
+)
+from cluster.api.jobs.intake import BY_ADDRESS, definition_payload, instant_ms, ms, spec_of
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.schedules.follow_ups_and_requirements import (
+    keep_runs_of,
+    linked,
+    links_of,
+    opened,
+    workflow_of,
+)
+from cluster.api.schedules.inherited_task_options import (
+    after_change,
+    filled,
+    nothing_omitted,
+    omissions_of,
+    with_current_defaults,
+    with_omissions,
+    with_run_index,
+)
+from cluster.api.schedules.intake import adopt_anchors, plan_of, refuse_past_times, timing_problem
+from cluster.api.schedules.render import definition_of, render_times, whole_definition
+from cluster.machine import views
+from cluster.machine.command_results import Rejected, Result, Scheduled, Versioned
+from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
+from cluster.machine.levels import ISOLATION, REPAIRS
+from cluster.machine.schedules.commands import (
+    NoteOmissions,
+    Omissions,
+    PutOpenSchedule,
+    ScheduledWorkflow,
+)
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.templates import templates
+from cluster.machine.views import ScheduleView
+from cluster.policy.timing import Occurrence, TimingError, is_recent
+from cluster.schedule_plan import COUNT_MAX, Missed, Plan
+from quorate.wire import schedules as wire
+from quorate.wire.logical_time import PLACEHOLDER
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT
+from quorate.wire.parsing.schedule_fields import KEEP_RUNS_DEFAULT
+from quorate.wire.parsing.stored_secret_references import respelled
+
+IF_MATCH = Header(
+    "If-Match",
+    'The expected version, such as "3". If the schedule has another version, nothing is changed.',
+    Annotated[str, Meta(pattern=r'^(\*|(W/)?"?(?!0+"?$)[0-9]{1,10}"?)$')],
+)
+ETAG = Header("ETag", "The version of the schedule, for If-Match.")
+TRIES_MAX = 8  # The most tries of an update that conflicts with concurrent updates.
+SOURCES = ("schedule", "every_seconds", "at", "any_of")
+WORK = ("name", "command", "workflow", "template")
+WHOLE_RUN = ("tags", *FOLLOW_UPS)  # the job options that a schedule of workflows has too
+MERGED = ("dst", "retry")  # changed field by field; everything else is replaced as a whole
+
+Outcome = Literal["created", "changed", "unchanged"]
+KNOWN = frozenset(field.encode_name for field in msgspec.structs.fields(wire.ScheduleRequest))
+_decode_request: BodyDecoder[wire.ScheduleRequest] = BodyDecoder(wire.ScheduleRequest, False)
+_decode_fields = msgspec.json.Decoder(dict[str, Raw]).decode
+
+
+class Condition(NamedTuple):
+    """The precondition that the headers If-Match and If-None-Match express."""
+
+    version: int = 0  # 0: any
+    must_exist: bool = False
+    must_be_new: bool = False
+
+    def check(self, view: ScheduleView | None) -> None:
+        """Raises the problem `version_mismatch` if the schedule does not meet the precondition."""
+        if view is None:
+            if self.must_exist:
+                raise mismatch("there is no such schedule")
+        elif self.must_be_new:
+            raise mismatch("the schedule exists already")
+        elif self.version and view.version != self.version:
+            raise mismatch(
+                f"the schedule is at version {view.version}, which is not the version in If-Match"
+            )
+
+
+def mismatch(detail: str) -> ProblemError:
+    return ProblemError("version_mismatch", f"{detail}; nothing was changed")
+
+
+def condition_of(request: web.Request) -> Condition:
+    """Parses the precondition headers. Raises ProblemError for a malformed If-Match."""
+    must_be_new = request.headers.get("If-None-Match", "").strip() == "*"
+    text = request.headers.get("If-Match")
+    if text is None:
+        return Condition(must_be_new=must_be_new)
+    if text.strip() == "*":
+        return Condition(must_exist=True, must_be_new=must_be_new)
+    digits = text.strip().removeprefix("W/").strip('"')
+    is_number = digits.isascii() and digits.isdigit() and len(digits) <= len(str(COUNT_MAX))
+    if not (is_number and int(digits)):
+        raise ProblemError("validation", 'If-Match takes the version of a schedule, like "3", or *')
+    return Condition(int(digits), must_exist=True, must_be_new=must_be_new)
+
+
+def version_asked(services: Services, request: web.Request, schedule_id: str) -> int:
+    """Checks the precondition and returns the version for the command to check again, or 0 for any
+    version. Raises the problem `version_mismatch`."""
+    condition = condition_of(request)
+    condition.check(views.schedule(services.raft.state, schedule_id))
+    return condition.version if services.raft.feature_level >= REPAIRS else 0
+
+
+class Stored(NamedTuple):
+    """The result of an update, with the schedule after and before it."""
+
+    outcome: Outcome
+    view: ScheduleView
+    before: ScheduleView | None
+
+
+class Wanted(NamedTuple):
+    """A definition with its defaults filled in, and the record of the options that were left out.
+    `is_partial`: the request changed only some fields of the stored definition."""
+
+    request: wire.ScheduleRequest
+    omissions: Omissions | None
+    is_partial: bool = False
+
+
+def whole(services: Services, request: wire.ScheduleRequest) -> Wanted:
+    if request.name is not UNSET and len(templates(services.raft.state)):
+        from cluster.api.schedules.scheduled_workflows import with_template_named
+
+        request = request if starts_workflow(request) else with_template_named(services, request)
+    if not starts_workflow(request):
+        return Wanted(*filled(services, request))
+    complete, omissions = filled(services, replace(request, name=UNSET))
+    return Wanted(replace(complete, name=request.name), omissions)
+
+
+def starts_workflow(request: wire.ScheduleRequest) -> bool:
+    return request.workflow is not None or request.template is not None
+
+
+def partly(
+    services: Services, view: ScheduleView, request: wire.ScheduleRequest, names: Collection[str]
+) -> Wanted:
+    """Prepares a partial update. `request` is the stored definition with the fields `names`
+    changed."""
+    omissions = after_change(services, view, request, names)
+    return Wanted(with_defaults(services, request, only=names), omissions, True)
+
+
+async def command_for(
+    services: Services, wanted: Wanted, schedule_id: str, stored: ScheduleView | None = None
+) -> PutSchedule:
+    """Builds the command like `draft`, and adds the record of omitted options. Raises
+    ProblemError."""
+    command = await draft(services, wanted.request, schedule_id, stored)
+    if wanted.omissions is None:
+        is_open = isinstance(command, PutOpenSchedule)
+        return with_omissions(command, nothing_omitted(wanted.request)) if is_open else command
+    if wanted.is_partial and not starts_workflow(wanted.request):
+        # Another task or queue may have other defaults.
+        return with_current_defaults(services, command, wanted.omissions, stored)
+    return with_omissions(command, wanted.omissions)
+
+
+async def draft(
+    services: Services,
+    request: wire.ScheduleRequest,
+    schedule_id: str,
+    stored: ScheduleView | None = None,
+) -> PutSchedule:
+    """Builds the command that stores the schedule, with its next occurrence. Raises
+    ProblemError."""
+    now_ms = services.clock.now_ms()
+    plan = plan_of(request, now_ms)
+    _require_level(services, plan)
+    first: Occurrence | None = None
+    if stored is not None:
+        plan = adopt_anchors(plan, request, stored.plan)
+        now_ms = max(now_ms, stored.accounted_ms)
+    try:
+        plan, first = await services.planner.plan_put(plan, schedule_id, now_ms)
+    except TimingError as error:
+        # A stored plan may be declared again even if it has no future occurrence now.
+        if stored is None or plan != stored.plan:
+            raise timing_problem(error, request) from None
+    await asyncio.sleep(0)
+    await render_times(services.clock, plan, *([] if stored is None else [stored.plan]))
+    next_fire_ms = first.fire_ms if first else 0
+    next_nominal_ms = first.nominal_ms if first else 0
+    if stored is not None and plan == stored.plan and stored.next_nominal_ms:
+        next_fire_ms, next_nominal_ms = stored.next_fire_ms, stored.next_nominal_ms
+    queue_s, total_s = request.queue_timeout_seconds, request.total_timeout_seconds
+    spec, payload, workflow = await _work_of(services, request, stored)
+    put = PutSchedule(
+        schedule_id,
+        spec if stored is None else with_creator_of(spec, stored.spec),
+        payload,
+        "",
+        0,
+        next_fire_ms,
+        stored is not None,
+        ms(queue_s) if queue_s is not None else 0,
+        ms(total_s) if total_s is not None else 0,
+        plan=plan,
+        overlap=request.overlap,
+        max_executions=request.max_executions or 0,
+        next_nominal_ms=next_nominal_ms,
+        paused=bool(request.paused),
+        note=request.note or "",
+        expected_version=stored.version if stored is not None else 0,
+    )
+    put = linked(services, put, request, stored)
+    keep_runs = request.keep_runs or (KEEP_RUNS_DEFAULT if workflow else 0)
+    if not keep_runs:
+        return put
+    require_level(services.raft.feature_level, ISOLATION, "`keep_runs` needs")
+    return with_run_index(with_omissions(put, Omissions()), workflow, keep_runs)
+
+
+async def _work_of(
+    services: Services, request: wire.ScheduleRequest, stored: ScheduleView | None
+) -> tuple[JobSpec, bytes, ScheduledWorkflow | None]:
+    """Returns the spec and the payload of the schedule, and its workflow if it starts one."""
+    for name in ("parameters", "template_version") if request.template is None else ():
+        if getattr(request, name) is not None:
+            raise refuse(f"/{name}", f"`{name}` belongs to a template: give `template` too")
+    if starts_workflow(request):
+        from cluster.api.schedules.scheduled_workflows import build
+
+        require_level(services.raft.feature_level, ISOLATION, "schedules of workflows need")
+        return await build(services, request, stored)
+    spec = spec_of(request, services.settings)
+    require_queue(spec.queue)
+    payload = definition_payload(request, services.settings, BY_ADDRESS)
+    if b"quorate." in payload and PLACEHOLDER.search(payload):
+        from cluster.api.schedules.scheduled_workflows import require_known_placeholders
+
+        require_level(services.raft.feature_level, ISOLATION, "placeholders in payloads need")
+        require_known_placeholders(payload, "/payload" if request.command is None else "/command")
+    return spec, payload if stored is None else respelled(payload, stored.payload), None
+
+
+def _require_level(services: Services, plan: Plan) -> None:
+    """Refuses cron syntax that a member of an older release could not read if it became leader."""
+    if services.raft.feature_level < REPAIRS:
+        for trigger in (*plan.triggers, *plan.unless):
+            if is_recent(trigger.cron):
+                raise ProblemError(
+                    "feature_level",
+                    f"{trigger.cron!r} has a year, #L or +, which needs feature level {REPAIRS}: "
+                    "run `quorate cluster upgrade`",
+                )
+
+
+async def create(
+    services: Services, request: wire.ScheduleRequest, schedule_id: str
+) -> ScheduleView | Rejected:
+    """Creates a schedule and returns it, or the rejection, such as CONFLICT. Raises
+    ProblemError."""
+    now_ms = services.clock.now_ms()
+    await asyncio.sleep(0)  # Yield between steps that are slow for thousands of times.
+    refuse_past_times(plan_of(request, now_ms), request, now_ms)
+    await asyncio.sleep(0)
+    command = await command_for(services, whole(services, request), schedule_id)
+    async with room_for_schedule(services):
+        result: Result = await services.proposer.propose(command)
+    if isinstance(result, Rejected):
+        return result
+    assert isinstance(result, Scheduled), result
+    return _as_stored(find(services, result.schedule_id), command, _version(services, result, None))
+
+
+async def update(
+    services: Services,
+    schedule_id: str,
+    build: Callable[[ScheduleView | None], Wanted],
+    condition: Condition,
+) -> Stored:
+    """Stores the definition that `build` derives from the current schedule. Raises ProblemError."""
+    for _ in range(TRIES_MAX):
+        before = known(services, schedule_id)
+        condition.check(before)
+        wanted = build(before)
+        request, command = wanted.request, await command_for(services, wanted, schedule_id, before)
+        if before is not None and same(before, command):
+            if not await _note_omissions(services, before, command):
+                continue
+            return await _paused(services, request, Stored("unchanged", before, before))
+        level = services.raft.feature_level if before is not None else 0
+        stored_before = partial(_stored_definition, services, schedule_id)
+        async with room_for_schedule(services) if before is None else nullcontext():
+            with replacing(stored_before, level):
+                result: Result = await services.proposer.propose(command)
+        if isinstance(result, Scheduled):
+            version = _version(services, result, before)
+            view = _as_stored(find(services, schedule_id), command, version)
+            stored = Stored("created" if before is None else "changed", view, before)
+            return await _paused(services, request, stored)
+        assert isinstance(result, Rejected), result
+        if result not in OVERTAKEN:
+            raise refusal(result)
+    raise ProblemError("conflict", "other requests keep changing this schedule; try again")
+
+
+async def _note_omissions(services: Services, view: ScheduleView, command: PutSchedule) -> bool:
+    """Records which options were omitted, which can differ even if the definition is unchanged.
+    Returns False if a concurrent change came first."""
+    if not isinstance(command, PutOpenSchedule):
+        return True
+    if command.omissions == omissions_of(services, view.id):
+        return True
+    note = NoteOmissions(view.id, view.version, command.omissions)
+    return not isinstance(await services.proposer.propose(note), Rejected)
+
+
+def _stored_definition(services: Services, schedule_id: str) -> bytes:
+    view = views.schedule(services.raft.state, schedule_id)
+    return whole_definition(view) if view is not None else b""
+
+
+def _version(services: Services, result: Scheduled, before: ScheduleView | None) -> int:
+    """Returns the version that was stored. Below feature level REPAIRS, the result does not carry
+    it."""
+    if isinstance(result, Versioned):
+        return result.version
+    return before.version + 1 if before is not None else services.raft.state.first_version
+
+
+def _as_stored(view: ScheduleView, command: PutSchedule, version: int) -> ScheduleView:
+    """Returns the schedule as this command stored it, even if another update followed at once. A
+    client can overwrite the version that it is given, so it must see that version's definition."""
+    if view.version == version and same(view, command):
+        return view
+    assert command.plan is not None
+    on_success, on_failure, needs = links_of(command)
+    return replace(
+        view,
+        version=version,
+        spec=command.spec,
+        payload=command.payload,
+        plan=command.plan,
+        overlap=command.overlap,
+        max_executions=command.max_executions,
+        queue_timeout_ms=command.queue_timeout_ms,
+        total_timeout_ms=command.total_timeout_ms,
+        on_success=on_success,
+        on_failure=on_failure,
+        needs=needs,
+        workflow=workflow_of(command),
+        keep_runs=keep_runs_of(command),
+    )
+
+
+OVERTAKEN = (
+    Rejected.CONFLICT,
+    Rejected.STALE_VERSION,
+    Rejected.UNKNOWN_SCHEDULE,
+    Rejected.STALE_FIRE,
+)
+
+
+async def _paused(services: Services, request: wire.ScheduleRequest, stored: Stored) -> Stored:
+    """Pauses or resumes the schedule if the request's `paused` asks for it."""
+    view = stored.view
+    if request.paused is None or stored.before is None or request.paused == view.paused:
+        return stored
+    try:
+        if request.paused:
+            await propose(services, PauseSchedule(view.id, request.note or ""))
+        else:
+            await resume(services, view)
+    except NotLeader:
+        if stored.outcome == "unchanged":
+            raise
+        # The definition is stored, so the request must not be repeated on another leader.
+        raise OutcomeUnknown from None
+    now = find(services, view.id)
+    if now.version != view.version:
+        now = replace(view, paused=request.paused, note=request.note or "")
+    return Stored("changed", now, stored.before)
+
+
+async def resume(services: Services, view: ScheduleView, version: int = 0) -> list[Missed]:
+    """Resumes the schedule from now, and returns the occurrences that the pause skipped. They are
+    recorded but not run. Raises ProblemError."""
+    if not view.paused:
+        return []
+    planner, now_ms = services.planner, services.clock.now_ms()
+    try:
+        decision = await planner.resume(view.plan, view.id, view.accounted_ms, now_ms)
+    except TimingError as error:
+        raise ProblemError(
+            "validation", f"the next run cannot be computed, so change the schedule first: {error}"
+        ) from None
+    first = decision.next
+    next_fire_ms, next_nominal_ms = (first.fire_ms, first.nominal_ms) if first else (0, 0)
+    missed = decision.missed
+    command = ResumeSchedule(view.id, next_fire_ms, next_nominal_ms, missed, version)
+    await propose(services, command)
+    return missed
+
+
+def same(view: ScheduleView, command: PutSchedule) -> bool:
+    """Whether the command's definition equals the stored one."""
+    return (
+        view.spec == command.spec
+        and same_work(view, command)
+        and view.keep_runs == keep_runs_of(command)
+        and view.plan == command.plan
+        and view.overlap == command.overlap
+        and view.max_executions == command.max_executions
+        and view.queue_timeout_ms == command.queue_timeout_ms
+        and view.total_timeout_ms == command.total_timeout_ms
+        and links_of(view) == links_of(command)
+    )
+
+
+def same_work(view: ScheduleView, command: PutSchedule) -> bool:
+    """Whether the payloads are equal, or the workflows. The stored steps may be encrypted, so their
+    digests are compared."""
+    old, new = view.workflow, workflow_of(command)
+    if old is None or new is None:
+        return old is new and literal(view.payload) == literal(command.payload)
+    names = ("digest", "template", "template_version")
+    return all(getattr(old, name) == getattr(new, name) for name in names) and (
+        view.payload == command.payload
+        or decode_any_numbers(view.payload) == decode_any_numbers(command.payload)
+    )
+
+
+def find(services: Services, schedule_id: str) -> ScheduleView:
+    """Returns the schedule with decrypted payloads. Raises the problem `unknown_schedule`."""
+    view = known(services, schedule_id)
+    if view is None:
+        raise unknown_schedule(schedule_id)
+    return view
+
+
+def known(services: Services, schedule_id: str) -> ScheduleView | None:
+    """Returns the schedule with decrypted payloads, or None if it does not exist."""
+    view = views.schedule(services.raft.state, schedule_id)
+    return view and opened(services, view)
+
+
+def unknown_schedule(schedule_id: str) -> ProblemError:
+    return ProblemError("unknown_schedule", f"no schedule has the id {shown(schedule_id):.128}")
+
+
+def named(request: wire.ScheduleRequest, schedule_id: str) -> wire.ScheduleRequest:
+    """Returns the request. Raises ProblemError if its `id` differs from the id in the URL."""
+    if request.id is not None and own(request.id) != schedule_id:
+        raise refuse(
+            "/id",
+            f"the URL has the id {schedule_id!r:.130}: leave this field out, or use the same id",
+        )
+    return request
+
+
+def as_first_stored(request: wire.ScheduleRequest, view: ScheduleView) -> wire.ScheduleRequest:
+    """Fills a retried request's omitted options from the stored schedule, because the declaration
+    that supplied them has changed since."""
+    stored = _decode_request.decode_json(encode_json(definition_of(view)))
+    first: wire.ScheduleRequest = _with_omitted(request, stored)
+    return first
+
+
+def _with_omitted(request: Any, stored: Any) -> Any:
+    given = given_options(request)
+    changes = {name: getattr(stored, name) for name in OPTIONS if name not in given}
+    for name in given.intersection(FOLLOW_UPS):
+        if getattr(stored, name) is not None:
+            changes[name] = _with_omitted(getattr(request, name), getattr(stored, name))
+    return replace(request, **changes)
+
+
+def changed_request(services: Services, view: ScheduleView, fields: dict[str, Raw]) -> Wanted:
+    """Applies a PATCH to the stored definition. Null resets a field to its default, which is the
+    task's declared option if there is one."""
+    unknown = next((name for name in fields if name not in KNOWN), None)
+    if unknown is not None:
+        fields = {unknown: fields[unknown]}  # One unknown field is enough for the error.
+    stored = _decode_fields(encode_json(definition_of(view)))
+    if view.payload in (b"", ABSENT):
+        del stored["payload"]
+    _drop_replaced_work(stored, fields, was_workflow=view.workflow is not None)
+    if any(name in fields and bytes(fields[name]) != b"null" for name in SOURCES):
+        for name in (*SOURCES, "anchor"):
+            stored.pop(name, None)  # the new source replaces the old one, whatever its kind
+    if "calendars" in fields and "on_holiday" not in fields:
+        stored.pop("on_holiday", None)  # Its default depends on whether there are calendars.
+    if "command" in fields:
+        stored.pop("name", None)
+        stored.pop("payload", None)
+    for name, value in fields.items():
+        if bytes(value) == b"null" and name in KNOWN:
+            stored.pop(name, None)
+        elif name in MERGED and name in stored and bytes(stored[name]) != b"null":
+            stored[name] = _merged(stored[name], value)
+        else:
+            stored[name] = value
+    request = _decode_request.decode_json(encode_json(stored))
+    if "start_at" in fields and not {"anchor", "any_of"} & fields.keys():
+        _follow_start(request, view.plan.start_ms)
+    return partly(services, view, named(request, view.id), fields.keys())
+
+
+def _drop_replaced_work(
+    stored: dict[str, Raw], fields: dict[str, Raw], *, was_workflow: bool
+) -> None:
+    """Removes the stored fields that do not fit what the schedule starts after the change. A new
+    `name`, `command`, `workflow` or `template` replaces any of the others."""
+    given = {name for name in WORK if name in fields and bytes(fields[name]) != b"null"}
+    dropped: list[str] = []
+    if was_workflow or given & {"workflow", "template"}:
+        dropped += ["name", "payload", *(each for each in OPTIONS if each not in WHOLE_RUN)]
+    if given:
+        dropped += ["workflow", "template", "template_version"]
+    if given - {"template"}:
+        dropped.append("parameters")
+    for name in dropped:
+        stored.pop(name, None)
+
+
+def _follow_start(request: wire.ScheduleRequest, old_start_ms: int) -> None:
+    """Makes intervals that were anchored at the old `start_at` count from the new one."""
+    for each in (request, *(request.any_of or ())):
+        if each.anchor is not None and instant_ms(each.anchor, "/anchor") == old_start_ms:
+            each.anchor = None
+
+
+def _merged(stored: Raw, change: Raw) -> Raw:
+    try:
+        fields = _decode_fields(change)
+    except msgspec.DecodeError:
+        return change  # It is not an object. Validation reports that later.
+    both = {**_decode_fields(stored), **fields}
+    return Raw(encode_json({k: v for k, v in both.items() if bytes(v) != b"null"}))

@@ -1,0 +1,363 @@
+"""Keeps the job options that a schedule's request omitted in step with its task's declaration.
+
+A schedule holds its final options, so that starting a run needs no declaration. The state also
+records which options the request gave, and which queues its key could use. When a declaration
+changes, the leader computes the other options again on behalf of that key, and stores the schedule
+with the same plan and the same next run. The steps of a scheduled workflow follow their tasks'
+declarations and their template in the same way.
+
+The request that changes a declaration does this at once. `DeclarationFollower` finishes the work
+after a change of leader, and catches schedules that were stored or restored at the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from msgspec.structs import asdict, replace
+
+from cluster.actors.payloads.tenant_key_cache import KeyMissing
+from cluster.actors.proposals.audit_context import SIGNER
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.creator_tag import with_creator_of
+from cluster.api.access.principals import ANYBODY, WHO, prefix_of
+from cluster.api.access.queue_scope import ANY, require_queue
+from cluster.api.errors import ProblemError
+from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
+from cluster.api.jobs.declared_task_defaults import (
+    FOLLOW_UPS,
+    OPTIONS,
+    ORIGIN_TAGS,
+    find_declaration,
+    given_options,
+    with_defaults,
+)
+from cluster.api.jobs.intake import ms, spec_of
+from cluster.api.schedules.follow_ups_and_requirements import (
+    keep_runs_of,
+    linked,
+    links_of,
+    opened,
+    workflow_of,
+)
+from cluster.api.schedules.render import definition_of
+from cluster.machine import views
+from cluster.machine.command_results import Rejected
+from cluster.machine.commands import PutSchedule
+from cluster.machine.jobs.creator_tag import split_tags
+from cluster.machine.jobs.links.commands import Callback
+from cluster.machine.levels import ISOLATION
+from cluster.machine.schedules.commands import (
+    Omissions,
+    PutOpenSchedule,
+    PutPipelineSchedule,
+    ScheduledWorkflow,
+)
+from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
+from cluster.machine.templates import templates
+from cluster.machine.views import ScheduleView
+from quorate.wire import schedules as wire
+from quorate.wire.parsing.job_fields import CallbackRequest
+
+log = logging.getLogger("quorate.schedules")
+
+REASON = "declaration"
+PROPOSALS_AT_ONCE = 100
+IN_REQUEST_MAX = 1_000  # The most schedules that are updated while the declaring worker waits.
+LEFT_OUT = {name: getattr(CallbackRequest(), name) for name in OPTIONS}
+_decode: BodyDecoder[wire.ScheduleRequest] = BodyDecoder(wire.ScheduleRequest, False)
+
+# For each schedule, a hash of everything that its options were last computed from.
+Checked = dict[str, int]
+
+
+def omissions_of(services: Services, schedule_id: str) -> Omissions | None:
+    return services.raft.state.tables[ScheduleOmissionTable].find(schedule_id)
+
+
+def request_of(definition: ScheduleView | PutSchedule) -> wire.ScheduleRequest:
+    """Converts a stored definition into a request that gives every option explicitly."""
+    return _decode.decode_json(encode_json(definition_of(definition)))
+
+
+# -- requests --------------------------------------------------------------------------------------
+
+
+def filled(
+    services: Services, request: wire.ScheduleRequest
+) -> tuple[wire.ScheduleRequest, Omissions | None]:
+    """Returns the request with its task's declared defaults, and the record of what it omitted."""
+    complete = with_defaults(services, request)
+    if services.raft.feature_level < ISOLATION:
+        return complete, None
+    return complete, _of_current_key({*_given(request)}, has_defaults=complete is not request)
+
+
+def _of_current_key(given: set[str], *, has_defaults: bool) -> Omissions:
+    who = WHO.get()
+    return Omissions(tuple(sorted(given)), who.tenant, tuple(sorted(who.queues)), has_defaults)
+
+
+def nothing_omitted(request: wire.ScheduleRequest) -> Omissions:
+    return _of_current_key({*_all_options(request)}, has_defaults=False)
+
+
+def _given(job: Any, path: str = "") -> Iterator[str]:
+    """The options that a request gives, as `queue` or `on_success/queue`. No declaration applies to
+    a shell command, so all of its options count as given."""
+    for name in OPTIONS if job.command is not None else given_options(job):
+        yield path + name
+    for name in FOLLOW_UPS:
+        if (follow_up := getattr(job, name)) is not None:
+            yield from _given(follow_up, f"{path}{name}/")
+
+
+def _all_options(job: Any, path: str = "") -> Iterator[str]:
+    yield from (path + name for name in OPTIONS)
+    for name in FOLLOW_UPS:
+        if (follow_up := getattr(job, name)) is not None:
+            yield from _all_options(follow_up, f"{path}{name}/")
+
+
+def _option(path: str) -> str:
+    return path.partition("/")[0]
+
+
+def after_change(
+    services: Services, view: ScheduleView, request: wire.ScheduleRequest, names: Collection[str]
+) -> Omissions | None:
+    """The record after a partial change. `request` is the changed definition before defaults are
+    filled in, and `names` are the fields that were changed."""
+    if services.raft.feature_level < ISOLATION:
+        return None
+    old, who = omissions_of(services, view.id), WHO.get()
+    before = old.given if old is not None else _all_options(request)
+    given = {path for path in before if _option(path) not in names}
+    given |= {path for path in _given(request) if _option(path) in names or "command" in names}
+    if old is None:
+        is_whole = given.issuperset(_all_options(request))
+        return None if is_whole else _of_current_key(given, has_defaults=True)
+    is_confined = bool(who.queues) and not who.has_tenant
+    if not is_confined and not any(name in names for name in ("queue", *FOLLOW_UPS)):
+        return replace(old, given=tuple(sorted(given)))  # the limits of the first key still hold
+    if (who.tenant, who.queues) != (old.tenant, frozenset(old.queues)):
+        # The queues that were chosen for another key must not move with the rights of this one.
+        given |= {
+            path
+            for path in _all_options(request)
+            if path.endswith("queue") and _option(path) not in names
+        }
+        given |= {path.removesuffix("/queue") for path in given}  # nor their follow-up jobs
+    return _of_current_key(given, has_defaults=True)
+
+
+def changed_options(view: ScheduleView, request: wire.ScheduleRequest) -> set[str]:
+    """The options in which a request differs from the stored schedule."""
+    stored = request_of(view)
+    names = {name for name in OPTIONS if getattr(request, name) != getattr(stored, name)}
+    own_tags = [
+        [tag for tag in each.tags or () if not tag.startswith(ORIGIN_TAGS)]
+        for each in (request, stored)
+    ]
+    return names - {"tags"} if own_tags[0] == own_tags[1] else names
+
+
+def with_omissions(put: PutSchedule, omissions: Omissions) -> PutOpenSchedule:
+    fields: dict[str, Any] = {name: getattr(put, name) for name in PutSchedule.__struct_fields__}
+    on_success, on_failure, needs = links_of(put)
+    command = PutOpenSchedule(
+        **fields, on_success=on_success, on_failure=on_failure, needs=needs, omissions=omissions
+    )
+    return with_run_index(command, workflow_of(put), keep_runs_of(put))
+
+
+def with_run_index(
+    put: PutOpenSchedule, workflow: ScheduledWorkflow | None, keep_runs: int
+) -> PutOpenSchedule:
+    """Adds the size of the run index and the workflow, if the schedule has them."""
+    if not keep_runs:
+        return put
+    return PutPipelineSchedule(**{**asdict(put), "workflow": workflow, "keep_runs": keep_runs})
+
+
+# -- computing the options again -------------------------------------------------------------------
+
+
+@contextmanager
+def _on_behalf(omissions: Omissions, maker: str = "") -> Iterator[None]:
+    """Acts with the tenant and the queues of the key that stored the schedule."""
+    queues, tenant = omissions.queues, omissions.tenant
+    beginnings = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
+    who = ANYBODY._replace(
+        queues=frozenset(queues), beginnings=beginnings, tenant=tenant, prefix=prefix_of(tenant),
+        label=maker,
+    )  # fmt: skip
+    token = WHO.set(who)
+    try:
+        yield
+    finally:
+        WHO.reset(token)
+
+
+def _only_given(job: Any, given: Collection[str], path: str = "") -> Any:
+    changes = {name: value for name, value in LEFT_OUT.items() if path + name not in given}
+    origins = [tag for tag in dict.fromkeys(job.tags or ()) if tag.startswith(ORIGIN_TAGS)]
+    if "tags" in changes and origins:
+        changes["tags"] = origins
+    for name in FOLLOW_UPS:
+        if name not in changes and (follow_up := getattr(job, name)) is not None:
+            changes[name] = _only_given(follow_up, given, f"{path}{name}/")
+    return replace(job, **changes)
+
+
+def with_current_defaults(
+    services: Services, put: PutSchedule, omissions: Omissions, stored: ScheduleView | None
+) -> PutOpenSchedule:
+    """The command with the declared options in place of those that were left out. Raises
+    ProblemError and KeyMissing."""
+    with _on_behalf(omissions, split_tags(put.spec)[1] or ""):
+        bare = _only_given(request_of(put), omissions.given)
+        request = with_defaults(services, bare)
+        spec = with_creator_of(spec_of(request, services.settings), put.spec)
+        owner_of = services.data_keys.owner_of
+        if not WHO.get().sees(spec.queue) or owner_of(spec.queue) != owner_of(put.spec.queue):
+            # The key may not use `default`, or the queue is another tenant's: stay in the queue.
+            request = with_defaults(services, replace(bare, queue=request_of(put).queue))
+            spec = with_creator_of(spec_of(request, services.settings), put.spec)
+        require_queue(spec.queue)
+        fields = {name: getattr(put, name) for name in PutSchedule.__struct_fields__}
+        changed = replace(
+            PutSchedule(**fields),
+            spec=spec,
+            queue_timeout_ms=ms(request.queue_timeout_seconds or 0),
+            total_timeout_ms=ms(request.total_timeout_seconds or 0),
+        )
+        changed = linked(services, changed, request, stored)
+    command = with_omissions(changed, replace(omissions, has_defaults=request is not bare))
+    return with_run_index(command, None, keep_runs_of(put))
+
+
+async def _with_current_workflow(
+    services: Services, put: PutOpenSchedule, omissions: Omissions, stored: ScheduleView
+) -> PutOpenSchedule:
+    """The command with the workflow built from the current template and declarations. Raises
+    ProblemError and KeyMissing."""
+    from cluster.api.schedules.scheduled_workflows import build, without_job_options
+
+    with _on_behalf(omissions, split_tags(put.spec)[1] or ""):
+        bare = _only_given(without_job_options(request_of(put)), omissions.given)
+        request = with_defaults(services, bare)
+        spec, _, workflow = await build(services, request, stored)
+        changed = linked(services, replace(put, spec=spec), request, stored)
+    return with_run_index(with_omissions(changed, omissions), workflow, stored.keep_runs)
+
+
+def _options(definition: ScheduleView | PutSchedule) -> tuple[object, ...]:
+    timeouts = definition.queue_timeout_ms, definition.total_timeout_ms
+    workflow = workflow_of(definition)
+    return definition.spec, timeouts, links_of(definition), workflow and workflow.digest
+
+
+async def _update(services: Services, schedule_id: str) -> PutOpenSchedule | None:
+    """The command that brings a schedule up to date. None: it is up to date."""
+    view = views.schedule(services.raft.state, schedule_id)
+    omissions = omissions_of(services, schedule_id)
+    assert view is not None and omissions is not None
+    with _on_behalf(omissions):
+        view = opened(services, view)
+    stored = PutOpenSchedule(
+        view.id, view.spec, view.payload, "", 0, view.next_fire_ms, True, view.queue_timeout_ms,
+        view.total_timeout_ms, view.plan, view.overlap, view.max_executions, view.next_nominal_ms,
+        expected_version=view.version, reason=REASON,
+        on_success=view.on_success, on_failure=view.on_failure, needs=view.needs,
+    )  # fmt: skip
+    stored = with_run_index(stored, view.workflow, view.keep_runs)
+    if view.workflow is None:
+        command = with_current_defaults(services, stored, omissions, view)
+    else:
+        command = await _with_current_workflow(services, stored, omissions, view)
+    if _options(command) == _options(view):
+        return None
+    return replace(command, expected_omissions=omissions)
+
+
+def _tasks(name: str, *follow_ups: Callback | None) -> Iterator[str]:
+    yield name
+    for each in filter(None, follow_ups):
+        yield from _tasks(each.spec.name, each.on_success, each.on_failure)
+
+
+def _basis(services: Services, schedule_id: str, only: Collection[str] | None) -> int | None:
+    """A hash of everything that the options follow from. None: no declaration concerns them."""
+    tables = services.raft.state.tables
+    row, omissions = tables.schedules.get(schedule_id), omissions_of(services, schedule_id)
+    if row is None or omissions is None:
+        return None
+    links = tables.schedule_links.find(schedule_id)
+    tasks = [*_tasks(row.spec.name, links.on_success, links.on_failure)]
+    workflow, versions = tables.schedule_workflows.find(schedule_id), list[object]()
+    if workflow is not None:
+        for step in workflow.steps:
+            tasks += _tasks(step.spec.name, step.undo, step.on_success, step.on_failure)
+        tasks = [*dict.fromkeys(tasks)]
+    names = [*tasks]
+    if workflow is not None and workflow.template:  # the tenant's own, or a shared one
+        names += [prefix_of(omissions.tenant) + workflow.template, workflow.template]
+        rows = map(templates(services.raft.state).find, names[-2:])
+        versions = [each and (each.active, each.changed_ms) for each in rows]
+    if only is not None and not any(name in only for name in names):
+        return None
+    tenants = dict.fromkeys(("", omissions.tenant, row.spec.queue.partition(".")[0]))
+    found = tuple(find_declaration(services, tenant, task) for task in tasks for tenant in tenants)
+    if workflow is None and not omissions.has_defaults and not any(found):
+        return None
+    return hash((row.version, omissions, found, *versions))
+
+
+async def follow_declarations(
+    services: Services, checked: Checked, only: Collection[str] | None = None
+) -> bool:
+    """Stores the schedules again whose options are out of date. With `only`, looks at a limited
+    number of schedules of these tasks or templates. Returns False if some must be tried
+    again."""
+    slices, is_done, count = Slices(services.clock), True, 0
+    commands: list[PutOpenSchedule] = []
+    before = checked.copy()
+    checked.clear()
+    for schedule_id in services.raft.state.tables[ScheduleOmissionTable].ids():
+        await slices.step()
+        if (basis := _basis(services, schedule_id, only)) is None:
+            continue
+        count += 1
+        if only is not None and count > IN_REQUEST_MAX:
+            break
+        checked[schedule_id] = basis
+        if before.get(schedule_id) == basis:
+            continue
+        try:
+            command = await _update(services, schedule_id)
+        except (ProblemError, KeyMissing) as error:
+            log.warning("schedule %s keeps its options: %s", schedule_id, error)
+            continue
+        if command is not None:
+            del checked[schedule_id]
+            commands.append(command)
+        if len(commands) >= PROPOSALS_AT_ONCE:
+            is_done &= await _store(services, commands)
+            commands = []
+    return await _store(services, commands) and is_done
+
+
+async def _store(services: Services, commands: list[PutOpenSchedule]) -> bool:
+    """A command is refused if its schedule has fired or was changed in the meantime."""
+    token = SIGNER.set("")  # the cluster makes this change, not the worker's key
+    try:
+        results = await asyncio.gather(*map(services.proposer.propose, commands))
+    finally:
+        SIGNER.reset(token)
+    return not any(isinstance(result, Rejected) for result in results)

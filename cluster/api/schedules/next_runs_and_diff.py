@@ -1,0 +1,230 @@
+"""Read-only routes that show a schedule's next runs, preview a new schedule, and diff a change."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import datetime
+from typing import NamedTuple
+
+from msgspec import UNSET, Raw
+from msgspec.structs import replace
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.http.request_body_decoding import BodyDecoder
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.intake import callback_of, instant_ms, spec_of
+from cluster.api.jobs.lock_and_key_parsing import needs_of
+from cluster.api.schedules.create_and_update import changed_request, command_for, find
+from cluster.api.schedules.intake import plan_of, timing_problem
+from cluster.api.schedules.query_parameters import DiffQuery, NextQuery
+from cluster.api.schedules.render import definition_of, explanation, field_changes, moment
+from cluster.machine.commands import PutSchedule
+from cluster.machine.views import ScheduleView
+from cluster.policy.timing import RELEASES, Occurrence, Omitted, TimingError, local_text
+from cluster.schedule_plan import Plan
+from cluster.settings import Settings
+from quorate.wire import schedules as wire
+
+routes = Routes("schedules")
+
+_decode_fields: BodyDecoder[dict[str, Raw]] = BodyDecoder(
+    dict[str, Raw], False, wire.ScheduleRequest
+)
+
+
+@routes.add(
+    "GET",
+    "/v1/schedules/{schedule_id}/next",
+    "Show a schedule's next runs, with the reasons for irregular runs",
+    need=READ_QUEUE,
+)
+async def next_runs(call: Call[None, NextQuery]) -> wire.Forecast:
+    """A pause is ignored, because it may end at any time."""
+    view, query = find(call.services, call.path("schedule_id")), call.query
+    coming = Coming(call.services, view.plan, view.id, _left(view.max_executions, view.executions))
+    after_ms = _after_ms(call.services, query.after)
+    return await _next(coming, after_ms, query.count, query.omitted, exists=True)
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/preview",
+    "Preview a schedule's runs without creating it",
+    need=READ_QUEUE,
+)
+async def preview_schedule(call: Call[wire.PreviewRequest, Query]) -> wire.Forecast:
+    request, services = call.body, call.services
+    now_ms = services.clock.now_ms()
+    schedule_id = request.id or ""
+    _check_job(request, services.settings)
+    plan = await checked(services, plan_of(request, now_ms), request, schedule_id, now_ms)
+    after_ms = _after_ms(services, request.after)
+    coming = Coming(services, plan, schedule_id, request.max_executions)
+    return await _next(coming, after_ms, request.count, request.omitted, exists=False)
+
+
+def _check_job(request: wire.PreviewRequest, settings: Settings) -> None:
+    """The fields of the job may be left out, but those that are given must be valid. Raises
+    ProblemError."""
+    spec_of(replace(request, name="preview") if request.name is UNSET else request, settings)
+    callback_of(request.on_success, "/on_success", settings)
+    callback_of(request.on_failure, "/on_failure", settings)
+    needs_of(request)
+
+
+async def checked(
+    services: Services, plan: Plan, request: wire.ScheduleRequest, schedule_id: str, now_ms: int
+) -> Plan:
+    """Validates the plan and returns its canonical form. Raises ProblemError."""
+    try:
+        plan, _ = await services.planner.plan_put(plan, schedule_id, now_ms)
+    except TimingError as error:
+        raise timing_problem(error, request) from None
+    return plan
+
+
+class Coming(NamedTuple):
+    """Computes a schedule's upcoming runs. `left` is the number of runs remaining, or None for no
+    limit."""
+
+    services: Services
+    plan: Plan
+    schedule_id: str
+    left: int | None
+
+    async def after(
+        self, after_ms: int, count: int, omitted: bool = False
+    ) -> tuple[list[Occurrence | Omitted], bool]:
+        """Returns the next `count` occurrences after `after_ms`, and whether the schedule ends with
+        them."""
+        planner, now_ms = self.services.planner, self.services.clock.now_ms()
+        left = self.left
+        if left and after_ms > now_ms:
+            before, _ = await planner.nominals(
+                self.plan, self.schedule_id, now_ms + 1, after_ms + 1, left
+            )
+            left -= len(before)
+        if left == 0 and after_ms >= now_ms:
+            return [], True
+        found, is_all = await planner.preview(self.plan, self.schedule_id, after_ms, count, omitted)
+        if left is None:
+            return found, is_all
+        runs = [n for n, each in enumerate(found, 1) if _is_run(each) and each.nominal_ms > now_ms]
+        if len(runs) < left:
+            return found, is_all
+        past = sum(each.nominal_ms <= now_ms for each in found)
+        return found[: runs[left - 1] if left else past], True
+
+
+def _is_run(each: Occurrence | Omitted) -> bool:
+    return isinstance(each, Occurrence)
+
+
+def _left(max_executions: int, executions: int) -> int | None:
+    return max(max_executions - executions, 0) if max_executions else None
+
+
+async def _next(
+    coming: Coming, after_ms: int, count: int, omitted: bool, *, exists: bool
+) -> wire.Forecast:
+    found, complete = await coming.after(after_ms, count, omitted)
+    plan, schedule_id = coming.plan, coming.schedule_id
+    return wire.Forecast(
+        schedule_id=shown(schedule_id) if exists else None,
+        timezone=plan.timezone,
+        explanation=explanation(plan, schedule_id),
+        releases=RELEASES,
+        next=[occurrence_answer(each, plan.timezone) for each in found],
+        complete=complete,
+    )
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/diff",
+    "Show what a change would do to the next runs",
+    need=CONTENTS,
+    body=wire.ScheduleRequest,
+    decodes=False,
+    changes=True,
+    body_optional=False,
+)
+async def diff_schedule(call: Call[None, DiffQuery]) -> wire.ScheduleDiff:
+    """The body is the same as for PATCH: the fields to change, with null for fields to remove."""
+    services = call.services
+    view = find(services, call.path("schedule_id"))
+    kind = call.request.headers.get("Content-Type")
+    fields = await _decode_fields.read(call.raw, kind, call.services.clock)
+    command = await command_for(services, changed_request(services, view, fields), view.id, view)
+    return await _diff(call, view, command)
+
+
+async def _diff(
+    call: Call[None, DiffQuery], view: ScheduleView, command: PutSchedule
+) -> wire.ScheduleDiff:
+    services, query, plan = call.services, call.query, command.plan
+    assert plan is not None
+    after_ms = _after_ms(services, query.after)
+    old_left, new_left = (_left(each.max_executions, view.executions) for each in (view, command))
+    old_runs = Coming(services, view.plan, view.id, old_left)
+    new_runs = Coming(services, plan, view.id, new_left)
+    before, is_old_all = await old_runs.after(after_ms, query.count)
+    after, is_new_all = await new_runs.after(after_ms, query.count)
+    until_ms = _compared_until_ms((before, is_old_all), (after, is_new_all))
+    old = {each.nominal_ms for each in before}
+    new = {each.nominal_ms for each in after}
+    added = [o for o in after if o.nominal_ms not in old and o.nominal_ms <= until_ms]
+    removed = [o for o in before if o.nominal_ms not in new and o.nominal_ms <= until_ms]
+    was = definition_of(view)
+    await asyncio.sleep(0)  # Each definition may list tens of thousands of times.
+    becomes = definition_of(command)
+    await asyncio.sleep(0)
+    return wire.ScheduleDiff(
+        schedule_id=shown(view.id),
+        changes=field_changes(was, becomes),
+        explanation_before=explanation(view.plan, view.id),
+        explanation_after=explanation(plan, view.id),
+        before=[occurrence_answer(each, view.plan.timezone) for each in before],
+        after=[occurrence_answer(each, plan.timezone) for each in after],
+        added=[occurrence_answer(each, plan.timezone) for each in added],
+        removed=[occurrence_answer(each, view.plan.timezone) for each in removed],
+        until=time_field(until_ms),
+    )
+
+
+def _compared_until_ms(*parts: tuple[list[Occurrence | Omitted], bool]) -> int:
+    """Returns the time up to which all lists are complete: the earliest end of a truncated list."""
+    ends = [found[-1].nominal_ms for found, is_all in parts if found and not is_all]
+    if ends:
+        return min(ends)
+    return max((found[-1].nominal_ms for found, _ in parts if found), default=0)
+
+
+def _after_ms(services: Services, after: datetime | None) -> int:
+    return services.clock.now_ms() if after is None else max(instant_ms(after, "/after"), 0)
+
+
+def occurrence_answer(found: Occurrence | Omitted, timezone: str) -> wire.Occurrence:
+    if isinstance(found, Omitted):
+        note = wire.Note(found.reason, found.text)
+        return wire.Occurrence(
+            utc=moment(found.nominal_ms),
+            local=local_text(found.nominal_ms, timezone),
+            nominal_at=time_field(found.nominal_ms),
+            runs=False,
+            reason=found.reason,
+            note=found.text,
+            notes=[note],
+        )
+    return wire.Occurrence(
+        utc=moment(found.fire_ms),
+        local=local_text(found.fire_ms, timezone),
+        nominal_at=time_field(found.nominal_ms),
+        runs=True,
+        reason=None,
+        note="; ".join(note.text for note in found.notes) or None,
+        notes=[wire.Note(note.code, note.text) for note in found.notes],
+    )

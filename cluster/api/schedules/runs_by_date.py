@@ -1,0 +1,315 @@
+"""Finds a schedule's runs by date: one record for each occurrence, with its latest run.
+
+The replicated run index has the records of workflows, and of jobs whose schedule sets `keep_runs`.
+The records of other jobs are derived from the live jobs and from this node's history.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from datetime import date
+from typing import Annotated, Literal, NamedTuple
+
+from msgspec import Meta, field
+from msgspec.structs import replace
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.endpoint_framework import Call, ReadQuery, Routes
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.lookup import finished_view
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.schedules.create_and_update import unknown_schedule
+from cluster.api.schedules.date_conversion import number_of
+from cluster.api.schedules.date_matching import HOUR_MS, is_regular, match
+from cluster.api.schedules.intake import moment_ms
+from cluster.api.schedules.render import moment
+from cluster.machine import views
+from cluster.machine.jobs import lifecycle
+from cluster.machine.schedules.runs_by_occurrence import RunRecord
+from cluster.machine.schedules.views import ScheduleView, unstarted_runs
+from cluster.machine.workflows.views import step_statuses
+from cluster.schedule_plan import TIME_MS_MAX
+from quorate.wire import schedules as wire
+from quorate.wire.logical_time import local_time
+from quorate.wire.parsing.cron.zones import zone
+from quorate.wire.parsing.timestamps import parse_moment
+
+routes = Routes("schedules")
+
+PAGE = 1_000  # runs that are read from the history at once
+SCANNED_MAX = 20_000  # A search by status returns a cursor after so many runs.
+MARGIN_MS = 52 * HOUR_MS  # Two runs of one date are at most this far apart, in any two time zones.
+MATCHED_MAX = 1_500  # On a date with more occurrences, a run counts only for its own nominal time.
+OCCURRENCES_MAX = 90_000  # one each second on the longest day
+_DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+
+
+class DatesQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+    """Both dates are included. `steps` adds the status of each step of a workflow."""
+
+    from_: wire.DateOrTime = field(name="from", default="")
+    to: wire.DateOrTime = ""
+    status: Literal["", "running", "completed", "failed", "cancelled"] = ""
+    steps: bool = False
+    limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
+    cursor: Annotated[str, Meta(max_length=256)] = ""
+
+
+def is_date(text: str) -> bool:
+    return _DATE.fullmatch(text) is not None
+
+
+def date_of(nominal_ms: int, timezone: str) -> str:
+    return local_time(nominal_ms, timezone).date().isoformat()
+
+
+def time_range(timezone: str, from_: str, to: str) -> tuple[int, int]:
+    """Converts the fields `from` and `to` to a half-open range of epoch milliseconds. A date stands
+    for that whole day in the time zone, and an empty text for no bound. Raises ProblemError."""
+    from_ms = bound_ms(timezone, from_, "/from") if from_ else 0
+    until_ms = bound_ms(timezone, to, "/to", days_later=1) if to else TIME_MS_MAX
+    if until_ms <= from_ms:
+        raise refuse("/to", f"`to` must come after `from`, but the range is {from_} to {to}")
+    return from_ms, until_ms
+
+
+def bound_ms(timezone: str, text: str, pointer: str, days_later: int = 0) -> int:
+    """Returns a timestamp, or the start of the day `days_later` after a date. Raises
+    ProblemError."""
+    try:
+        if not is_date(text):
+            return moment_ms(parse_moment(text), pointer)
+        day = date.fromisoformat(text)
+    except ValueError:
+        raise refuse(
+            pointer,
+            f"{text!r:.40} is neither a date like 2026-03-01 nor a timestamp like "
+            "2026-03-01T00:00:00Z",
+        ) from None
+    if day.year == date.max.year:
+        raise refuse(pointer, "this date is too far in the future: use one before the year 9999")
+    return max(zone(timezone).instant_s((number_of(day, pointer) + days_later) * 86_400), 0) * 1000
+
+
+class Period(NamedTuple):
+    """The runs that a request asks for. A bound that is a date applies to the date of each run, in
+    the run's own time zone. Any other bound applies to its nominal time."""
+
+    from_ms: int
+    until_ms: int
+    first: str = ""
+    last: str = ""
+
+    def has(self, nominal_ms: int, day: str) -> bool:
+        is_after = day >= self.first if self.first else nominal_ms >= self.from_ms
+        return is_after and (day <= self.last if self.last else nominal_ms < self.until_ms)
+
+
+def period_of(timezone: str, from_: str, to: str) -> Period:
+    """Converts the fields `from` and `to`. Raises ProblemError."""
+    dates = (each if is_date(each) else "" for each in (from_, to))
+    return Period(*time_range(timezone, from_, to), *dates)
+
+
+def date_of_run(run: RunRecord) -> str:
+    return date_of(run.nominal_ms, run.timezone)
+
+
+async def latest_runs(services: Services, view: ScheduleView, period: Period) -> list[RunRecord]:
+    """Returns the runs of a period that no later run has superseded, oldest first."""
+    found = [run async for run in _latest_runs(services, view, period) if not isinstance(run, int)]
+    return found[::-1]
+
+
+async def _latest_runs(
+    services: Services, view: ScheduleView, period: Period, before_ms: int = TIME_MS_MAX
+) -> AsyncGenerator[RunRecord | int, None]:
+    """Yields the runs before `before_ms` that are not superseded, newest first. If older runs may
+    follow a page, it also yields the time down to which it has searched."""
+    slices = Slices(services.clock)
+    async for by_date, rest_ms in _pages(services, view, period, before_ms):
+        found: list[RunRecord] = []
+        for day, all_runs in by_date.items():
+            await slices.step()
+            runs = all_runs
+            if not is_regular(runs):
+                starts, is_whole = await _occurrences(services, view, day, MATCHED_MAX)
+                runs = match(runs, starts, view.plan.timezone).runs if is_whole else runs
+            found += (r for r in runs if r.nominal_ms < before_ms and period.has(r.nominal_ms, day))
+        for run in sorted(found, key=lambda each: each.nominal_ms, reverse=True):
+            yield run
+        if rest_ms:
+            yield rest_ms
+
+
+async def _pages(
+    services: Services, view: ScheduleView, period: Period, before_ms: int = TIME_MS_MAX
+) -> AsyncIterator[tuple[dict[str, list[RunRecord]], int]]:
+    """Yields pages of runs by date, and the time at which the next page begins, or 0. A date that
+    is partly in the period comes with its other runs too, because they may supersede."""
+    margin_ms = 0 if period.first and not view.keep_runs else MARGIN_MS
+    from_ms, until_ms = max(period.from_ms - margin_ms, 0), min(period.until_ms, before_ms)
+    top_ms, slices = min(until_ms + MARGIN_MS, TIME_MS_MAX), Slices(services.clock)
+    if period.last and not view.keep_runs and until_ms == period.until_ms:
+        top_ms = until_ms  # The history has no time zones, so no run lies outside its date.
+    while top_ms > period.from_ms:
+        page, top_ms = await _newest_runs(services, view.id, from_ms, top_ms)
+        if top_ms >= until_ms > from_ms:
+            top_ms = until_ms  # The margin alone fills a page, so it is left out.
+            continue
+        by_date: dict[str, list[RunRecord]] = {}
+        for run in reversed(page):
+            await slices.step()
+            dated = run if run.timezone else replace(run, timezone=view.plan.timezone)
+            by_date.setdefault(date_of_run(dated), []).append(dated)
+        first, last = period.first, period.last or "9999"
+        by_date = {day: runs for day, runs in by_date.items() if first <= day <= last}
+        yield by_date, top_ms if top_ms > period.from_ms else 0
+
+
+async def _occurrences(
+    services: Services, view: ScheduleView, day: str, count_max: int
+) -> tuple[dict[int, int], bool]:
+    """Returns the occurrences of a date with their interval starts, and whether these are all."""
+    plan, planner = view.plan, services.planner
+    from_ms, until_ms = (bound_ms(plan.timezone, day, "/from", later) for later in (0, 1))
+    nominals, is_whole = await planner.nominals(plan, view.id, from_ms, until_ms, count_max)
+    first_ms = await planner.interval_start(plan, view.id, nominals[0]) if nominals else 0
+    return dict(zip(nominals, (first_ms, *nominals), strict=False)), is_whole
+
+
+async def runs_by_occurrence(
+    services: Services, view: ScheduleView, first: str, last: str
+) -> dict[int, list[RunRecord]]:
+    """Returns the runs that stand for the current plan's occurrences between two dates. An
+    occurrence that has not run is left out."""
+    by_date: dict[str, list[RunRecord]] = {}
+    async for page, _ in _pages(services, view, period_of(view.plan.timezone, first, last)):
+        for day, runs in page.items():
+            by_date.setdefault(day, []).extend(runs)
+    found: dict[int, list[RunRecord]] = {}
+    for day, runs in by_date.items():
+        starts, is_whole = await _occurrences(services, view, day, MATCHED_MAX)
+        if is_whole:
+            found |= match(runs, starts, view.plan.timezone).by_occurrence
+        else:
+            found |= {run.nominal_ms: [run] for run in runs}
+    return found
+
+
+async def _not_started(services: Services, view: ScheduleView, day: str) -> list[int]:
+    """Returns the occurrences of a date that have not run, or that wait to run again."""
+    # The waiting runs are read first, so that a run that starts meanwhile is in one of the lists.
+    period = period_of(view.plan.timezone, day, day)
+    near = range(period.from_ms - MARGIN_MS, period.until_ms + MARGIN_MS)
+    found = {
+        each.nominal_ms
+        for each in unstarted_runs(services.raft.state, view.id)
+        if each.nominal_ms in near and each.run_date.isoformat() == day
+    }
+    planned, _ = await _occurrences(services, view, day, OCCURRENCES_MAX)
+    if found <= planned.keys():  # Otherwise, runs of an earlier plan are about to cover the date.
+        has_run = await runs_by_occurrence(services, view, day, day)
+        found.update(at for at in planned if at not in has_run or 0 < view.next_nominal_ms <= at)
+    return sorted(found)[:PAGE]
+
+
+async def _newest_runs(
+    services: Services, schedule_id: str, from_ms: int, until_ms: int
+) -> tuple[list[RunRecord], int]:
+    """Returns the records at the end of the range, newest first, and the time down to which they
+    are complete."""
+    tables, found = services.raft.state.tables, dict[int, RunRecord]()
+    if schedule_id not in tables.schedule_workflows.by_id:
+        # Read the state before and after the history, so that no run that ends is missed.
+        jobs = {job.id: job for job in views.schedule_runs(services.raft.state, schedule_id)}
+        rows = await services.history.runs_by_date(schedule_id, from_ms, until_ms, PAGE)
+        from_ms = rows[-1].nominal_ms if len(rows) == PAGE else from_ms
+        jobs |= {row.job_id: finished_view(row) for row in rows}
+        jobs |= {job.id: job for job in views.schedule_runs(services.raft.state, schedule_id)}
+        for _, job in sorted(jobs.items()):
+            if from_ms <= job.nominal_ms < until_ms:
+                earlier = found.get(job.nominal_ms)
+                found[job.nominal_ms] = _of_job(job, earlier.count + 1 if earlier else 1)
+    tables = services.raft.state.tables
+    active = tables.runs.get(schedule_id, ())
+    for record in tables.run_index.between(schedule_id, from_ms, until_ms):
+        is_retried = record.ended_ms and record.run_id in active  # a replayed dead letter
+        found[record.nominal_ms] = (
+            replace(record, state=lifecycle.RUNNING, ended_ms=0) if is_retried else record
+        )
+    return [found[nominal_ms] for nominal_ms in sorted(found, reverse=True)], from_ms
+
+
+def _of_job(job: views.JobView, count: int) -> RunRecord:
+    state = job.state if lifecycle.is_finished(job.state) else lifecycle.RUNNING
+    return RunRecord(
+        job.nominal_ms, 0, job.id, state, "", job.created_ms, job.finished_ms, 0, count
+    )
+
+
+@routes.add(
+    "GET",
+    "/v1/schedules/{schedule_id}/dates",
+    "List a schedule's runs by date, newest first",
+    need=READ_QUEUE,
+    past=True,
+    problems=("history_unavailable",),
+)
+async def list_dates(call: Call[None, DatesQuery]) -> wire.RunDates:
+    """Each item is an occurrence that has run, with the status of its latest run. A short page may
+    still have a `next_cursor`. If `from` and `to` are the same date, the first page also has
+    `not_started`."""
+    services, query, schedule_id = call.services, call.query, call.path("schedule_id")
+    view = views.schedule(services.raft.state, schedule_id)
+    if view is None:
+        raise unknown_schedule(schedule_id)
+    timezone, before_ms = view.plan.timezone, TIME_MS_MAX
+    period, slices = period_of(timezone, query.from_, query.to), Slices(services.clock)
+    answer = wire.RunDates(timezone=timezone)
+    if query.cursor:
+        if not (query.cursor.isascii() and query.cursor.isdigit() and len(query.cursor) < 17):
+            raise refuse(
+                "/cursor",
+                "query parameter: this cursor did not come from a page; use the next_cursor of "
+                "the previous page",
+            )
+        before_ms = int(query.cursor)
+    elif period.first and period.first == period.last:
+        waiting = await _not_started(services, view, period.first)
+        answer = replace(answer, not_started=[*map(moment, waiting)])
+    items, scanned = list[wire.RunDate](), 0
+    async with aclosing(_latest_runs(services, view, period, before_ms)) as runs:
+        async for run in runs:
+            await slices.step()
+            if isinstance(run, int):
+                scanned += PAGE
+                if scanned >= SCANNED_MAX:
+                    return replace(answer, items=items, next_cursor=str(run))
+            elif query.status in ("", lifecycle.STATUS[run.state]):
+                if len(items) == query.limit:
+                    return replace(answer, items=items, next_cursor=str(run.nominal_ms + 1))
+                items.append(_answer(services, run, with_steps=query.steps))
+    return replace(answer, items=items)
+
+
+def _answer(services: Services, record: RunRecord, *, with_steps: bool) -> wire.RunDate:
+    return wire.RunDate(
+        date=date_of_run(record),
+        nominal_at=time_field(record.nominal_ms),
+        interval_start=time_field(record.start_ms),
+        interval_end=time_field(record.nominal_ms),
+        status=lifecycle.STATUS[record.state],
+        workflow_id=str(record.run_id) if record.is_workflow else None,
+        job_id=None if record.is_workflow else str(record.run_id),
+        kind=record.kind or None,
+        backfill_id=record.backfill_id or None,
+        runs=record.count,
+        started_at=time_field(record.started_ms),
+        finished_at=time_field(record.ended_ms),
+        steps=step_statuses(services.raft.state, record.run_id) if with_steps else None,
+    )

@@ -1,0 +1,62 @@
+"""Keeps the options of schedules in step with the declarations of their tasks, and with templates.
+
+A leader duty. It compares the schedules with the declarations when it starts and after either has
+changed, so the next leader finishes what this one has begun.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Any
+
+from cluster.actors.actor import Actor
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
+from cluster.machine.task_declarations import declarations
+from cluster.machine.templates import templates
+
+POLL_S = 2.0
+
+
+async def _follow(
+    services: Services, checked: dict[str, int], only: Collection[str] | None = None
+) -> bool:
+    """Calls `follow_declarations`, imported lazily so that a node without schedules never loads
+    it."""
+    from cluster.api.schedules.inherited_task_options import follow_declarations
+
+    return await follow_declarations(services, checked, only)
+
+
+async def follow_at_once(services: Services, tasks: Collection[str]) -> None:
+    """Updates the schedules of these tasks or templates right after a request has changed them. If
+    this fails, `DeclarationFollower` finishes the work later."""
+    if tasks and len(services.raft.state.tables[ScheduleOmissionTable]):
+        with suppress(NotLeader, OutcomeUnknown, Overloaded):
+            await _follow(services, {}, tasks)
+
+
+class DeclarationFollower(Actor):
+    name = "declaration_follower"
+
+    def __init__(self, services: Callable[[], Services]) -> None:
+        super().__init__()
+        self._services = services
+        self._checked: dict[str, int] = {}
+        self._followed: tuple[int, ...] | None = None
+
+    async def on_start(self) -> None:
+        self._checked, self._followed = {}, None
+        self.tell(None)
+
+    async def receive(self, message: Any) -> None:
+        services = self._services()
+        state = services.raft.state
+        schedules = state.tables[ScheduleOmissionTable]
+        writes = declarations(state).writes, schedules.writes, templates(state).writes
+        if len(schedules) and writes != self._followed:
+            with suppress(NotLeader, OutcomeUnknown, Overloaded):
+                if await _follow(services, self._checked):
+                    self._followed = writes
+        self._call_in(POLL_S, self.tell, None)

@@ -1,0 +1,315 @@
+"""Manual runs of a schedule: triggering a run now, and backfilling a time range."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from aiohttp import web
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.queue_scope import require_queue
+from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Also, Call, Query, ReadQuery, Routes, respond
+from cluster.api.errors import ProblemError, require_level
+from cluster.api.job_rendering import time_field, time_text
+from cluster.api.jobs.admission import admit, room_for_jobs
+from cluster.api.jobs.intake import ms, payload_of, priority_of
+from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.schedules.create_and_update import IF_MATCH, find, unknown_schedule, version_asked
+from cluster.api.schedules.render import moment, waiting
+from cluster.api.schedules.run_history import REASONS
+from cluster.api.schedules.runs_by_date import (
+    bound_ms,
+    date_of,
+    is_date,
+    runs_by_occurrence,
+    time_range,
+)
+from cluster.machine import views
+from cluster.machine.command_results import BackfillStarted, Fired
+from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, TriggerSchedule
+from cluster.machine.jobs import lifecycle
+from cluster.machine.levels import ISOLATION
+from cluster.machine.schedules.commands import (
+    CancelBackfill,
+    StartDatedBackfill,
+    TriggerDatedSchedule,
+)
+from cluster.machine.views import BackfillView, ScheduleView
+from quorate.wire import schedules as wire
+from quorate.wire.parsing.stored_secret_references import respelled
+
+routes = Routes("schedules")
+
+BACKFILL_RUNS_MAX = 10_000
+OVERRIDES = ("payload", "queue", "priority", "max_retries", "timeout_seconds")
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/trigger",
+    "Trigger a run now, outside the schedule's plan",
+    need=SUBMIT_QUEUE,
+    once=True,
+    answer=wire.Triggered,
+    status=201,
+    headers=(IF_MATCH,),
+    problems=("version_mismatch", "queue_full"),
+)
+async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Response:
+    """Works on paused and ended schedules, too, and does not count as an execution."""
+    schedule_id = call.path("schedule_id")
+    version = version_asked(call.services, call.request, schedule_id)
+    schedule = find(call.services, schedule_id)
+    changes = _changes(call.body, call.services, schedule.payload)
+    wanted = {changes.queue or schedule.spec.queue: 1}
+    admit(call.services, wanted)
+    waiting_before = waiting(schedule)
+    if schedule.workflow is not None and changes != JobChanges():
+        name = next(each for each in OVERRIDES if getattr(call.body, each) not in (None, UNSET))
+        raise refuse(f"/{name}", f"this schedule starts a workflow, which has no `{name}`")
+    command = TriggerSchedule(schedule_id, changes, call.body.overlap, version)
+    if start_ms := await _interval_start(call.services, schedule, call.services.clock.now_ms()):
+        command = TriggerDatedSchedule(**asdict(command), start_ms=start_ms)
+    async with room_for_jobs(call.services, 1, wanted):
+        result = await propose(call.services, command)
+    assert isinstance(result, Fired)
+    if result.job_id:
+        job_id = str(result.job_id)
+        workflow_id = None if schedule.workflow is None else job_id
+        headers = {"Location": f"/v1/{'workflows' if workflow_id else 'jobs'}/{job_id}"}
+        started = wire.Triggered(job_id, shown(schedule_id), "started", workflow_id)
+        return respond(started, 201, headers)
+    view = views.schedule(call.services.raft.state, schedule_id)
+    is_waiting = view is not None and waiting(view) > waiting_before
+    return respond(
+        wire.Triggered(None, shown(schedule_id), "buffered" if is_waiting else "skipped"), 201
+    )
+
+
+def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes) -> JobChanges:
+    """`stored` is the schedule's own payload."""
+    payload = None if request.payload is UNSET else payload_of(request.payload, services.settings)
+    timeout_s = request.timeout_seconds
+    if request.queue is not None:
+        require_queue(own(request.queue))
+    return JobChanges(
+        payload and respelled(payload, stored),
+        None if request.queue is None else own(check_label(request.queue, "/queue")),
+        None if request.priority is None else priority_of(request.priority),
+        request.max_retries,
+        None if timeout_s is None else ms(timeout_s),
+    )
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/backfill",
+    "Backfill a schedule: run the occurrences of a past time range",
+    need=SUBMIT_QUEUE,
+    once=lambda body: not body.dry_run,
+    answer=wire.Backfill,
+    status=201,
+    also=(Also(200, wire.Backfill, "Nothing was started: a dry run, or all runs have succeeded"),),
+    headers=(IF_MATCH,),
+    problems=("version_mismatch",),
+)
+async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Response:
+    """The occurrences come from the current plan, regardless of what ran at the time. A range that
+    ends today covers the occurrences so far. A dry run only lists them and returns 200."""
+    services, request = call.services, call.body
+    schedule_id = call.path("schedule_id")
+    version_asked(services, call.request, schedule_id)
+    view = find(services, schedule_id)
+    max_parallel = _max_parallel(services, view, request)
+    planned = await _nominals(services, view, request)
+    nominals = await _not_succeeded(services, view, planned) if request.skip_succeeded else planned
+    occurrences, dates, slices = list[Any](), list[str](), Slices(services.clock)
+    for at_ms in nominals:
+        occurrences.append(moment(at_ms))
+        dates.append(date_of(at_ms, view.plan.timezone))
+        await slices.step()
+    overlap = "allow_all" if max_parallel else request.overlap or "buffer_all"
+    answer = wire.Backfill(
+        backfill_id=None,
+        schedule_id=shown(schedule_id),
+        count=len(nominals),
+        first=time_field(nominals[0]) if nominals else None,
+        last=time_field(nominals[-1]) if nominals else None,
+        occurrences=occurrences,
+        overlap=overlap,
+        per_minute=request.per_minute,
+        note=request.note or None,
+        dates=dates,
+        already_succeeded=len(planned) - len(nominals),
+        max_parallel=max_parallel or None,
+        order=request.order,
+    )
+    if request.dry_run or (planned and not nominals):
+        return respond(answer, 200)
+    if not nominals:
+        raise refuse(
+            "/from", "the schedule has no occurrence in this range, so there is nothing to backfill"
+        )
+    command = StartBackfill(schedule_id, nominals, overlap, request.per_minute, request.note)
+    if first_ms := await _interval_start(services, view, planned[0]):
+        starts = dict(zip(planned, (first_ms, *planned), strict=False))
+        command = StartDatedBackfill(
+            **asdict(command), starts=[starts[at] for at in nominals], max_parallel=max_parallel,
+            newest_first=request.order == "newest_first", skip_succeeded=request.skip_succeeded,
+        )  # fmt: skip
+    result = await propose(services, command)
+    assert isinstance(result, BackfillStarted)
+    answer = replace(answer, backfill_id=result.backfill_id)
+    location = f"/v1/schedules/{shown(schedule_id)}/backfills/{result.backfill_id}"
+    return respond(answer, 201, {"Location": location})
+
+
+async def _interval_start(services: Services, view: ScheduleView, nominal_ms: int) -> int:
+    """Returns the start of a run's data interval, or 0 below the feature level that stores it."""
+    if services.raft.feature_level < ISOLATION:
+        return 0
+    return await services.planner.interval_start(view.plan, view.id, nominal_ms)
+
+
+def _max_parallel(services: Services, view: ScheduleView, request: wire.BackfillRequest) -> int:
+    """Returns the backfill's limit of parallel runs, or 0 if an overlap policy decides."""
+    level = services.raft.feature_level
+    if request.max_parallel or request.skip_succeeded or request.order != "oldest_first":
+        require_level(level, ISOLATION, "`max_parallel`, `order` and `skip_succeeded` need")
+    if request.max_parallel or request.overlap is not None or level < ISOLATION:
+        return request.max_parallel or 0
+    is_pipeline = view.workflow is not None or is_date(request.from_) or is_date(request.to)
+    return wire.PARALLEL_DEFAULT if is_pipeline else 0
+
+
+async def _nominals(
+    services: Services, view: ScheduleView, request: wire.BackfillRequest
+) -> list[int]:
+    timezone, now_ms = view.plan.timezone, services.clock.now_ms()
+    begins_ms = bound_ms(timezone, request.to, "/to")
+    bound_ms(timezone, request.from_, "/from")  # refuses an empty text
+    from_ms, until_ms = time_range(timezone, request.from_, request.to)
+    if begins_ms > now_ms:
+        what = "date" if is_date(request.to) else "time"
+        raise refuse("/to", f"this {what} is in the future, and a backfill only covers the past")
+    found, complete = await services.planner.nominals(
+        view.plan, view.id, from_ms, min(until_ms, now_ms), BACKFILL_RUNS_MAX
+    )
+    if not complete:
+        raise refuse(
+            "/to",
+            f"the range has more than {len(found)} occurrences, which is too many for one "
+            "backfill: end it at "
+            f"{time_text(found[-1] + 1) if found else 'an earlier time'}",
+        )
+    return found
+
+
+async def _not_succeeded(services: Services, view: ScheduleView, planned: list[int]) -> list[int]:
+    if not planned:
+        return []
+    first, last = (date_of(planned[at], view.plan.timezone) for at in (0, -1))
+    runs = await runs_by_occurrence(services, view, first, last)
+    return [
+        each
+        for each in planned
+        if each not in runs or any(run.state != lifecycle.COMPLETED for run in runs[each])
+    ]
+
+
+@routes.add(
+    "GET",
+    "/v1/schedules/{schedule_id}/backfills",
+    "List the running and the most recently finished backfills",
+    need=READ_QUEUE,
+)
+async def list_backfills(call: Call[None, ReadQuery]) -> wire.Backfills:
+    schedule_id = call.path("schedule_id")
+    found = views.backfills(call.services.raft.state, schedule_id)
+    if found is None:
+        raise unknown_schedule(schedule_id)
+    return wire.Backfills([_progress(each) for each in found])
+
+
+@routes.add(
+    "GET",
+    "/v1/schedules/{schedule_id}/backfills/{backfill_id}",
+    "Show the progress of a backfill",
+    need=READ_QUEUE,
+)
+async def get_backfill(call: Call[None, ReadQuery]) -> wire.BackfillProgress:
+    number = _number_of(call.path("backfill_id"))
+    for progress in (await list_backfills(call)).items:
+        if progress.backfill_id == number:
+            return progress
+    raise ProblemError(
+        "unknown_backfill", f"none of the last backfills has the number {number} in this schedule"
+    )
+
+
+def _progress(view: BackfillView) -> wire.BackfillProgress:
+    runs = view.runs
+    status = "finished" if view.finished_ms else "running"
+    return wire.BackfillProgress(
+        backfill_id=view.id,
+        status="cancelled" if runs.is_stopped and runs.max_parallel else status,
+        total=view.total,
+        launched=view.launched,
+        skipped=view.skipped,
+        waiting=view.waiting,
+        overlap=view.overlap,
+        per_minute=view.per_minute,
+        note=view.note or None,
+        created_at=time_field(view.created_ms),
+        finished_at=time_field(view.finished_ms),
+        running=len(runs.active),
+        succeeded=runs.succeeded,
+        failed=runs.failed,
+        cancelled=runs.cancelled,
+        max_parallel=runs.max_parallel or None,
+        order="newest_first" if runs.newest_first else "oldest_first",
+        first=time_field(runs.first_ms),
+        last=time_field(runs.last_ms),
+        timezone=runs.timezone or None,
+        skipped_runs=[
+            wire.SkippedRun(
+                date=date_of(at_ms, runs.timezone or "UTC"),
+                nominal_at=time_field(at_ms),
+                reason=reason,
+                text=REASONS.get(reason, reason),
+            )
+            for at_ms, reason in runs.skips.items()
+        ],
+    )
+
+
+class StopQuery(Query, forbid_unknown_fields=True, frozen=True):
+    """`cancel_runs` also cancels the backfill's runs that have started."""
+
+    cancel_runs: bool = False
+
+
+@routes.add(
+    "DELETE",
+    "/v1/schedules/{schedule_id}/backfills/{backfill_id}",
+    "Stop a backfill; runs that have started continue, unless `cancel_runs` is set",
+    need=SUBMIT_QUEUE,
+)
+async def stop_backfill(call: Call[None, StopQuery]) -> None:
+    schedule_id, number = call.path("schedule_id"), _number_of(call.path("backfill_id"))
+    if call.query.cancel_runs:
+        require_level(call.services.raft.feature_level, ISOLATION, "`cancel_runs` needs")
+    kind = CancelBackfill if call.query.cancel_runs else StopBackfill
+    await propose(call.services, kind(schedule_id, number))
+
+
+def _number_of(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 10):
+        raise ProblemError("unknown_backfill", f"no backfill has the number {text:.40}")
+    return int(text)

@@ -1,0 +1,84 @@
+"""Query parameter types that several resources share."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from cluster.api.endpoint_framework import ReadQuery
+from quorate.wire.base import WAIT_SECONDS_MAX, Cursor
+from quorate.wire.jobs import Status
+from quorate.wire.parsing.job_fields import (
+    METADATA_MAX,
+    NOTE_CHARACTERS_MAX,
+    WORD_CHARACTER,
+    MetadataText,
+)
+
+
+class WaitQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+    """`wait`: seconds to wait for the job to finish."""
+
+    wait: Annotated[float, Meta(ge=0, le=WAIT_SECONDS_MAX)] = 0.0
+
+
+Limit = Annotated[int, Meta(ge=1, le=500)]
+
+
+class PageQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+    """`cursor` is the `next_cursor` of the previous page."""
+
+    limit: Limit = 50
+    cursor: Cursor = ""
+
+
+class WorkersQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+    """`cursor` is the `next_cursor` of the previous page. Most clusters fit in one default page."""
+
+    limit: Annotated[int, Meta(ge=1, le=1_000)] = 500
+    cursor: Cursor = ""
+
+
+Preview = Annotated[
+    int,
+    Meta(
+        ge=0,
+        le=10_000,
+        description=(
+            "Payloads and outputs longer than this many bytes are truncated to a string. "
+            "With 0 they are returned whole."
+        ),
+    ),
+]
+
+
+MetadataTexts = Annotated[
+    tuple[MetadataText, ...],
+    Meta(
+        max_length=METADATA_MAX,
+        description="A name and value, as order:42 or order=42. If repeated, all must match.",
+    ),
+]
+
+Words = Annotated[
+    str,
+    Meta(
+        max_length=NOTE_CHARACTERS_MAX,
+        description="Whole words of the description, in any case and order.",
+        extra_json_schema={"pattern": f"^$|{WORD_CHARACTER}"},
+    ),
+]
+
+
+class JobsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
+    preview: Preview = 0
+    queue: str = ""
+    name: str = ""
+    tag: str = ""
+    metadata: MetadataTexts = ()
+    description: Words = ""
+    unique_key: Annotated[
+        str, Meta(description="Finds the job of task `name` that currently holds this unique key.")
+    ] = ""
+    status: Literal["", Status] = ""

@@ -1,0 +1,300 @@
+"""Stores the options that workers declare for their tasks, and shows them.
+
+`cluster.api.jobs.declared_task_defaults` explains what a declaration means and applies it. For each
+queue, the worker that declared last wins.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.principals import WHO, prefix_of
+from cluster.api.access.queue_scope import ANY, offered
+from cluster.api.access.role_permissions import WORK
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.http.request_body_decoding import escape
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.declared_task_defaults import (
+    DEFAULT_QUEUE,
+    FOLLOW_UPS,
+    Variant,
+    Variants,
+    default_queue,
+    tenant_and_queue,
+    variants_of,
+)
+from cluster.api.jobs.intake import callback_of
+from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.schedules.task_defaults_sync import follow_at_once
+from cluster.machine.command_results import Rejected
+from cluster.machine.levels import ISOLATION
+from cluster.machine.task_declarations import (
+    DEFINITION_BYTES_MAX,
+    Declaration,
+    PutDeclaration,
+    row_name,
+)
+from quorate.wire import tasks as wire
+from quorate.wire.parsing.job_fields import CallbackRequest, TaskOptions
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
+
+routes = Routes("workers")
+
+TASKS_AT_ONCE = 50
+NO_OPTIONS = TaskOptions()
+_encode = msgspec.json.Encoder(order="deterministic").encode
+
+
+class Writing(asyncio.Lock):
+    """Held while rows are read, merged and written, because workers start at the same time."""
+
+
+@routes.add(
+    "POST",
+    "/v1/tasks",
+    "Declare the default options of a worker's tasks",
+    need=WORK,
+    problems=("feature_level",),
+)
+async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareAnswer:
+    """The options apply to later jobs of these tasks in the worker's queues. Repeating the request
+    changes nothing."""
+    services, request = call.services, call.body
+    require_level(services.raft.feature_level, ISOLATION, "declared options of tasks need")
+    queues = _by_tenant(services, request.queues)
+    slices, refused = Slices(services.clock), list[wire.NotDeclared]()
+    tasks: dict[str, TaskOptions] = {}
+    for task, options in request.tasks.items():
+        tasks[task] = _checked(services, request, task, options, refused)
+        await slices.step()
+    changed: dict[str, None] = {}
+    for tenant, names in _portions([*queues], [*tasks]):
+        async with call.kept(Writing):
+            commands: dict[str, PutDeclaration] = {}
+            for task in names:
+                await slices.step()
+                new = _variant(services, request, tenant, queues[tenant], tasks[task])
+                old = variants_of(services, tenant, task)
+                merged = _merged(old, new, replaces=request.replace)
+                if merged is None:
+                    continue
+                if len(definition := _fitting(merged, tenant, new.queues)) > DEFINITION_BYTES_MAX:
+                    detail = (
+                        f"The options of task {task} were not stored: with the names of its queues "
+                        f"they exceed {DEFINITION_BYTES_MAX:,} bytes. Declare smaller options."
+                    )
+                    refused.append(wire.NotDeclared(task, "payload_too_large", detail))
+                    continue
+                commands[task] = PutDeclaration(Declaration(row_name(tenant, task), definition))
+            results = await asyncio.gather(*map(services.proposer.propose, commands.values()))
+        for (task, command), result in zip(commands.items(), results, strict=True):
+            if isinstance(result, Rejected):
+                problem = refusal(result, about=command)
+                detail = f"The options of task {task} were not stored. {problem.detail}"
+                refused.append(wire.NotDeclared(task, problem.code, detail))
+            else:
+                changed[task] = None
+    await follow_at_once(services, changed)
+    return wire.DeclareAnswer([*changed], refused)
+
+
+def _portions(tenants: Sequence[str], tasks: Sequence[str]) -> Iterator[tuple[str, Sequence[str]]]:
+    for tenant in tenants:
+        for start in range(0, len(tasks), TASKS_AT_ONCE):
+            yield tenant, tasks[start : start + TASKS_AT_ONCE]
+
+
+def _by_tenant(services: Services, queues: Sequence[str]) -> dict[str, tuple[str, ...]]:
+    """The worker's queues by tenant, as a worker without a tenant may serve several. Raises
+    ProblemError for a queue that the key may not use."""
+    for place, queue in enumerate(queues):
+        check_label(queue, f"/queues/{place}")
+    found: dict[str, set[str]] = {}
+    for queue in offered(queues):
+        tenant, name = tenant_and_queue(services, queue.removeprefix(WHO.get().prefix))
+        if name != ANY or not WHO.get().queues:  # `red.*` is a name to the dispatcher, no pattern
+            found.setdefault(tenant, set()).add(name)
+    return {tenant: tuple(sorted(names)) for tenant, names in found.items()}
+
+
+def _is_confined() -> bool:
+    who = WHO.get()
+    return bool(who.queues) and not who.has_tenant
+
+
+def _checked(
+    services: Services,
+    request: wire.DeclareRequest,
+    task: str,
+    options: TaskOptions,
+    refused: list[wire.NotDeclared],
+) -> TaskOptions:
+    """Validates a task's options and returns them as they are stored. Raises ProblemError if no job
+    could have them."""
+    check_label(task, "/tasks")
+    if options == NO_OPTIONS:
+        return options
+    try:
+        if options.queue is not None:
+            check_label(options.queue, "/queue")
+            if not WHO.get().sees(own(options.queue)):
+                options = replace(options, queue=None)  # The other options still apply.
+        if options.on_success or options.on_failure:
+            _require_readable(_encode(options))
+        for name in FOLLOW_UPS if _is_confined() else ():
+            follow_up = getattr(options, name)
+            if follow_up is not None:
+                pinned = _pinned(follow_up, request)
+                if pinned is None:
+                    detail = (
+                        f"The option {name} of task {task} was not stored: it starts a job in a "
+                        "queue that this key may not use. Give the key that queue."
+                    )
+                    refused.append(wire.NotDeclared(task, "forbidden", detail))
+                options = replace(options, **{name: pinned})
+        # A cost may belong to a key that only the submitter knows.
+        keys = options.keys or {}
+        costs = {key: cost for key, cost in (options.costs or {}).items() if key in keys}
+        served = offered(request.queues[:1])[0].removeprefix(WHO.get().prefix)
+        fields = {**asdict(options), "queue": served, "costs": costs}
+        given = {name: value for name, value in fields.items() if value is not None}
+        callback_of(CallbackRequest(name=task, **given), "", services.settings)
+    except ProblemError as problem:
+        raise problem.under(f"/tasks/{escape(task)}") from None
+    return options
+
+
+def _require_readable(text: bytes) -> None:
+    """Raises ProblemError if the options cannot be parsed again. The payloads of follow-up jobs are
+    stored unparsed, but every list of tasks parses them."""
+    if len(text) > DEFINITION_BYTES_MAX:
+        return  # it will not be stored
+    if is_too_deep(text):
+        raise refuse("", f"The options are nested too deeply. {NESTED_MAX} levels are allowed.")
+    try:
+        msgspec.json.decode(text)
+    except msgspec.DecodeError as error:
+        raise refuse(
+            "",
+            f"The payload of a follow-up job has a value that JSON clients cannot read ({error}). "
+            "Send that value as a string.",
+        ) from None
+
+
+def _pinned(job: CallbackRequest, request: wire.DeclareRequest) -> CallbackRequest | None:
+    """A follow-up job of a queue-limited key with its queues written out, so that no other
+    declaration can move it. None if the key may not use one of these queues."""
+    who, declared = WHO.get(), request.tasks.get(job.name or "", NO_OPTIONS)
+    queue = job.queue if job.queue is not UNSET else declared.queue or DEFAULT_QUEUE
+    inner = {name: _pinned(each, request) for name in FOLLOW_UPS if (each := getattr(job, name))}
+    if not who.sees(who.prefix + queue) or None in inner.values():
+        return None
+    return replace(job, queue=queue, **inner)
+
+
+def _variant(
+    services: Services,
+    request: wire.DeclareRequest,
+    tenant: str,
+    queues: tuple[str, ...],
+    options: TaskOptions,
+) -> Variant:
+    who, prefix = WHO.get(), prefix_of(tenant)
+    if tenant and not who.tenant:
+        options = _without_prefix(options, prefix)
+    queue = options.queue
+    routes = queue is not None and who.sees(prefix + queue) and who.sees(prefix + DEFAULT_QUEUE)
+    confined = _is_confined() and any(getattr(options, name) for name in FOLLOW_UPS)
+    release, now_ms = request.release or "", services.clock.now_ms()
+    return Variant(queues, options, routes, confined, release, now_ms)
+
+
+def _without_prefix(job: Any, prefix: str) -> Any:
+    """Removes the tenant's prefix from names, which a worker without a tenant may write in full."""
+    changes = {
+        name: _without_prefix(each, prefix) for name in FOLLOW_UPS if (each := getattr(job, name))
+    }
+    if job.queue:
+        changes["queue"] = job.queue.removeprefix(prefix)
+    if job.locks:
+        changes["locks"] = [lock.removeprefix(prefix) for lock in job.locks]
+    for name in ("keys", "costs"):
+        if values := getattr(job, name):
+            changes[name] = {key.removeprefix(prefix): value for key, value in values.items()}
+    return replace(job, **changes)
+
+
+def _meaning(variant: Variant) -> tuple[bytes, bool, bool]:
+    return _encode(variant.options), variant.routes, variant.confined
+
+
+def _merged(old: Variants, new: Variant, *, replaces: bool) -> Variants | None:
+    """The variants of a task after a declaration, with the new one last. None: nothing changes."""
+    if not old and new.options == NO_OPTIONS:
+        return None
+    meaning, queues = _meaning(new), set(new.queues)
+    same = {queue for each in old if _meaning(each) == meaning for queue in each.queues}
+    taken = {queue for each in old for queue in each.queues}
+    if not replaces:
+        queues = set() if ANY in taken else queues - taken
+    elif ANY in queues:
+        queues |= taken
+    if queues <= same:
+        return None
+    others = [
+        replace(each, queues=left)
+        for each in old
+        if (left := tuple(queue for queue in each.queues if queue not in queues))
+    ]
+    kept = [queue for each in others if _meaning(each) == meaning for queue in each.queues]
+    others = [each for each in others if _meaning(each) != meaning]
+    return (*others, replace(new, queues=(*kept, *sorted(queues))))
+
+
+def _fitting(variants: Variants, tenant: str, offer: Sequence[str]) -> bytes:
+    """The definition to store. If it is too large, the queues that were declared longest ago are
+    dropped, as far as the key may use them: some programs name a queue after each machine."""
+    text, who, prefix = _encode(variants), WHO.get(), prefix_of(tenant)
+    kept, current = list(variants), {DEFAULT_QUEUE, *offer}
+    for place, variant in enumerate(variants):
+        excess = len(text) - DEFINITION_BYTES_MAX
+        if excess <= 0:
+            break
+        queues: list[str] = []
+        for queue in variant.queues:
+            is_needed = queue in current or not who.sees(prefix + queue)
+            if excess > 0 and not is_needed:
+                excess -= len(queue.encode()) + len('"",')
+            else:
+                queues.append(queue)
+        kept[place] = replace(variant, queues=tuple(queues))
+        text = _encode([each for each in kept if each.queues])
+    return text
+
+
+def declared_views(services: Services, tenant: str, task: str) -> list[wire.DeclaredOptions]:
+    """Returns the declared options of a task in their API form, newest first."""
+    return [
+        wire.DeclaredOptions(
+            queues=sorted(variant.queues),
+            options=msgspec.json.decode(_encode(variant.options)),
+            release=variant.release or None,
+            declared_at=time_field(variant.declared_ms),
+        )
+        for variant in reversed(variants_of(services, tenant, task))
+    ]
+
+
+def queue_view(services: Services, tenant: str, task: str) -> str:
+    """The queue that a job of this task gets if it names none."""
+    return default_queue(services, tenant, task, variants_of(services, tenant, task))

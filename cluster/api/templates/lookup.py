@@ -1,0 +1,109 @@
+"""Looks up the templates and versions that the caller may use.
+
+A tenant that uses a shared template sees only its active version, not drafts or earlier
+versions.
+"""
+
+from __future__ import annotations
+
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.errors import ProblemError, refusal
+from cluster.machine.base.sorted_dict import Search
+from cluster.machine.command_results import Rejected
+from cluster.machine.templates import Template, Templates, TemplateVersion, templates
+
+ALL = "*"
+PORTION = 500
+
+
+def is_mine(row: Template) -> bool:
+    return row.name.startswith(WHO.get().prefix)
+
+
+def owner_of(services: Services, row: Template) -> str:
+    """Returns the tenant that owns the template, or NO_TENANT for the operators' templates."""
+    return services.data_keys.owner_of(row.name)
+
+
+def _is_shared(row: Template) -> bool:
+    """Whether the template has an active version and is shared with the caller's tenant."""
+    return bool(row.active) and not {WHO.get().tenant, ALL}.isdisjoint(row.shared)
+
+
+def find(services: Services, name: str) -> Template:
+    """Returns the caller's template of this name, or else a shared one. Raises ProblemError."""
+    table = templates(services.raft.state)
+    row = table.find(own(name))
+    if row is None and WHO.get().tenant:
+        row = table.find(name)
+        row = row if row is not None and _is_shared(row) else None
+    if row is None:
+        raise refusal(Rejected.UNKNOWN, about=table)
+    return row
+
+
+def find_own(services: Services, name: str) -> Template:
+    """Returns a template that the caller may change. Raises ProblemError."""
+    row = find(services, name)
+    if not is_mine(row):
+        raise shared_template_error(services, row)
+    return row
+
+
+def require_free(services: Services, name: str) -> None:
+    """Raises ProblemError if `name` is the full name of a template that another tenant shares,
+    because the caller evidently means to change that template. Names that operators share stay
+    free."""
+    row = templates(services.raft.state).find(name)
+    if row is None or is_mine(row) or not _is_shared(row):
+        return
+    if owner_of(services, row) != NO_TENANT:
+        raise shared_template_error(services, row)
+
+
+def shared_template_error(services: Services, row: Template) -> ProblemError:
+    owner = owner_of(services, row)
+    whose = "the operators of this cluster" if owner == NO_TENANT else f"tenant {owner}"
+    detail = f"{row.name} is shared by {whose}: only they can change it or choose its version"
+    return ProblemError("forbidden", detail)
+
+
+def usable(table: Templates, after: str, limit: int) -> Search[list[Template]]:
+    """Returns up to `limit` own and shared templates whose names sort after `after`."""
+    prefix = WHO.get().prefix
+    found = table.page(prefix, after, limit)
+    for count, name in enumerate(table.shared.irange(after, inclusive=(False, True))):
+        if not prefix or len(found) >= 2 * limit:
+            break
+        if count % PORTION == PORTION - 1:
+            yield
+        row = table.find(name)
+        if row is not None and not is_mine(row) and _is_shared(row) and not table.find(own(name)):
+            found.append(row)
+    yield
+    return sorted(found, key=lambda row: row.name)[:limit]
+
+
+def version_of(row: Template, wanted: str | int | None) -> TemplateVersion:
+    """Returns the version with this number or tag, by default the active one. Raises
+    ProblemError."""
+    number = row.active if wanted in (None, "") else row.tags.get(str(wanted), 0)
+    if not number and str(wanted).isdecimal() and str(wanted).isascii():
+        number = int(str(wanted)[:20])
+    if not is_mine(row) and number != row.active:
+        detail = (
+            f"{row.name} belongs to another tenant, which chooses its version: leave this field out"
+        )
+        raise ProblemError("forbidden", detail, pointer="/version")
+    found = row.version(number)
+    if found is None and wanted in (None, ""):
+        found = row.versions[-1]  # No version is active yet, so use the newest draft.
+    if found is None:
+        kept = f"{row.versions[0].number} to {row.versions[-1].number}"
+        tags = f", and the tags {', '.join(row.tags)}" if row.tags else ""
+        detail = f"template {shown(row.name)} has no version {wanted}: there are {kept}{tags}"
+        raise ProblemError("unknown_template", detail, pointer="/version")
+    return found

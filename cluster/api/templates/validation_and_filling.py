@@ -1,0 +1,315 @@
+"""Validates the content of a template version, and fills its parameters in to make a request.
+Filling also decides which `secret://` texts are real references to secrets."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec import Raw
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.endpoint_framework import BODY_BYTES_MAX
+from cluster.api.errors import ProblemError
+from cluster.api.http.request_body_decoding import BodyDecoder, encode_json, escape
+from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.jobs.intake import group_alone
+from cluster.api.schedules.create_and_update import draft
+from cluster.api.schedules.intake import schedule_request
+from cluster.api.workflows.intake import plans_of
+from cluster.api.workflows.resource import require_supported_features
+from cluster.machine.templates import Template, TemplateVersion
+from cluster.settings import Settings
+from quorate.wire.parsing import secret_references_in_requests as markers
+from quorate.wire.parsing import stored_secret_references as references
+from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, TAGS_MAX
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
+from quorate.wire.template_digest import REQUESTS, content_of
+from quorate.wire.template_parameters import (
+    CONTENT_BYTES_MAX,
+    Parameter,
+    Place,
+    Unfit,
+    filled,
+    places,
+    values_of,
+)
+from quorate.wire.templates import TemplateContent, is_far_too_large, kind_of
+
+T = TypeVar("T")
+
+AT_ONCE_BYTES = 16 << 10  # Larger templates are processed in a thread.
+DIGEST_BYTES = 6
+_DECODERS = {kind: BodyDecoder(request, optional=False) for kind, request in REQUESTS.items()}
+_read = msgspec.json.Decoder(TemplateContent).decode
+
+
+PAYLOAD_FIELDS = ("payload", "each")
+NESTED_JOB_FIELDS = ("steps", "workflow", "undo", "on_success", "on_failure")
+
+
+async def off_loop(size: int, work: Callable[..., T], *arguments: Any) -> T:
+    """Runs `work`, which visits every value of `size` bytes of JSON, without stalling the node."""
+    return work(*arguments) if size <= AT_ONCE_BYTES else await asyncio.to_thread(work, *arguments)
+
+
+def tag_of(name: str, number: int) -> str:
+    """The tag of the jobs that a version of a template makes. A name that is too long for a tag is
+    cut, and a digest keeps it distinct from other names with the same beginning."""
+    tag = f"template:{name}@{number}"
+    if len(tag) <= LABEL_CHARACTERS_MAX:
+        return tag
+    end = f"~{hashlib.blake2b(name.encode(), digest_size=DIGEST_BYTES).hexdigest()}@{number}"
+    return tag[: LABEL_CHARACTERS_MAX - len(end)] + end
+
+
+def read_content(content: bytes) -> TemplateContent:
+    return _read(content)
+
+
+def content_in(services: Services, row: Template, version: TemplateVersion) -> TemplateContent:
+    """Returns a version's content, decrypted with its owner's key. Check the caller's access
+    first."""
+    data_keys = services.data_keys
+    if not data_keys.is_on:
+        return _read(version.content)
+    return _read(data_keys.opened(version.content, data_keys.owner_of(row.name)))
+
+
+def kept(request: TemplateContent) -> bytes:
+    """Returns the stored form of a template. Raises ProblemError if it is too large."""
+    if is_far_too_large(request):
+        detail = f"the template is far larger than the {CONTENT_BYTES_MAX} bytes that are allowed"
+        raise ProblemError("payload_too_large", f"{detail}: pass large data as parameters")
+    content = content_of(request)
+    if len(content) > CONTENT_BYTES_MAX:
+        detail = f"the template has {len(content)} bytes; {CONTENT_BYTES_MAX} are allowed"
+        raise ProblemError("payload_too_large", detail)
+    return content
+
+
+class _ValueProblem(ProblemError):
+    """A refusal that already points to the parameter that causes it."""
+
+    def __init__(self, code: str, name: str, detail: str) -> None:
+        super().__init__(code, detail, pointer=f"/parameters/{escape(name)}")
+
+
+def _request_bytes_max(settings: Settings) -> int:
+    """A template cannot make a larger request than a client could send directly."""
+    return min(settings.request_max_bytes, BODY_BYTES_MAX + settings.payload_max_bytes)
+
+
+def require_room(placed: list[Place], values: dict[str, Any], settings: Settings) -> None:
+    """Raises ProblemError if the values alone would make too large or too deep a request.
+
+    A value is copied to each of its placeholders, so this is computed before anything is built."""
+    counts = Counter(name for name, _ in placed)
+    sizes: dict[str, int] = {}
+    for name, count in counts.items():
+        text = encode_json(values[name])
+        if is_too_deep(text):
+            detail = f"the value of {name} is nested too deeply: {NESTED_MAX} levels are allowed"
+            raise _ValueProblem("validation", name, detail)
+        sizes[name] = count * len(text)
+    if (total := sum(sizes.values())) > (most := _request_bytes_max(settings)):
+        name = max(sizes, key=sizes.__getitem__)
+        detail = (
+            f"the template uses {name} {counts[name]} times, so the request would have over "
+            f"{total} bytes; {most} are allowed: pass a shorter value, or use it less often"
+        )
+        raise _ValueProblem("payload_too_large", name, detail)
+
+
+def filled_request(
+    content: TemplateContent, given: dict[str, Any], tag: str, settings: Settings
+) -> dict[str, Any]:
+    """Fills the template with these values and adds its tag. Raises Unfit and ProblemError."""
+    kind = kind_of(content)
+    tree, values = getattr(content, kind), values_of(content.parameters, given)
+    require_room(places(tree), values, settings)
+    made = with_references(filled(tree, values), tree, content.parameters, values)
+    if not isinstance(made, dict):
+        detail = (
+            f"a {kind} must be an object: write its fields, and use parameters for their values"
+        )
+        raise ProblemError("validation", detail, pointer="")
+    # A placeholder that is filled with null counts as a field that was left out.
+    made = {k: v for k, v in made.items() if v is not None or not isinstance(tree.get(k), dict)}
+    if kind != "workflow":
+        return _tagged(made, tag)
+    return {**made, "steps": _tagged_steps(made["steps"], tag)} if "steps" in made else made
+
+
+def _tagged(job: dict[str, Any], tag: str) -> dict[str, Any]:
+    """Returns a copy, because the job may be the value of a parameter that is used elsewhere."""
+    tags = job.get("tags")
+    return {**job, "tags": [*(tags or ()), tag]} if isinstance(tags, list | None) else job
+
+
+def _tagged_steps(steps: Any, tag: str) -> Any:
+    """Tags the steps that run a job. Steps that wait or hold other steps cannot have tags."""
+    if not isinstance(steps, list):
+        return steps
+    tagged = []
+    for step in steps:
+        if not isinstance(step, dict) or step.get("wait_for") is not None:
+            tagged.append(step)
+        elif step.get("workflow") is not None:
+            tagged.append({**step, "workflow": _tagged_steps(step["workflow"], tag)})
+        else:
+            tagged.append(_tagged(step, tag))
+    return tagged
+
+
+def decoded(kind: str, made: Any) -> Any:
+    """Decodes a filled template as a job, schedule or workflow request. Raises ProblemError."""
+    return _DECODERS[kind].decode_json(encode_json(made))
+
+
+async def read_request(services: Services, kind: str, made: Any) -> Any:
+    """Like `decoded`, with the precautions that the node takes for a large request body."""
+    return await _DECODERS[kind].read(encode_json(made), None, services.clock)
+
+
+async def check(services: Services, content: TemplateContent) -> None:
+    """Validates a template by filling it with sample values. Raises ProblemError if the resulting
+    request would be refused."""
+    kind = kind_of(content)
+    _require_short_samples(content, services.settings)
+    samples = {name: each.sample() for name, each in content.parameters.items()}
+    size = len(encode_json(content))
+    try:
+        made = await off_loop(
+            size, filled_request, content, samples, "template:any", services.settings
+        )
+        request = await read_request(services, kind, made)
+        await try_request(services, kind, request)
+    except Unfit as error:
+        detail = (
+            f"{error} (tried with {_abbreviated(samples[error.name])}): give an example that fits"
+        )
+        raise ProblemError(
+            "validation", detail, pointer=f"/parameters/{escape(error.name)}/example"
+        ) from None
+    except ProblemError as problem:
+        raise await off_loop(size, _placed, content, kind, samples, problem) from None
+
+
+def _require_short_samples(content: TemplateContent, settings: Settings) -> None:
+    """The sample of a text parameter is as long as its `min_length`. Raises ProblemError."""
+    least = sum(each.min_length or 0 for each in content.parameters.values())
+    if least > (most := _request_bytes_max(settings)):
+        detail = f"the parameters need at least {least} bytes, and a request may have {most}"
+        raise ProblemError(
+            "payload_too_large", f"{detail}: lower min_length", pointer="/parameters"
+        )
+
+
+async def try_request(services: Services, kind: str, request: Any) -> None:
+    """Runs all checks of a submission on the request, without submitting it."""
+    if kind == "workflow":
+        plans = await Slices(services.clock).run(plans_of(request, services.settings))
+        require_supported_features(services, request, plans)
+        return
+    if kind == "schedule" or request.schedule is not None:
+        asked = request if kind == "schedule" else schedule_request(request)
+        await draft(services, asked, "template")
+        return
+    if len(request.tags or ()) > TAGS_MAX:
+        raise ProblemError(
+            "validation",
+            f"the template's job has too many tags: {TAGS_MAX - 1} tags are allowed",
+            pointer="/tags",
+        )
+    group_alone(request, services.clock.now_ms(), services.settings)
+    extras_of(request)
+
+
+def _placed(
+    content: TemplateContent, kind: str, samples: dict[str, Any], problem: ProblemError
+) -> ProblemError:
+    """Points an error at the template's field, or at the parameter whose sample value fills that
+    field."""
+    pointer = problem.pointer or ""
+    if isinstance(problem, _ValueProblem):
+        return problem
+    for name, path in places(getattr(content, kind)):
+        if len(path) > pointer.count("/"):
+            continue
+        at = "".join(f"/{escape(str(step))}" for step in path)
+        if at and (pointer == at or pointer.startswith(f"{at}/")):
+            detail = (
+                f"{problem.detail} (tried with {_abbreviated(samples[name])}): give the "
+                "parameter bounds, choices or an example that fit"
+            )
+            return ProblemError(problem.code, detail, pointer=f"/parameters/{escape(name)}")
+    return problem.under(f"/{kind}")
+
+
+def _abbreviated(value: Any) -> str:
+    text = encode_json(value).decode()
+    return text if len(text) <= 60 else f"{text[:60]}..."
+
+
+def with_references(
+    made: Any, tree: Any, parameters: Mapping[str, Parameter], values: dict[str, Any]
+) -> Any:
+    """Returns `made`, which is `tree` filled with `values`, with each payload that mentions a
+    secret converted to its stored JSON text.
+
+    The template's author wrote the template, its defaults and its choices, so references in them
+    are explicit. Anybody may have written the values of the parameters, so those are quoted.
+    """
+    if references.TEXT not in encode_json([tree, values]):
+        return made
+    marker = os.urandom(16).hex()
+    own = {
+        name: _marked(value, marker)
+        for name, value in values.items()
+        if value == parameters[name].default or parameters[name].choices is not None
+    }
+    return _spelled(made, filled(_marked(tree, marker), values | own), marker)
+
+
+def _marked(value: Any, marker: str) -> Any:
+    text = encode_json(value)
+    names = references.named_in(text)
+    marked = {name: markers.reference(name, marker).encode() for name in names}
+    return msgspec.json.decode(references.filled(text, marked)) if names else value
+
+
+def _spelled(job: Any, marked: Any, marker: str) -> Any:
+    """Converts the payloads in `job` to their stored text. `marked` is a copy of `job` in which the
+    author's references carry the marker."""
+    if isinstance(job, list):
+        return [_spelled(own, other, marker) for own, other in zip(job, marked, strict=True)]
+    if not isinstance(job, dict):
+        return job
+    job = {**job}  # it may be the value of a parameter that is used elsewhere
+    if job.get("payload") is None and references.TEXT in encode_json(job.get("command")):
+        _expand_shorthand(job)
+        marked = {**marked, "payload": {"command": marked["command"]}}
+    for key in PAYLOAD_FIELDS:
+        if references.TEXT in encode_json(job.get(key)):
+            text = references.quoted(encode_json(marked[key]))
+            job[key] = Raw(markers.resolved_payload(text, marker))
+    for key in NESTED_JOB_FIELDS:
+        if key in job:
+            job[key] = _spelled(job[key], marked[key], marker)
+    return job
+
+
+def _expand_shorthand(job: dict[str, Any]) -> None:
+    """Turns the `command` shorthand into a payload. Decoding `command` would lose the escapes that
+    tell references from quoted text."""
+    name, tags = job.get("name"), job.get("tags") or []
+    if isinstance(name, str) and isinstance(tags, list) and name not in ("command", *tags):
+        job["tags"] = [*tags, name]
+    job["name"], job["payload"] = "command", {"command": job.pop("command")}

@@ -1,0 +1,98 @@
+"""Records the CPU time and memory that workers report for attempts. A measurement enters the log
+before the attempt's result."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from cluster.actors.proposals.proposer import Part
+from cluster.actors.services_for_api import NotLeader, Overloaded, Services
+from cluster.machine.jobs.attempt_cpu_and_memory import AMOUNT_MAX, MeasureJobs
+from cluster.machine.levels import COMMAND_LEVELS
+from cluster.raft_state import RaftState
+from quorate.wire.frames.from_worker import MeasuredItem
+from quorate.wire.workers import EndRequest
+
+HELD_MAX = 20_000  # measurements buffered per worker, because their results may never come
+
+
+class _Measures:
+    """Builds a `MeasureJobs` command just before it is appended. Only then is the reporting delay
+    known, which must not be billed to each of the attempts that shared a slot."""
+
+    __slots__ = ("_items", "_raft", "_worker_id")
+
+    def __init__(self, raft: RaftState, worker_id: int, items: Sequence[MeasuredItem]) -> None:
+        self._raft, self._worker_id, self._items = raft, worker_id, items
+
+    def parts(self) -> list[Part]:
+        items, jobs = self._items, self._raft.state.tables.jobs
+        rows = [jobs.row(item.job_id) if item.took_ms else None for item in items]
+        now_ms = self._raft.now_ms  # read as late as possible; the entry's time is taken next
+        delays_ms = [
+            0 if job is None else max(now_ms - job.started_ms - item.took_ms, 0)
+            for item, job in zip(items, rows, strict=True)
+        ]
+        command = MeasureJobs(
+            self._worker_id,
+            [item.job_id for item in items],
+            [item.attempt for item in items],
+            [min(item.cpu_us, AMOUNT_MAX) for item in items],
+            [min(item.memory_bytes, AMOUNT_MAX) for item in items],
+            [min(i.slotless_ms + ms, AMOUNT_MAX) for i, ms in zip(items, delays_ms, strict=True)],
+        )
+        return [(command, None)]
+
+    def failed(self, error: Exception) -> None:
+        """Drops the measurements if the proposal fails. No job depends on them."""
+
+
+def measure(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -> None:
+    """Proposes the measurements without waiting for the commit."""
+    if services.raft.feature_level < COMMAND_LEVELS[MeasureJobs] or not items:
+        return
+    services.registry.completions.begin_anew()
+    try:
+        services.proposer.propose_late(_Measures(services.raft, worker_id, items))
+    except (NotLeader, Overloaded):
+        return
+
+
+class StreamMeasures:
+    """The measurements of one connection. Those of attempts that shared a slot are held until the
+    result arrives. Otherwise each attempt would be billed for the time in between."""
+
+    __slots__ = ("_held", "_services", "_worker_id")
+
+    def __init__(self, services: Services, worker_id: int) -> None:
+        self._services, self._worker_id = services, worker_id
+        self._held: dict[int, MeasuredItem] = {}
+
+    def take(self, items: Sequence[MeasuredItem]) -> None:
+        if len(self._held) < HELD_MAX:
+            self._held.update((item.job_id, item) for item in items if item.took_ms)
+            items = [item for item in items if not item.took_ms]
+        measure(self._services, self._worker_id, items)
+
+    def before_ends(self, job_ids: Iterable[int]) -> None:
+        """Proposes the held measurements of jobs whose results are about to be proposed."""
+        if held := self._held:
+            items = [held.pop(job_id) for job_id in job_ids if job_id in held]
+            measure(self._services, self._worker_id, items)
+
+
+def measure_end(
+    services: Services, worker_id: int, job_id: int, attempt: int, request: EndRequest
+) -> None:
+    """Proposes the measurements in an HTTP request that ends an attempt. A `worker_id` of 0 means
+    the worker that runs the job."""
+    if request.cpu_seconds is request.memory_bytes is request.slotless_seconds is None:
+        return
+    job = services.raft.state.tables.jobs.row(job_id)
+    if job is not None:
+        cpu_us = round((request.cpu_seconds or 0) * 1e6)
+        times_ms = (
+            round((each or 0) * 1e3) for each in (request.slotless_seconds, request.took_seconds)
+        )
+        item = MeasuredItem(job_id, attempt, cpu_us, request.memory_bytes or 0, *times_ms)
+        measure(services, worker_id or job.worker_id, [item])

@@ -1,0 +1,98 @@
+"""Handles the `steps` and `begin` frames of the worker stream: the fast path for durable functions.
+
+A 0 in a response makes the worker repeat that item over HTTP, where it gets a detailed answer.
+"""
+
+from __future__ import annotations
+
+from asyncio import Future
+from collections.abc import Callable
+
+from cluster.actors.services_for_api import LevelTooLow, NotLeader, Overloaded, Services
+from cluster.api.jobs.durable_step_routes import AFTER_ALL, has_holds, last_own
+from cluster.machine import views
+from cluster.machine.command_results import PerJob, Result
+from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.machine.jobs.ending.outcome_encoding import as_json
+from cluster.machine.levels import RELAYS
+from quorate.wire.frames import encode
+from quorate.wire.frames.from_node import Begun, Saved
+from quorate.wire.frames.from_worker import Begin, Held, Steps
+
+
+def take(
+    services: Services, worker_id: int, frame: Steps | Begin, put: Callable[[bytes], None]
+) -> None:
+    """Handles one frame. `put` sends the response to the worker."""
+    if not services.settings.fast_paths:
+        none = [0] * len(frame.items)
+        is_steps = isinstance(frame, Steps)
+        put(
+            encode(
+                Saved(frame.seq, none) if is_steps else Begun(frame.seq, none, [False] * len(none))
+            )
+        )
+    elif isinstance(frame, Steps):
+        _save(services, worker_id, frame, put)
+    else:
+        starts = [_begun(services, worker_id, item) for item in frame.items]
+        put(
+            encode(Begun(frame.seq, [created for created, _ in starts], [has for _, has in starts]))
+        )
+
+
+def _begun(services: Services, worker_id: int, item: Held) -> tuple[int, bool]:
+    """Returns a new function's creation time and whether it holds locks or limits. The time is 0 if
+    the worker must ask over HTTP, for example because steps are already saved."""
+    state = services.raft.state
+    view = views.job(state, item.job_id)
+    if view is None or (view.attempt, view.worker_id) != (item.attempt, worker_id):
+        return 0, False
+    if state.tables.functions.find(item.job_id) is not None or state.level < RELAYS:
+        return 0, False
+    if services.step_room.pause_seconds(item.job_id):
+        return 0, False
+    return view.created_ms, has_holds(services, view)
+
+
+def _save(services: Services, worker_id: int, frame: Steps, put: Callable[[bytes], None]) -> None:
+    now_ms = services.raft.now_ms
+    moves = [
+        Save(
+            item.job_id, item.attempt, item.number,
+            Record(
+                as_json(item.name), COMPLETED, as_json(item.result), item.began, now_ms,
+                item.took_ms,
+            ),
+        )
+        for item in frame.items
+    ]  # fmt: skip
+
+    def answer(proposal: Future[Result]) -> None:
+        result = None if proposal.cancelled() or proposal.exception() else proposal.result()
+        codes = result.codes if isinstance(result, PerJob) else [1] * len(moves)
+        put(encode(Saved(frame.seq, _numbers(services, moves, codes))))
+
+    try:
+        services.proposer.propose(AdvanceFunctions(worker_id, [*moves])).add_done_callback(answer)
+    except (NotLeader, Overloaded, LevelTooLow):
+        put(encode(Saved(frame.seq, [0] * len(moves))))
+
+
+def _numbers(services: Services, moves: list[Save], codes: list[int]) -> list[int]:
+    """Returns the record number of each saved step, or 0. A function sends one frame at a time, so
+    these are its last records."""
+    numbers, last = [0] * len(moves), dict[int, int]()
+    room, rows = services.step_room, services.raft.state.tables.functions.by_job
+    is_ample = room.is_ample
+    for place in range(len(moves) - 1, -1, -1):
+        job_id = moves[place].job_id
+        # A frame cannot tell a function to wait for room. The answer to a request does.
+        if codes[place] or (not is_ample and room.pause_seconds(job_id)):
+            continue
+        records = rows[job_id].records if job_id in rows else ()
+        if job_id not in last and records and records[-1].kind == COMPLETED:  # the usual case
+            numbers[place] = last[job_id] = len(records)
+        else:
+            numbers[place] = last[job_id] = last_own(services, job_id, last.get(job_id, AFTER_ALL))
+    return numbers

@@ -1,0 +1,273 @@
+"""Decodes and encodes the frames of the worker stream on the leader. It enforces size limits,
+splits large frames, and adapts frames for workers of older releases."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgpack
+import msgspec
+from msgspec import Raw
+from msgspec.structs import astuple, replace
+
+from cluster.actors.services_for_api import AttemptError
+from quorate.wire.frames import Attempt, encode
+from quorate.wire.frames.from_node import Assignment, Drain, Heartbeat, Like, Registered
+from quorate.wire.frames.from_worker import (
+    KNOWN,
+    LABEL_CHARACTERS_MAX,
+    Completed,
+    Done,
+    Failed,
+    FailedItem,
+    Held,
+    Incoming,
+    Released,
+)
+from quorate.wire.parsing.fast_byte_search import any_has
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL
+from quorate.wire.parsing.trace_context_in_payload import MARK, split_origin
+
+# The most payload bytes in one frame. Workers accept 64 MiB, but each frame is a copy in memory.
+JOBS_BYTES_MAX = 4 << 20
+READ_BYTES_MAX = 8 << 20  # per frame; workers send less than half of this
+REGISTER_BYTES_MAX = 5 << 20  # room for HELD_MAX attempts, and for all names
+BEGINNING_BYTES, FIELDS_MAX = 1 << 10, 16  # limits for peeking at the start of a frame
+LARGE_BYTES = 64 << 10  # After decoding a larger frame, yield before handling it.
+LOG_CHARACTERS_MAX = 16_384
+MESSAGE_CHARACTERS_MAX = 10_000
+HELD_MAX = 200_000  # attempts per worker: running ones and unacknowledged results
+HELD_AT_ONCE = 2_000
+
+Results = Completed | Failed | Released
+
+
+def joined(parts: list[Completed]) -> Completed:
+    """Merges several `Completed` frames into one."""
+    if len(parts) == 1:
+        return parts[0]
+    whole = Completed(parts[0].seq, [], [])
+    if any(part.outputs for part in parts):
+        whole.outputs = []
+    if any(part.logs for part in parts):
+        whole.logs = []
+    for part in parts:
+        whole.job_ids += part.job_ids
+        whole.attempts += part.attempts
+        nothing = [None] * len(part.job_ids)
+        if whole.outputs is not None:
+            whole.outputs += part.outputs or nothing
+        if whole.logs is not None:
+            whole.logs += part.logs or nothing
+    return whole
+
+
+PART = 1 << 64  # the `seq` of every part of a split frame but the last; no worker can send it
+
+
+def parts(frame: Results, items_max: int) -> list[Results]:
+    """Splits a frame into parts of at most `items_max` results. Only the last keeps its `seq`."""
+    count = len(frame.job_ids if isinstance(frame, Completed) else frame.items)
+    if count <= items_max:
+        return [frame]
+    cut: list[Results] = []
+    for start in range(0, count, items_max):
+        stop = min(start + items_max, count)
+        if isinstance(frame, Completed):
+            cut.append(frame.only(list(range(start, stop))))
+        elif isinstance(frame, Failed):
+            cut.append(Failed(frame.seq, frame.items[start:stop]))
+        else:
+            cut.append(Released(frame.seq, frame.items[start:stop]))
+    for part in cut[:-1]:
+        part.seq = PART
+    return cut
+
+
+def columns_of(frame: Done, items_max: int) -> Iterator[Completed]:
+    """Converts a row-wise `Done` frame to columnar `Completed` frames, split as in `parts`."""
+    for start in range(0, len(frame.items) or 1, items_max):
+        is_last = start + items_max >= len(frame.items)
+        some = frame.items[start : start + items_max]
+        credit = 0 if start else frame.credit
+        yield Completed.of(Done(frame.seq if is_last else PART, some, credit))
+
+
+_decode = msgspec.msgpack.Decoder(Incoming).decode
+_decode_held = msgspec.msgpack.Decoder(list[Held]).decode
+
+
+class BadFrame(Exception):
+    """A frame violates the protocol. The exception's message is sent to the worker."""
+
+
+def decode(data: bytes) -> Incoming | None:
+    """Decodes a frame. Returns None if its type is unknown to this release. Raises BadFrame."""
+    if len(data) > LARGE_BYTES:
+        count, kind = _beginning(data)
+        if count > FIELDS_MAX:
+            raise BadFrame(f"a frame has at most {FIELDS_MAX} fields")
+        if kind == "register" and len(data) > REGISTER_BYTES_MAX:
+            raise BadFrame(f"a worker registers with at most {REGISTER_BYTES_MAX} bytes")
+    try:
+        frame: Incoming = _decode(data)
+    except msgspec.DecodeError as error:
+        _, kind = _beginning(data)
+        if kind is not None and kind not in KNOWN:
+            return None
+        raise BadFrame(str(error)) from None
+    except RecursionError:
+        raise BadFrame("the frame is nested too deeply") from None
+    return frame
+
+
+def error_of(item: FailedItem) -> AttemptError:
+    """Converts a reported failure to an `AttemptError`, with its texts truncated for storage."""
+    return AttemptError(
+        item.job_id,
+        item.attempt,
+        item.error_type[:LABEL_CHARACTERS_MAX],
+        item.error_message[:MESSAGE_CHARACTERS_MAX],
+        item.retryable,
+        cut_log(item.log),
+        item.retry_after_ms,
+        item.postpones,
+    )
+
+
+def held_in_parts(packed: Raw) -> Iterator[list[Attempt]]:
+    """Decodes the running attempts in a worker's registration, in chunks. Raises BadFrame."""
+    text = memoryview(packed)
+    parser = msgpack.Unpacker(max_buffer_size=len(text))
+    parser.feed(text)
+    try:
+        count = parser.read_array_header()
+        if count > HELD_MAX:
+            raise BadFrame(f"Expected `array` of length <= {HELD_MAX} - at `$[1].running`")
+        for left in range(count, 0, -HELD_AT_ONCE):
+            start, size = int(parser.tell()), min(left, HELD_AT_ONCE)
+            for _ in range(size):
+                parser.skip()
+            part = bytes(text[start : parser.tell()])
+            found = _decode_held(b"\xdd%b%b" % (size.to_bytes(4), part))
+            yield [(held.job_id, held.attempt) for held in found]
+    except (msgpack.UnpackException, ValueError) as error:
+        raise BadFrame(f"{error} - at `$[1].running`") from None
+
+
+def _beginning(data: bytes) -> tuple[int, str | None]:
+    """Returns a frame's field count and type from its first bytes, without a full decode."""
+    parser = msgpack.Unpacker()
+    parser.feed(data[:BEGINNING_BYTES])
+    try:
+        count, kind = int(parser.read_array_header()), parser.unpack()
+    except (msgpack.UnpackException, ValueError):
+        return 0, None
+    return count, kind if isinstance(kind, str) else None
+
+
+def cut_log(text: str | None) -> str | None:
+    """Truncates a log to its last LOG_CHARACTERS_MAX characters."""
+    return text if text is None or len(text) <= LOG_CHARACTERS_MAX else text[-LOG_CHARACTERS_MAX:]
+
+
+def encode_brief(frame: Registered | Drain) -> bytes:
+    """Encodes a frame without its last field if that is empty. The field was added in a later
+    release, and a third-party worker might take its presence as meaningful."""
+    *fields, last = (frame.__struct_config__.tag, *astuple(frame))
+    return encode((*fields, last) if last else fields)
+
+
+def encode_jobs(rows: list[Assignment]) -> bytes:
+    """Encodes a `jobs` frame. The last three fields are omitted where unused."""
+    return encode(("jobs", [_brief(row) for row in rows]))
+
+
+def _brief(row: Assignment) -> Assignment | tuple[Any, ...]:
+    if row.logical is not None:
+        return row
+    return astuple(row)[: -1 if row.has_steps else -2 if row.checkpoint else -3]
+
+
+def deferral_frame(rows: list[Assignment], worker_id: int, after_ms: int) -> Failed:
+    """Builds a `Failed` frame that postpones these jobs on behalf of a worker that is too old to
+    resume them, so that another worker can take them."""
+    message = (
+        f"worker w{worker_id} cannot resume this job from its saved progress, because its "
+        "Quorate release is too old: upgrade the worker to the release of the nodes"
+    )
+    return Failed(
+        PART,
+        [
+            FailedItem(
+                row.job_id, row.attempt, "", message, retry_after_ms=after_ms, postpones=True
+            )
+            for row in rows
+        ],
+    )
+
+
+def without_origins(
+    groups: list[Like], rows: list[Assignment]
+) -> tuple[list[Like], list[Assignment]]:
+    """Strips the trace context from the payloads, for a worker that does not support it."""
+    return (
+        [
+            replace(group, payloads=[split_origin(payload)[0] for payload in group.payloads])
+            if any_has(group.payloads, MARK)
+            else group
+            for group in groups
+        ],
+        [
+            replace(row, payload=split_origin(row.payload)[0]) if MARK in row.payload else row
+            for row in rows
+        ],
+    )
+
+
+def plain_nulls(groups: list[Like], rows: list[Assignment]) -> tuple[list[Like], list[Assignment]]:
+    """Rewrites explicit null payloads for a worker that cannot tell null from no payload."""
+    return (
+        [
+            replace(group, payloads=[_plain(payload) for payload in group.payloads])
+            if NULL in group.payloads
+            else group
+            for group in groups
+        ],
+        [replace(row, payload=ABSENT) if row.payload == NULL else row for row in rows],
+    )
+
+
+def _plain(payload: bytes) -> bytes:
+    return ABSENT if payload == NULL else payload
+
+
+def rows_of(group: Like) -> list[Assignment]:
+    """Expands a columnar group into one `Assignment` per job."""
+    failures = group.failures or [0] * len(group.job_ids)
+    each = zip(group.job_ids, group.attempts, group.payloads, failures, strict=True)
+    return [
+        Assignment(
+            job_id, attempt, group.name, group.queue, payload, group.timeout_ms, 0, failed,
+            group.max_retries,
+        )
+        for job_id, attempt, payload, failed in each
+    ]  # fmt: skip
+
+
+def in_parts(assignments: list[Assignment]) -> Iterator[list[Assignment]]:
+    """Splits assignments, in order, into lists that each fit in one frame."""
+    part: list[Assignment] = []
+    size = 0
+    for job in assignments:
+        size += len(job.payload)
+        if part and size > JOBS_BYTES_MAX:
+            yield part
+            part, size = [], len(job.payload)
+        part.append(job)
+    if part:
+        yield part
+
+
+HEARTBEAT = encode(Heartbeat())

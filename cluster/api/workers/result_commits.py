@@ -1,0 +1,252 @@
+"""Commits the results that one worker reports, in order and one command at a time.
+
+Frames that arrive while a command is in flight share the next command, and each frame gets its own
+acknowledgement. Successes, the common case, need no task or future of their own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from cluster.actors.services_for_api import AttemptError, Overloaded
+from cluster.actors.workers.completion_merging import Report
+from cluster.actors.workers.registry import WorkerRegistry
+from cluster.api.jobs.output_limits import Fault, Outputs, fault_of
+from cluster.api.workers import frame_codec
+from cluster.api.workers.attempt_cpu_and_memory import StreamMeasures
+from cluster.api.workers.frame_codec import Results
+from quorate.wire.frames import encode
+from quorate.wire.frames.from_node import Ack
+from quorate.wire.frames.from_worker import Completed, Failed, Held, Released
+from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES
+
+RESULTS_MERGED_MAX = 5_000  # items in one command, unless a single frame has more
+FRAME_RESULTS_MAX = 16_384  # the most that our workers send; larger frames are split
+ENDS_MAX = 1_000  # failures or released jobs per command, because each is handled individually
+OVERLOAD_TRIES_MAX = 50
+OVERLOAD_PAUSE_SECONDS = 0.1
+LOOKED_AT_ONCE_BYTES = 256 << 10  # output bytes checked between yields: about 6 ms at worst
+
+
+class ReportIntake:
+    """The result pipeline of one connection. `items` counts the unacknowledged results. `has_ended`
+    means that no more results are committed, because a commit failed or `stop` was called."""
+
+    def __init__(
+        self,
+        registry: WorkerRegistry,
+        worker_id: int,
+        outputs: Outputs,
+        put: Callable[[bytes], None],
+        ended: Callable[[Exception], None],
+    ) -> None:
+        """`put` sends a frame to the worker. `ended` is called once if a commit fails."""
+        self.items = 0
+        self.has_ended = False
+        self.measures: StreamMeasures | None = None  # set once the worker sends measurements
+        self._registry = registry
+        self._worker_id = worker_id
+        self._outputs = outputs
+        self._output_max_bytes = outputs.bytes_max
+        self._put = put
+        self._ended = ended
+        # None stands for an empty list, so idle connections give the garbage collector less to
+        # scan.
+        self._waiting: list[Results] | None = None
+        self._taken: Sequence[Results] = ()  # in flight
+        self._refused: list[int] | None = None  # stale ids from earlier parts of a split frame
+        self._tries_left = 0
+        self._retry: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._moved: asyncio.Future[None] | None = None
+
+    def add(self, frame: Results) -> None:
+        if self.has_ended:
+            return
+        self.items += len(frame.ids)
+        items_max = FRAME_RESULTS_MAX if isinstance(frame, Completed) else ENDS_MAX
+        for part in frame_codec.parts(frame, items_max):
+            if not self._taken:
+                self._begin((part,))
+            elif self._waiting is None:
+                self._waiting = [part]
+            else:
+                self._waiting.append(part)
+
+    async def moved(self) -> None:
+        """Waits until more results are committed or a commit has failed."""
+        if self._moved is None:
+            self._moved = asyncio.get_running_loop().create_future()
+        await asyncio.shield(self._moved)
+
+    def stop(self) -> None:
+        """Stops committing and acknowledging. The command in flight may still be committed."""
+        self.has_ended = True
+        self._waiting = None
+        if self._retry is not None:
+            self._retry.cancel()
+        if self._task is not None:
+            self._task.cancel()
+
+    # -- one command after the other -------------------------------------------------------------
+
+    def _next(self, waiting: list[Results]) -> None:
+        """Proposes the oldest waiting frame and the following frames of its type, up to a limit."""
+        kind, items, count = type(waiting[0]), 0, 0
+        items_max = RESULTS_MERGED_MAX if kind is Completed else ENDS_MAX
+        for frame in waiting:
+            if type(frame) is not kind or (count and items >= items_max):
+                break
+            items += len(frame.ids)
+            count += 1
+        self._waiting = waiting[count:] or None
+        self._begin(waiting[:count])
+
+    def _begin(self, frames_taken: Sequence[Results]) -> None:
+        self._taken = frames_taken
+        self._tries_left = OVERLOAD_TRIES_MAX
+        self._propose()
+
+    def _propose(self) -> None:
+        self._tries_left -= 1
+        done = _joined(self._taken)
+        if done is None or self._has_fault(done):
+            self._task = asyncio.create_task(self._commit_in_task(self._taken))
+            return
+        if self.measures is not None:
+            self.measures.before_ends(done.job_ids)
+        try:
+            self._registry.completions.add(self._report(done))
+        except Exception as error:
+            self.failed(error)
+
+    def _report(self, done: Completed) -> Report:
+        logs = done.logs and [frame_codec.cut_log(text) for text in done.logs]
+        return Report(self._worker_id, done.job_ids, done.attempts, done.outputs, logs, self)
+
+    def on_applied(self, refused: list[int]) -> None:
+        """Acknowledges the committed frames and starts the next. `refused` lists stale job ids."""
+        taken, self._taken = self._taken, ()
+        if self.has_ended:
+            return
+        stale = set(refused)
+        for frame in taken:
+            ids = frame.ids
+            self.items -= len(ids)
+            mine = [job_id for job_id in ids if job_id in stale] if stale else []
+            if self._refused:
+                mine = self._refused + mine
+            if frame.seq == frame_codec.PART:
+                self._refused = mine or None
+            else:
+                self._refused = None
+                self._put(encode(Ack(frame.seq, mine)))
+        self._notify_progress()
+        if self._waiting is not None:
+            self._next(self._waiting)
+
+    def failed(self, error: Exception) -> None:
+        """Handles a failed proposal: retries it if the proposer was overloaded, or else stops."""
+        if self.has_ended:
+            return
+        if isinstance(error, Overloaded) and self._tries_left > 0:
+            loop = asyncio.get_running_loop()
+            self._retry = loop.call_later(OVERLOAD_PAUSE_SECONDS, self._propose)
+            return
+        self.has_ended = True
+        self._notify_progress()
+        self._ended(error)
+
+    def _notify_progress(self) -> None:
+        moved, self._moved = self._moved, None
+        if moved is not None and not moved.done():
+            moved.set_result(None)
+
+    # -- what is rare ----------------------------------------------------------------------------
+
+    def _has_fault(self, done: Completed) -> bool:
+        """Returns whether the slow path is needed: an output is invalid or slow to check."""
+        if not done.outputs:
+            return False
+        sizes = [len(output) for output in done.outputs if output]
+        if max(sizes, default=0) <= min(SHALLOW_BYTES, self._output_max_bytes):
+            return False
+        return sum(sizes) > LOOKED_AT_ONCE_BYTES or any(
+            fault_of(output, self._output_max_bytes) for output in done.outputs
+        )
+
+    async def _commit_in_task(self, taken: Sequence[Results]) -> None:
+        try:
+            refused = await self._commit(taken)
+        except Exception as error:  # The worker waits for a response, whatever the error.
+            self.failed(error)
+        else:
+            self.on_applied(refused)
+
+    async def _commit(self, taken: Sequence[Results]) -> list[int]:
+        """Commits frames of one type and returns the ids of the rejected jobs."""
+        registry, worker_id = self._registry, self._worker_id
+        errors: list[AttemptError] = []
+        held: list[Held] = []
+        for frame in taken:
+            if self.measures is not None:
+                self.measures.before_ends(frame.ids)
+            match frame:
+                case Failed():
+                    errors += [frame_codec.error_of(item) for item in frame.items]
+                case Released():
+                    held += frame.items
+        if errors:
+            return await registry.fail(worker_id, errors)
+        if held:
+            return await registry.release(
+                worker_id, [h.job_id for h in held], [h.attempt for h in held]
+            )
+        done = _joined(taken)
+        return await self._commit_kept(done) if done is not None else []
+
+    async def _commit_kept(self, done: Completed) -> list[int]:
+        """Commits successes. A job with an invalid output fails permanently; the others
+        complete."""
+        faults = await self._faults(done)
+        refused = []
+        if faults:
+            refused = await self._registry.fail(self._worker_id, _errors(done, faults))
+        rest = self._report(done.only([i for i in range(len(done.job_ids)) if i not in faults]))
+        if not rest.job_ids:
+            return refused
+        return refused + await self._registry.complete(
+            rest.worker_id, rest.job_ids, rest.attempts, rest.outputs, rest.logs
+        )
+
+    async def _faults(self, done: Completed) -> dict[int, Fault]:
+        """Checks the outputs without blocking, and returns the faults by index."""
+        faults: dict[int, Fault] = {}
+        checked_bytes = 0
+        for index, output in enumerate(done.outputs or ()):
+            checked_bytes += len(output or b"")
+            if checked_bytes > LOOKED_AT_ONCE_BYTES:
+                await asyncio.sleep(0)
+                checked_bytes = len(output or b"")
+            fault = self._outputs.fault_of(done.job_ids[index], output)
+            if fault is not None:
+                faults[index] = fault
+        return faults
+
+
+def _joined(taken: Sequence[Results]) -> Completed | None:
+    """Merges the `Completed` frames into one. Returns None if there are no successes."""
+    done = [frame for frame in taken if isinstance(frame, Completed)]
+    whole = frame_codec.joined(done) if done else None
+    return whole if whole is not None and whole.job_ids else None
+
+
+def _errors(done: Completed, faults: dict[int, Fault]) -> list[AttemptError]:
+    return [
+        AttemptError(
+            done.job_ids[i], done.attempts[i], fault.code, fault.message, False,
+            frame_codec.cut_log(done.logs[i]) if done.logs else None,
+        )
+        for i, fault in faults.items()
+    ]  # fmt: skip

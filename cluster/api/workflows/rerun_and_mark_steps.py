@@ -1,0 +1,373 @@
+"""The routes that rerun steps of workflows and mark steps as completed or skipped."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from difflib import get_close_matches
+from typing import Any
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.follow_up_queue_scope import require_follow_ups
+from cluster.api.access.principals import WHO
+from cluster.api.access.role_permissions import SUBMIT_QUEUE
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.errors import ProblemError, require_level
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.schedules.create_and_update import find as find_schedule
+from cluster.api.schedules.runs_by_date import (
+    Period,
+    bound_ms,
+    date_of,
+    date_of_run,
+    latest_runs,
+    period_of,
+    runs_by_occurrence,
+)
+from cluster.api.workflows.resource import find_workflow, workflow_answer
+from cluster.machine.command_results import Rejected
+from cluster.machine.jobs import lifecycle
+from cluster.machine.levels import ISOLATION
+from cluster.machine.views import ScheduleView
+from cluster.machine.workflows import rerun_and_mark_steps
+from cluster.machine.workflows.commands import MarkStep, RerunSteps
+from cluster.machine.workflows.compensation import results_tag
+from cluster.machine.workflows.failure_handling import BAD
+from cluster.machine.workflows.graph import Graph
+from cluster.machine.workflows.step_readiness import PAYLOAD_BYTES_MAX
+from cluster.machine.workflows.table import RUNNING, WORKFLOWS_MAX, Workflow
+from quorate.wire import workflows as wire
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
+from quorate.wire.schedules import RerunDatesRequest
+
+routes = Routes("workflows")
+
+DAY_MS = 86_400_000
+RUNS_MAX, STEPS_IN_RUNS_MAX = 1_000, 20_000  # One log entry clears them all.
+WARNINGS_MAX = 20
+LISTED_MAX = 10  # step ids or dates in one message
+UNCHANGED = "Nothing was changed."
+
+
+@routes.add(
+    "POST",
+    "/v1/workflows/{workflow_id}/rerun",
+    "Clear steps and everything downstream, so that they run again",
+    need=SUBMIT_QUEUE,
+    once=lambda body: not body.dry_run,
+    problems=("conflict", "feature_level"),
+)
+async def rerun_workflow(call: Call[wire.RerunRequest, Query]) -> wire.RerunAnswer:
+    """The other steps keep their results, and the run keeps its logical date. Running jobs of the
+    cleared steps are cancelled, and the new jobs start when these have stopped."""
+    flow = _find(call.services, call.path("workflow_id"))
+    for number, step_id in enumerate(call.body.steps):
+        _require_step(flow, step_id, f"/steps/{number}")
+    return await _rerun(call.services, [flow], call.body, [])
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/rerun",
+    "Clear steps and everything downstream in the runs of a range of dates",
+    need=SUBMIT_QUEUE,
+    once=lambda body: not body.dry_run,
+    problems=("conflict", "feature_level"),
+)
+async def rerun_dates(call: Call[RerunDatesRequest, Query]) -> wire.RerunAnswer:
+    """The latest run of each date is cleared: all of these runs, or none. They run again oldest
+    first, and do not count for the schedule's overlap policy."""
+    services, request = call.services, call.body
+    schedule = find_schedule(services, call.path("schedule_id"))
+    require_level(services.raft.feature_level, ISOLATION, "rerunning steps needs")
+    timezone = schedule.plan.timezone
+    bound_ms(timezone, request.from_, "/from")  # Both bounds are required, so "" is refused.
+    bound_ms(timezone, request.to, "/to")
+    period = period_of(timezone, request.from_, request.to)
+    flows, warnings = await _runs_in(services, schedule, period, request)
+    if request.steps:
+        warnings += await _check_steps(services, flows, request)
+    return await _rerun(services, flows, request, warnings)
+
+
+@routes.add(
+    "POST",
+    "/v1/workflows/{workflow_id}/mark",
+    "Mark a step as completed or skipped without running it",
+    need=SUBMIT_QUEUE,
+    once=True,
+    problems=("conflict", "feature_level", "payload_too_large"),
+)
+async def mark_step(call: Call[wire.MarkRequest, Query]) -> wire.WorkflowView:
+    """Steps that were skipped because of this step are evaluated again, and the workflow continues.
+    Later steps that have already run keep their results."""
+    services, request, state = call.services, call.body, call.services.raft.state
+    flow = _find(services, call.path("workflow_id"))
+    place = _require_step(flow, request.step, "/step")
+    output = b"" if request.output is UNSET else bytes(request.output)
+    command = MarkStep(flow.id, request.step, request.status == "skipped", output, WHO.get().label)
+    if output:
+        _check_output(flow, place, command)
+    graph = state.tables.workflows.graphs[flow.id]
+    if marked := rerun_and_mark_steps.steps_to_mark(flow, graph, command):
+        _require_no_obstacle(services, flow, marked)
+        if not command.skips:
+            _require_outputs(flow, graph, marked, has_output=bool(output))
+        await _propose(services, command)
+    return await workflow_answer(services, find_workflow(services, str(flow.id)))
+
+
+def _find(services: Services, text: str) -> Workflow:
+    workflow_id = find_workflow(services, text).id
+    require_level(services.raft.feature_level, ISOLATION, "rerunning and marking steps need")
+    return services.raft.state.tables.workflows.by_id[workflow_id]
+
+
+def _require_step(flow: Workflow, step_id: str, pointer: str) -> int:
+    """Returns the index of the step with this id. Raises ProblemError if there is none."""
+    ids = [plan.id for plan in flow.plans]
+    if step_id in ids:
+        return ids.index(step_id)
+    close = get_close_matches(step_id[:100], ids, 1)
+    hint = f"Did you mean {close[0]!r}?" if close else f"Its steps are {_listed(ids)}."
+    raise refuse(pointer, f"Workflow {flow.id} has no step {step_id[:100]!r}. {hint}")
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = len(names) - LISTED_MAX
+    return ", ".join(names[:LISTED_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+def _require_no_obstacle(services: Services, flow: Workflow, places: Collection[int]) -> None:
+    if why := rerun_and_mark_steps.obstacle(services.raft.state, flow, places):
+        raise ProblemError("conflict", f"Workflow {flow.id} cannot be changed. {why}")
+
+
+async def _propose(services: Services, command: RerunSteps | MarkStep) -> None:
+    require_follow_ups(services.raft.state, command)
+    result = await services.proposer.propose(command)
+    if result is Rejected.FULL:
+        raise ProblemError(
+            "conflict",
+            f"The cluster has reached its limit of {WORKFLOWS_MAX:,} running workflows. "
+            f"{UNCHANGED} Try again when some have ended.",
+        )
+    if isinstance(result, Rejected):
+        raise ProblemError(
+            "conflict", f"A workflow changed while this request was handled. {UNCHANGED} Try again."
+        )
+
+
+# -- reruns --------------------------------------------------------------------------------------
+
+
+async def _runs_in(
+    services: Services, schedule: ScheduleView, period: Period, request: RerunDatesRequest
+) -> tuple[list[Workflow], list[str]]:
+    """Returns the workflows of a schedule in a range, and warnings about dates that have none."""
+    timezone, now_ms = schedule.plan.timezone, services.clock.now_ms()
+    past = min(period.from_ms, now_ms), min(period.until_ms, now_ms)
+    planned, _ = await services.planner.nominals(schedule.plan, schedule.id, *past, RUNS_MAX)
+    records, has_run = [], {}
+    if schedule.keep_runs:
+        records = [run for run in await latest_runs(services, schedule, period) if run.is_workflow]
+    if records and planned:
+        first, last = (date_of(planned[at], timezone) for at in (0, -1))
+        has_run = await runs_by_occurrence(services, schedule, first, last)
+    tables, who = services.raft.state.tables, WHO.get()
+    if not records and schedule.workflow is None:
+        detail = "This schedule starts jobs, which have no steps. Backfill the dates instead."
+        raise ProblemError("conflict", detail)
+    if not records:
+        raise refuse("/from", "The schedule has no run in this range. Backfill it to start some.")
+    flows = [*filter(None, (tables.workflows.by_id.get(record.run_id) for record in records))]
+    if len(records) > RUNS_MAX or sum(len(flow.steps) for flow in flows) > STEPS_IN_RUNS_MAX:
+        raise refuse(
+            "/to",
+            f"The range has {len(records):,} runs. One rerun can cover {RUNS_MAX:,} runs with "
+            f"{STEPS_IN_RUNS_MAX:,} steps in total. Split the range.",
+        )
+    if who.queues and not all(who.sees(plan.spec.queue) for flow in flows for plan in flow.plans):
+        raise ProblemError("forbidden", "A run has a step in a queue that this key is not for.")
+
+    def dates(days: Iterable[str]) -> str:
+        return _listed([*dict.fromkeys(days)])
+
+    warnings = []
+    wanted = (r for r in records if not request.only_failed or r.state != lifecycle.COMPLETED)
+    if evicted := dates(date_of_run(r) for r in wanted if r.run_id not in tables.workflows.by_id):
+        problem = f"The cluster no longer keeps the runs of {evicted}."
+        warnings.append(_unless_ignored(request, problem, "Backfill these dates instead"))
+    if unknown := dates(date_of(each, timezone) for each in planned if each not in has_run):
+        warnings.append(f"No run is on record for {unknown}. Backfill these dates to run them.")
+    return flows, warnings
+
+
+async def _check_steps(
+    services: Services, flows: Sequence[Workflow], request: RerunDatesRequest
+) -> list[str]:
+    """Refuses a step that no run has. Returns a warning if only some runs have all named steps,
+    because the definition has changed."""
+    unseen, lacking, slices = set(request.steps), list[str](), Slices(services.clock)
+    for flow in flows:
+        await slices.step()
+        ids = {plan.id for plan in flow.plans}
+        unseen -= ids
+        if not ids.issuperset(request.steps):
+            lacking.append(_when(flow)[1] or "")
+    for number, step_id in enumerate(request.steps):
+        if flows and step_id in unseen:
+            _require_step(flows[-1], step_id, f"/steps/{number}")
+    if not lacking:
+        return []
+    problem = f"The runs of {_listed([*dict.fromkeys(lacking)])} do not have all of these steps."
+    return [_unless_ignored(request, problem, "Backfill these dates to run the new definition")]
+
+
+def _unless_ignored(request: wire.RerunRequest, problem: str, advice: str) -> str:
+    """Returns the problem as a warning if the request accepts it, and raises it otherwise."""
+    if not request.ignore_missing:
+        raise ProblemError("conflict", f"{problem} {UNCHANGED} {advice}, or set ignore_missing.")
+    return problem
+
+
+async def _rerun(
+    services: Services, flows: Sequence[Workflow], request: wire.RerunRequest, warnings: list[str]
+) -> wire.RerunAnswer:
+    """Checks every workflow, and then clears the steps of all of them with one command."""
+    command = RerunSteps((), tuple(request.steps), request.downstream, request.only_failed)
+    if isinstance(request, RerunDatesRequest):
+        command = replace(command, max_parallel=request.max_parallel)
+    runs, slices = list[wire.ClearedRun](), Slices(services.clock)
+    for flow in flows:
+        await slices.step()
+        graph = services.raft.state.tables.workflows.graphs.get(flow.id)
+        if graph is None:
+            raise ProblemError("conflict", f"Workflow {flow.id} is no longer kept. {UNCHANGED}")
+        places = rerun_and_mark_steps.steps_to_clear(flow, graph, command)
+        if not places:
+            continue
+        _require_no_obstacle(services, flow, places)
+        warnings += _blocked_steps(flow, set(places))
+        ids = [flow.plans[place].id for place in places]
+        running = [flow.plans[place].id for place in places if flow.steps[place].state == RUNNING]
+        runs.append(wire.ClearedRun(str(flow.id), *_when(flow), ids, running))
+        if lost := await _lost_results(services, flow, set(places)):
+            warnings.append(_unless_ignored(request, lost, "Rerun that step too"))
+    command = replace(command, workflow_ids=tuple(int(run.workflow_id) for run in runs))
+    if request.dry_run:
+        require_follow_ups(services.raft.state, command)
+    elif runs:
+        await _propose(services, command)
+    if (more := len(warnings) - WARNINGS_MAX) > 0:
+        warnings[WARNINGS_MAX:] = [f"{more} more warnings are not shown."]
+    return wire.RerunAnswer(request.dry_run, runs, warnings)
+
+
+def _when(flow: Workflow) -> tuple[Any, str | None]:
+    """Returns the nominal time and the date of a scheduled run."""
+    if flow.logical is None:
+        return None, None
+    return time_field(flow.logical.nominal_ms), flow.logical.run_date.isoformat()
+
+
+def _blocked_steps(flow: Workflow, cleared: set[int]) -> Iterator[str]:
+    """Yields a warning for each cleared step that needs a failed step which is not cleared."""
+    for place in sorted(cleared):
+        plan = flow.plans[place]
+        for edge in plan.after if plan.join in (0, len(plan.after)) else ():
+            state = flow.steps[edge.step].state
+            is_needed = edge.on == "success" and not edge.at_least
+            if is_needed and edge.step not in cleared and state in BAD:
+                yield (
+                    f"Step {plan.id} of workflow {flow.id} will be skipped, because step "
+                    f"{flow.plans[edge.step].id} is {lifecycle.STATUS[state]} and is not rerun."
+                )
+                break
+
+
+def _sources(flow: Workflow, places: Collection[int]) -> set[int]:
+    """Returns the steps whose results these steps receive, also through nested workflows."""
+    found = {source for place in places for source in flow.plans[place].sources()}
+    for place in reversed(range(len(flow.plans))):
+        if place in found and flow.plans[place].is_whole:
+            found.update(flow.plans[place].sources())
+    return found
+
+
+async def _lost_results(services: Services, flow: Workflow, cleared: set[int]) -> str:
+    """Describes the first input of the cleared steps that is no longer available, or returns "".
+
+    A workflow keeps the outputs that its steps receive. But the output of a map step only names the
+    tag of its jobs, and the items' results are in the job history."""
+    retention_ms = services.settings.history_retention_days * DAY_MS
+    readers = [place for place in cleared if flow.plans[place].has_job]
+    for place in sorted(_sources(flow, readers) - cleared):
+        plan, step = flow.plans[place], flow.steps[place]
+        if not step.completed:
+            continue
+        is_expired = 0 < retention_ms < services.raft.state.now_ms - step.started_ms
+        await services.raft.whole()
+        tag = results_tag(flow, plan)
+        if is_expired or not await services.history.list("completed", tag=tag, limit=1):
+            return (
+                f"The job history no longer has the item results of step {plan.id} in workflow "
+                f"{flow.id}, which a cleared step may read."
+            )
+    return ""
+
+
+# -- marks ---------------------------------------------------------------------------------------
+
+
+def _check_output(flow: Workflow, place: int, command: MarkStep) -> None:
+    plan, output = flow.plans[place], command.output
+    if command.skips:
+        raise refuse("/output", "A skipped step has no output. Leave `output` out.")
+    if plan.is_whole:
+        raise refuse("/output", f"Step {plan.id} is a nested workflow. Mark the steps inside it.")
+    if plan.is_group:
+        raise refuse(
+            "/output", f"The output of step {plan.id} is the summary of its items. Leave it out."
+        )
+    if len(output) > PAYLOAD_BYTES_MAX:
+        detail = f"The output has {len(output)} bytes, and {PAYLOAD_BYTES_MAX} are allowed."
+        raise ProblemError("payload_too_large", detail, pointer="/output")
+    if is_too_deep(output):
+        raise refuse("/output", f"This is nested too deeply: {NESTED_MAX} levels are allowed.")
+    for later in flow.plans:
+        if later.each == place and not output.startswith(b"["):
+            raise refuse("/output", f"This must be a list, because step {later.id} iterates it.")
+
+
+def _require_outputs(flow: Workflow, graph: Graph, marked: set[int], *, has_output: bool) -> None:
+    """Raises ProblemError if a step that the mark lets run would get null in place of a result."""
+    released = rerun_and_mark_steps.steps_after_mark(flow, graph, marked)
+    passed_over = set(marked)  # the marked steps, and the unsuccessful steps that they depend on
+    for place in reversed(range(len(flow.plans))):
+        for edge in flow.plans[place].after if place in passed_over else ():
+            if flow.steps[edge.step].state != lifecycle.COMPLETED:
+                passed_over.add(edge.step)
+    for later in sorted(released):
+        reader = flow.plans[later]
+        if reader.is_whole and later not in graph.told:
+            continue
+        conditions = (edge.step for edge in reader.after if edge.when is not None)
+        for place in sorted(passed_over & {*reader.inputs, reader.each, *conditions}):
+            plan, state = flow.plans[place], flow.steps[place].state
+            reads = f"Step {reader.id} reads the output of step {plan.id}"
+            if place in marked:
+                is_timer = plan.wait is not None and not plan.wait.event
+                if not (has_output or is_timer or plan.is_group):
+                    raise refuse(
+                        "/output",
+                        f"{reads}. Mark step {plan.id} with an `output`, which may be null.",
+                    )
+            elif state != lifecycle.SKIPPED and all(edge.step != place for edge in reader.after):
+                raise ProblemError(
+                    "conflict", f"{reads}, which has not completed. Mark step {plan.id} first."
+                )

@@ -1,0 +1,160 @@
+"""/v1/events: events for the steps of workflows, for durable functions and for rules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from aiohttp import web
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO
+from cluster.api.access.quota_enforcement import SUBMISSIONS
+from cluster.api.access.role_permissions import SUBMIT_JOBS
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, Routes, respond
+from cluster.api.errors import ProblemError, refusal
+from cluster.api.hooks.event_rules import matching, rules_for, start_jobs, start_late
+from cluster.api.http.idempotency import REPLAYED
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.intake import ms, payload_of
+from cluster.api.jobs.job_dependencies import require_links
+from cluster.api.jobs.name_validation import check_label
+from cluster.api.jobs.proposal_helpers import (
+    IDEMPOTENCY_KEY,
+    KEY_NUMBER,
+    KEY_TTL,
+    RequestKey,
+    request_key,
+)
+from cluster.machine import events
+from cluster.machine.base.tenant_table_shares import full_text
+from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected, Result
+from cluster.machine.durable import event_retention as retention
+from cluster.machine.durable.event_backlogs import Backlogs
+from cluster.machine.events import Event, MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.levels import ISOLATION
+from cluster.machine.workflows.event_delivery import answered_before, has_room
+from quorate.wire import events as wire
+from quorate.wire.parsing.job_fields import Label
+from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL
+from quorate.wire.parsing.stored_secret_references import quoted
+
+routes = Routes("workflows")
+
+SHORTER_TTL = "Send events with a shorter ttl, or with ttl 0 if nothing waits for them later."
+
+
+@routes.add(
+    "POST",
+    "/v1/events/{name}",
+    "Send an event to the steps that wait for it, and start the jobs of matching rules",
+    need=SUBMIT_JOBS,
+    answer=wire.SentEvent,
+    places={"name": Label},
+    headers=(IDEMPOTENCY_KEY, KEY_TTL),
+    problems=("conflict", "feature_level", "queue_full", "idempotency_mismatch"),
+)
+async def send_event(call: Call[wire.EventRequest, Query]) -> web.Response:
+    """A step that begins to wait later gets the last event of that name. A durable function gets
+    every event of that name since its job was created."""
+    services, state = call.services, call.services.raft.state
+    name = own(check_label(call.path("name"), "/name"))
+    require_links(services)
+    payload, ttl_ms, key = _payload(call), ms(call.body.ttl_seconds), _key(call)
+    # The state machine checks this, too, but a repetition must not start the job of a new rule.
+    if key.key and (before := answered_before(state, key.key, key.fingerprint)) is not None:
+        if isinstance(before, Rejected):
+            raise refusal(before)
+        return _answer(name, before, before.job_ids)
+    rules = rules_for(services, name)
+    starting = matching(services, rules, payload)
+    # The jobs start first, because a full queue refuses the event as a whole. If the leader fails
+    # after that, the repetition finds the jobs by its key and delivers the event.
+    if starting and key.key not in state.tables.requests:
+        _count_jobs(call, len(starting) * len(payload))
+        if ttl_ms:
+            await _require_room(services, name, len(payload))
+    job_ids = [*map(int, await start_jobs(services, starting, name, payload, key))]
+    command = SendEvent(name, payload, ttl_ms)
+    if services.raft.feature_level >= ISOLATION:
+        command = PublishEvent(name, payload, ttl_ms, key.key, key.fingerprint, key.ttl_ms, job_ids)
+    result = await _propose(services, command)
+    if isinstance(result, DeliveredBefore):
+        return _answer(name, result, result.job_ids)
+    assert isinstance(result, Delivered)
+    event = Event(name, payload, result.expires_ms - ttl_ms, result.expires_ms)
+    return _answer(name, result, [*job_ids, *await start_late(services, rules, event)])
+
+
+def _payload(call: Call[wire.EventRequest, Query]) -> bytes:
+    settings = call.services.settings
+    payload = quoted(payload_of(call.body.payload, settings))
+    if len(payload) > (most := settings.output_max_bytes):
+        text = (
+            f"an event may have at most {most} bytes, like a job's result: store the data "
+            "elsewhere and send a reference"
+        )
+        raise ProblemError("payload_too_large", text, pointer="/payload")
+    return NULL if payload == ABSENT else payload
+
+
+def _key(call: Call[wire.EventRequest, Query]) -> RequestKey:
+    if KEY_NUMBER.name in call.request.headers:
+        text = f"{KEY_NUMBER.name} is only for batches of jobs. Send the event without it."
+        raise ProblemError("validation", text)
+    return request_key(call.request, call.raw, call.services)
+
+
+def _count_jobs(call: Call[wire.EventRequest, Query], job_bytes: int) -> None:
+    """The request and the payloads of the jobs that it starts count as one submission."""
+    submissions, who = call.request.app[SUBMISSIONS], WHO.get()
+    own_bytes = call.request.content_length or len(call.raw)
+    submissions.take_back(who, own_bytes)
+    submissions.count(call.services, who, own_bytes + job_bytes)
+
+
+async def _require_room(services: Services, name: str, payload_bytes: int) -> None:
+    if has_room(services.raft.state, name, payload_bytes):
+        return
+    if services.raft.feature_level < ISOLATION:
+        raise _refusal(services, Rejected.FULL, name)
+    await _propose(services, MakeRoomForEvent(name, payload_bytes))
+
+
+async def _propose(services: Services, command: SendEvent | MakeRoomForEvent) -> Result:
+    result = await services.proposer.propose(command)
+    if isinstance(result, Rejected):
+        raise _refusal(services, result, command.name)
+    return result
+
+
+def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
+    """Converts a rejection into an error. If a limit was reached, the error names the limit."""
+    state = services.raft.state
+    if rejected is Rejected.FULL and state.level < ISOLATION:
+        return refusal(rejected, about=SendEvent(name, b"", 0))
+    if rejected is Rejected.FULL and not state.tables.events.has_room_for_name(state, name):
+        text = full_text("event names", events.EVENTS_MAX, events.EVENTS_SHARE, SHORTER_TTL)
+    elif rejected is Rejected.FULL:
+        text = full_text("bytes of events", events.BYTES_MAX, events.BYTES_SHARE, SHORTER_TTL)
+    elif rejected is Rejected.BACKLOGS_FULL:
+        things = "bytes of events that durable functions have yet to receive"
+        advice = f"Let the functions catch up, or cancel them. {SHORTER_TTL}"
+        text = full_text(things, retention.BYTES_MAX, retention.BYTES_SHARE, advice)
+    elif rejected is Rejected.BACKLOG_FULL:
+        row = state.tables[Backlogs].by_name.get(name)
+        reader = 0 if row is None else retention.slow_reader(state, row)
+        advice = f"Let job {reader} catch up, or cancel it." if reader else SHORTER_TTL
+        text = (
+            f"The events named {shown(name)!r} that durable functions have yet to receive have "
+            f"reached the limit of {retention.NAME_BYTES_MAX:,} bytes. Nothing was stored. {advice}"
+        )
+    else:
+        return refusal(rejected)
+    return ProblemError("conflict", text)
+
+
+def _answer(name: str, result: Delivered, job_ids: Iterable[int | str]) -> web.Response:
+    expires_at = time_field(result.expires_ms)
+    answer = wire.SentEvent(shown(name), result.count, expires_at, [*map(str, job_ids)])
+    return respond(answer, headers=REPLAYED if isinstance(result, DeliveredBefore) else None)

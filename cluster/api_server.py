@@ -1,0 +1,125 @@
+"""Starts and stops the node's API port: the connection acceptor and the aiohttp server behind
+it."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Collection
+from pathlib import Path
+
+from aiohttp import web
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.bootstrap_admin_key import (
+    NAME,
+    RECOVERY,
+    ask_for_keys,
+    read_first_key,
+    recover,
+)
+from cluster.api.access.no_auth_warning import log_notice
+from cluster.api.access.quota_enforcement import SUBMISSIONS
+from cluster.api.app import build_app
+from cluster.api.http.fast_connection_acceptor import Acceptor
+from cluster.api.http.interruption import INTERRUPTION
+from cluster.api.http.tls import LOOK_S, ServerCertificate
+from cluster.api.workers.stream import CONNECTIONS
+from cluster.machine.access.api_keys import Key
+from cluster.preflight import NodeStartError
+from cluster.settings import Settings, parse_address
+
+# These web servers have the same default port as a node's API.
+WEB_SERVERS = ("uvicorn", "gunicorn", "hypercorn", "daphne", "granian")
+
+
+class Serving:
+    """Runs one node's API servers. An instance can be started only once."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._settings: Settings = services.settings
+        self._runner: web.AppRunner | None = None
+        self._acceptor: Acceptor | None = None
+        self._tls: ServerCertificate | None = None
+        self._refresh_timer: asyncio.TimerHandle | None = None
+        self._notice: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Open the API port. Raises NodeStartError."""
+        settings = self._settings
+        host, port = parse_address(settings.http, "http")
+        self._tls = ServerCertificate.of(settings)
+        first_key = _key_in(settings.access_key_file, NAME)
+        recovery_key = _key_in(settings.access_recovery_key_file, RECOVERY)
+        app = build_app(self._services)
+        self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=settings.drain_seconds)
+        await self._runner.setup()
+        assert self._runner.server is not None
+        self._acceptor = Acceptor(self._services, self._runner.server, app[SUBMISSIONS])
+        try:
+            await self._acceptor.open(host, port, self._tls)
+            self._refresh_certificate()
+            self._notice = asyncio.create_task(self._set_up_access_keys(first_key, recovery_key))
+        except OSError as error:
+            raise NodeStartError(
+                f"cannot listen on http {settings.http}: {error.strerror}; "
+                "stop what uses that port or choose another with --http or QUORATE_HTTP"
+            ) from error
+
+    async def _set_up_access_keys(self, first: Key | None, recovery_key: Key | None) -> None:
+        if first is not None:
+            await ask_for_keys(self._services, first)
+        if recovery_key is not None:
+            await recover(self._services, recovery_key)
+        await log_notice(self._services)
+
+    async def stop(self, *, at_once: bool = False) -> None:
+        """Finish requests in flight and close the port. The aiohttp server stops last, because the
+        fast path passes it the requests that it can no longer answer, such as submissions after a
+        leadership transfer. With `at_once`, the requests are interrupted instead."""
+        if self._refresh_timer is not None:
+            self._refresh_timer.cancel()
+        if self._notice is not None:
+            self._notice.cancel()
+        if self._runner is None:
+            return
+        if self._acceptor is not None:
+            await self._acceptor.close(0 if at_once else self._settings.drain_seconds)
+        if at_once:
+            self._runner.app[INTERRUPTION].interrupt_all()
+        await self._runner.cleanup()
+
+    def check_workers(self) -> None:
+        """Close the connections of workers whose keys are no longer valid."""
+        for connection in list(self._runner.app[CONNECTIONS]) if self._runner else ():
+            connection.is_welcome()
+
+    def _refresh_certificate(self) -> None:
+        if self._tls is not None:
+            self._tls.refresh()
+            self._refresh_timer = asyncio.get_running_loop().call_later(
+                LOOK_S, self._refresh_certificate
+            )
+
+    @property
+    def submitted_total(self) -> int:
+        """The number of submissions that the HTTP fast path has answered."""
+        return self._acceptor.submitted_total if self._acceptor is not None else 0
+
+
+def _key_in(file: Path | None, setting: str) -> Key | None:
+    return None if file is None else read_first_key(file, setting)
+
+
+def port_hint(settings: Settings, modules: Collection[str] = sys.modules.keys()) -> str | None:
+    """Return a warning if the node has the default port of a web server in the same process. That
+    server binds its port later, and its error would not say who holds the port."""
+    server = next((name for name in WEB_SERVERS if name in modules), None)
+    if server is None or settings.http != Settings().http:
+        return None
+    return (
+        f"Quorate's API has {settings.http}, which is also where {server} listens by "
+        f"default: if {server} finds its port in use, start it on another port, or give "
+        "Quorate another address (http in its settings, or QUORATE_HTTP)"
+    )

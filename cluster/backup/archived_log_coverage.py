@@ -1,0 +1,126 @@
+"""Determines how far the kept log extends a backup, and detects a missing end.
+
+A log whose newest files are lost looks like a log that simply ended. A newer full backup in the
+same folder reveals the loss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from cluster.consensus import SnapshotFileError, read_copy
+from cluster.machine import snapshot
+from cluster.machine.commands import decode_batch
+from cluster.machine.state import State
+
+from .archive_detection import open_bundle
+from .errors import BackupError
+from .listing import Listed, listed
+from .log_archive import Replayed, Target, read_entries, readable_files, replay, utc
+from .manifest import STATE
+from .object_store import fetched
+
+
+@dataclass(frozen=True)
+class LogExtent:
+    """How far a backup can be restored: the number of replayed entries, and the last index and
+    time. `trouble` describes missing or damaged log, or is "" if the log ended normally."""
+
+    entries: int
+    to_index: int
+    to_time: str
+    trouble: str
+
+
+def reach(state: State, index: int, cluster_id: str, target: Target) -> LogExtent:
+    """Replay the kept log onto `state`, which is at `index`, and report how far it got."""
+    entries, trouble = 0, ""
+    try:
+        for step in replay_to_the_end(state, index, cluster_id, target):
+            entries, index = entries + 1, step.position
+    except BackupError as error:
+        trouble = str(error)
+    if not entries and not trouble:
+        trouble = _missing_before(state, index, target)
+    return LogExtent(entries, index, utc(state.now_ms), trouble)
+
+
+def _missing_before(state: State, index: int, target: Target) -> str:
+    """Return an error message if the kept log ends before the backup, or else "". In that case an
+    unknown amount of later log is missing too."""
+    newest: tuple[int, int, bytes] | None = None
+    for file in readable_files(target.folder):
+        for entry in read_entries(file.path):
+            newest = max(newest or entry, entry)
+    if newest is None or newest[0] >= index or newest[1] == state.digest:
+        return ""
+    at = utc(decode_batch(newest[2]).now_ms)
+    return (
+        f"the kept log in {target.where} ends at index {newest[0]}, {at}, before this backup: its "
+        "newest files are missing"
+    )
+
+
+def replay_to_the_end(
+    state: State, index: int, cluster_id: str, target: Target
+) -> Iterator[Replayed]:
+    """Replay like `replay`. If the target sets no limit, also raise BackupError when a full backup
+    in the log's folder is newer than the end of the log."""
+    try:
+        for step in replay(state, index, target):
+            index = step.position
+            yield step
+    except BackupError as error:
+        newer = _newer(state, index, cluster_id, target)
+        if newer is None:
+            raise
+        raise BackupError(f"{error}; or begin with {_shown(newer)}") from error
+    if target.index or target.at_ms:
+        return
+    newer = _newer(state, index, cluster_id, target)
+    if newer is not None:
+        raise BackupError(
+            f"the kept log in {target.where} ends at index {index}, {utc(state.now_ms)}: what came "
+            f"after it is missing. Begin with a newer backup, {_shown(newer)}, or give "
+            f"--to-index {index} if you want the older state"
+        )
+
+
+def _shown(backup: Listed) -> str:
+    return f"{backup.at} (index {backup.index}, {utc(backup.created_ms)})"
+
+
+def _newer(state: State, index: int, cluster_id: str, target: Target) -> Listed | None:
+    """Return the newest full backup in the log's folder that has a later state of the same cluster
+    and is not after the target."""
+    for backup in reversed(listed(target.where)):
+        is_wanted = (not target.index or backup.index <= target.index) and (
+            not target.at_ms or backup.created_ms <= target.at_ms
+        )
+        if is_wanted and backup.index > index and backup.folder == target.where.rstrip("/"):
+            found = _digest(backup, target.folder)
+            if found is None or (found[0] == cluster_id and found[1] != state.digest):
+                return backup
+    return None
+
+
+def _digest(backup: Listed, scratch: Path) -> tuple[str, int] | None:
+    """Return `digest_of(backup)`, or None if it is unreadable. A damaged backup still shows that
+    later data existed."""
+    try:
+        return digest_of(backup, scratch)
+    except BackupError:
+        return None
+
+
+def digest_of(backup: Listed, scratch: Path) -> tuple[str, int]:
+    """Return a backup's cluster id and state digest. Not every log entry changes the digest, so an
+    earlier backup may have the same one. Raises BackupError."""
+    try:
+        with open_bundle(fetched(backup.at, scratch)) as bundle, bundle.open(STATE) as file:
+            _, _, _, chunks = read_copy(file)
+            return bundle.manifest.cluster_id, snapshot.digest_in(chunks)
+    except (SnapshotFileError, ValueError, OSError) as error:
+        raise BackupError(f"{backup.at} cannot be read: {error}") from error

@@ -1,0 +1,243 @@
+"""Writes the job history into a backup, and restores it from there.
+
+The history part starts with an empty record, followed by chunks in their stored format. Nodes
+exchange the same chunks, so all later releases can read them. Until the feature level is raised, an
+earlier release may have to read the backup, so the part then holds single jobs, newest first. The
+steps of finished durable functions are a separate part, which earlier releases ignore.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import struct
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from cluster.history import History, step_journals
+from cluster.history.effects_to_rows import rows_of_entry
+from cluster.history.finished_job_conversion import FinishedBatch, finished_of
+from cluster.history.record_types import FinishedJob, HistoryError
+from cluster.history.sqlite_store import Store
+from cluster.history.step_journals import StoredSteps
+from cluster.history.transfer.file_to_file_copy import copies, decode_copy, take_copy
+from cluster.history.transfer.gaps import Gap
+from cluster.machine.effects import Effects, Finished
+from cluster.machine.state import State
+
+from .errors import BackupError
+from .manifest import STEPS, Manifest
+
+ROWS_PER_CHUNK = 500
+CHUNK_BYTES_MAX = 1 << 30
+BUFFER_ROWS = 5_000  # Rows buffered in memory during a restore.
+RESERVE_BYTES = 128 << 20  # Disk space that must remain for the node's journal.
+FLUSH_S = 60.0
+LENGTH = struct.Struct("<I")
+
+_encode = msgspec.msgpack.Encoder().encode
+_decoder = msgspec.msgpack.Decoder(list[FinishedJob])
+_decode_steps = msgspec.msgpack.Decoder(list[StoredSteps]).decode
+
+
+async def write_history(history: History, index: int, file: BinaryIO, *, as_stored: bool) -> None:
+    """Write all jobs that finished up to log entry `index`, and rewind the file.
+
+    Raises OSError or BackupError, the latter also if too little disk space would remain.
+    """
+    try:
+        await (
+            _write_stored_chunks(history, index, file)
+            if as_stored
+            else _write_rows(history, index, file)
+        )
+    except HistoryError as error:
+        raise BackupError(str(error)) from error
+    await asyncio.to_thread(file.seek, 0)  # Seeking flushes the buffer, which may block.
+
+
+async def write_steps(history: History, file: BinaryIO) -> bool:
+    """Write the steps of finished durable functions and rewind the file. Return False if there are
+    none. Call this after `write_history`, which flushes the history; it raises the same errors."""
+    last_id = 0
+    try:
+        while rows := await history.search(partial(Store.steps_after, job_id=last_id)):
+            await asyncio.to_thread(_write, [_encode(rows)], file)
+            last_id = rows[-1].job_id
+    except HistoryError as error:
+        raise BackupError(str(error)) from error
+    await asyncio.to_thread(file.seek, 0)
+    return bool(last_id)
+
+
+def read_steps(file: BinaryIO) -> Iterator[list[StoredSteps]]:
+    """Yield the rows that `write_steps` wrote. Raises BackupError if they are unreadable."""
+    while head := file.read(LENGTH.size):
+        try:
+            rows = _decode_steps(file.read(min(LENGTH.unpack(head)[0], CHUNK_BYTES_MAX)))
+        except (msgspec.MsgspecError, struct.error) as error:
+            raise BackupError(f"{STEPS} in the backup is unreadable: {error}") from error
+        yield rows
+
+
+async def _write_stored_chunks(history: History, index: int, file: BinaryIO) -> None:
+    """Copy the history's stored chunks. A chunk that is merged meanwhile may be copied twice."""
+    try:
+        async with asyncio.timeout(FLUSH_S):
+            # The manifest reports rows that could not be stored as missing.
+            with suppress(HistoryError):
+                await history.flushed(index)
+    except TimeoutError as error:
+        raise BackupError(
+            "the history cannot be written, so a copy would lack its last jobs: free space on its "
+            "disk, or take the backup without history"
+        ) from error
+    file.write(LENGTH.pack(0))
+    last: int | None = 0
+    while last is not None:
+        last, pieces = await history.search(partial(copies, after=last, index=index))
+        await asyncio.to_thread(_write, pieces, file)
+
+
+async def _write_rows(history: History, index: int, file: BinaryIO) -> None:
+    before_id = None
+    while True:
+        page = await history.list(before_id=before_id, limit=ROWS_PER_CHUNK)
+        if rows := [row for row in page if row.index <= index]:
+            await asyncio.to_thread(_write, [_encode(rows)], file)
+        if len(page) < ROWS_PER_CHUNK:
+            return
+        before_id = page[-1].job_id
+
+
+def _write(pieces: Sequence[bytes], file: BinaryIO) -> None:
+    if not pieces:
+        return
+    size = sum(map(len, pieces))
+    free = shutil.disk_usage(file.fileno()).free
+    if free < size + RESERVE_BYTES:
+        raise BackupError(
+            f"the copy of the history would fill the disk of the data folder, which has {free} "
+            "bytes left: free space there, or take the backup without history"
+        )
+    for piece in pieces:
+        file.write(LENGTH.pack(len(piece)) + piece)
+
+
+class Copied:
+    """The decoded jobs of one stored history chunk. Errors from `Copy.rows` propagate."""
+
+    def __init__(self, data: bytes) -> None:
+        self.copy = decode_copy(data)
+        self.rows = self.copy.rows()
+
+    def __len__(self) -> int:
+        return len(self.rows.ids)
+
+    def __iter__(self) -> Iterator[FinishedJob]:
+        return map(self.rows.row, range(len(self)))
+
+
+def read_history(file: BinaryIO) -> Iterator[list[FinishedJob] | Copied]:
+    """Yield the chunks that `write_history` wrote. Raises BackupError if they are unreadable."""
+    decode: Callable[[bytes], list[FinishedJob] | Copied] = _decoder.decode
+    while head := file.read(LENGTH.size):
+        if len(head) < LENGTH.size:
+            raise BackupError("the history in the backup is cut off")
+        size = LENGTH.unpack(head)[0]
+        if not size and decode is not Copied:
+            decode = Copied
+            continue
+        data = file.read(min(size, CHUNK_BYTES_MAX))
+        try:
+            found = decode(data)
+        except (msgspec.MsgspecError, zlib.error, ValueError) as error:
+            raise BackupError(f"the history in the backup is unreadable: {error}") from error
+        yield found
+
+
+class Past:
+    """Fills the history database of a restored node. Every method may raise HistoryError.
+
+    It bypasses the history's writer thread, which would wait on a full disk where a restore should
+    fail.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._store = Store(path)
+        self._batches: list[tuple[int, Sequence[Finished]]] = []
+        self._steps: list[StoredSteps] = []
+        self._waiting = self._step_bytes = self.rows = 0
+
+    def read(self, file: BinaryIO, state: State) -> None:
+        """Load the backup's history, skipping jobs that are live in or newer than `state`. Also
+        raises BackupError."""
+        live, next_id = state.tables.jobs, state.next_job_id
+        for chunk in read_history(file):
+            if isinstance(chunk, Copied):
+                ids = enumerate(chunk.rows.ids)
+                past = [at for at, job_id in ids if job_id not in live and job_id < next_id]
+                self.rows += take_copy(self._store, chunk.copy, chunk.rows, past)
+                continue
+            for row in sorted(chunk, key=lambda row: row.index):
+                if row.job_id not in live and row.job_id < next_id:
+                    self.add(row.index, [finished_of(row)])
+
+    def read_steps(self, file: BinaryIO, state: State) -> None:
+        """Load the backup's steps. They may be newer than `state`, so steps of jobs that have not
+        ended there are skipped. Also raises BackupError."""
+        live, dead, next_id = state.tables.jobs, state.tables.dead, state.next_job_id
+        for rows in read_steps(file):
+            for row in rows:
+                if row.job_id < next_id and row.job_id not in live and row.job_id not in dead:
+                    self._add_steps(row)
+
+    def add_effects(self, index: int, effects: Effects, now_ms: int) -> None:
+        """Add the jobs and functions that a replayed log entry finished."""
+        for job, function in effects.functions_ended:
+            self._add_steps(StoredSteps.of(job.id, job.kind.spec.queue, now_ms, function))
+        for at, finished in rows_of_entry(effects, index):
+            self.add(at, finished)
+
+    def _add_steps(self, row: StoredSteps) -> None:
+        self._steps.append(row)
+        self._step_bytes += len(row.said)
+        if self._step_bytes >= step_journals.PAGE_BYTES:
+            self._write(0)
+
+    def add(self, index: int, finished: Sequence[Finished]) -> None:
+        """Add the jobs that the log entry at `index` finished."""
+        self._batches.append((index, finished))
+        self.rows += len(finished)
+        self._waiting += len(finished)
+        if self._waiting >= BUFFER_ROWS:
+            self._write(0)
+
+    def finish(self, index: int, lacks: Sequence[Gap]) -> None:
+        """Flush, and mark the history as complete up to `index` except for the gaps in `lacks`."""
+        self._write(index, lacks)
+
+    def _write(self, index: int, lacks: Sequence[Gap] = ()) -> None:
+        ended = FinishedBatch.of(self._batches)
+        self._store.write(
+            ended, index, durable=bool(index), complete_to=index, new_gaps=lacks,
+            also=[partial(step_journals.take, rows=self._steps)],
+        )  # fmt: skip
+        self._batches, self._steps, self._waiting, self._step_bytes = [], [], 0, 0
+
+    def close(self) -> None:
+        self._store.close()
+
+
+def lacking(manifest: Manifest) -> list[Gap]:
+    """Return the log ranges whose finished jobs are missing from the backup."""
+    stretches = manifest.history_lacks or ()
+    if not manifest.has_history:
+        stretches = ((1, manifest.index),)
+    return [Gap(first, 0, last, manifest.created_ms) for first, last in stretches]

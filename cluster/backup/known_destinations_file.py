@@ -1,0 +1,69 @@
+"""Records in the data folder which backup destinations the node last started with.
+
+If a new destination is not writable, that is a configuration mistake, and the node refuses to
+start. If a previously used one is not writable, that is an outage, such as a late mount, and the
+node starts anyway because the cluster may need it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from pathlib import Path
+
+import msgspec
+
+from cluster.consensus.log.file_system_interface import FILES, write_file
+
+from .errors import BackupError
+
+FILE = "backup-places.json"
+
+log = logging.getLogger("quorate.backup")
+
+
+class Places(msgspec.Struct, frozen=True):
+    """The backup folder ("" for none), and a hash of the store's URL, which may contain a
+    password."""
+
+    folder: str
+    store: str
+
+    @classmethod
+    def of(cls, folder: Path | None, store: str) -> Places:
+        return cls(str(folder or ""), hashlib.sha256(store.encode()).hexdigest() if store else "")
+
+
+def noted(data: Path) -> Places | None:
+    """Return the recorded destinations, or None if the file is missing or unreadable."""
+    try:
+        return msgspec.json.decode((data / FILE).read_bytes(), type=Places)
+    except (OSError, msgspec.MsgspecError):
+        return None
+
+
+def note(data: Path, places: Places) -> None:
+    """Record the destinations durably. A failure is only logged, and the old record stays."""
+    if noted(data) == places:
+        return
+    try:
+        write_file(FILES, data / FILE, msgspec.json.encode(places) + b"\n")
+    except OSError as error:
+        log.warning(
+            "Cannot record the backup destinations in %s: %s. The previous record is kept.",
+            data / FILE,
+            error.strerror,
+        )
+
+
+def require_place(address: str) -> None:
+    """Raise BackupError if the store reports a missing bucket or denies access. If the store is
+    unreachable, its library's exception propagates."""
+    from .object_store import Store
+
+    try:
+        Store(address).require_bucket()
+    except PermissionError as error:
+        raise BackupError(
+            f"the backup store {address} refuses these credentials: {error}"
+        ) from error

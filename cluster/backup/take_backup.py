@@ -1,0 +1,134 @@
+"""Takes a backup of this node's replica while the node keeps running."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO
+
+from cluster.consensus import SnapshotError, SnapshotFileError, read_copy
+from cluster.machine.base.levels import RELAYS
+from cluster.machine.state import State
+
+from .atomic_files import replace_file
+from .errors import BackupError
+from .job_history_backup import write_history, write_steps
+from .manifest import HISTORY, STATE, STEPS, Manifest, Part
+from .node_interface import Source
+from .tar_format import Extent, measure, parts_of, stream
+
+
+@dataclass
+class Taken:
+    """A backup whose files are open and ready to send. Call `close()` when done."""
+
+    manifest: Manifest
+    files: dict[str, BinaryIO]
+    _open: ExitStack
+
+    def parts(self) -> Iterator[bytes | Extent]:
+        """Yield the backup as tar headers, padding and file extents."""
+        return parts_of(self.manifest, self.files)
+
+    def close(self) -> None:
+        self._open.close()
+
+
+async def take(source: Source, state: State, now_ms: int, *, with_history: bool) -> Taken:
+    """Take a backup of everything that this node has applied. Raises BackupError."""
+    try:
+        return await _take(source, state, now_ms, with_history)
+    except OSError as error:  # Closing a file on a full disk also raises this.
+        raise BackupError(f"no backup can be made from {source.scratch}: {error}") from error
+
+
+async def _take(source: Source, state: State, now_ms: int, with_history: bool) -> Taken:
+    with ExitStack() as opened:
+        try:
+            await source.consensus.snapshot_now()
+            newest = source.consensus.newest_snapshot
+            assert newest is not None
+            snap = opened.enter_context(newest.path.open("rb"))
+            cluster, index, term, part = await asyncio.to_thread(_examine, snap)
+        except (SnapshotError, OSError) as error:
+            raise BackupError(f"no snapshot could be taken: {error}") from error
+        files: dict[str, BinaryIO] = {STATE: snap}
+        parts = {STATE: part}
+        lacks = source.history.lacking(index) if with_history else None
+        if with_history:
+            file = opened.enter_context(tempfile.TemporaryFile(dir=source.scratch))
+            # At this level, no earlier release will read the backup.
+            as_stored = state.level >= RELAYS
+            await write_history(source.history, index, file, as_stored=as_stored)
+            files[HISTORY] = file
+            parts[HISTORY] = await asyncio.to_thread(measure, file)
+            file = opened.enter_context(tempfile.TemporaryFile(dir=source.scratch))
+            if await write_steps(source.history, file):
+                files[STEPS] = file
+                parts[STEPS] = await asyncio.to_thread(measure, file)
+        tables = state.tables
+        manifest = Manifest(
+            cluster_id=cluster.hex(),
+            node_id=source.node_id,
+            release=source.release,
+            index=index,
+            term=term,
+            created_ms=now_ms,
+            jobs=len(tables.jobs),
+            dead_letters=len(tables.dead),
+            schedules=len(tables.schedules),
+            has_history=with_history,
+            history_lacks=lacks,
+            parts=parts,
+        )
+        return Taken(manifest, files, opened.pop_all())
+
+
+class _Measured:
+    """A file wrapper that hashes what is read, so the checksum covers exactly the verified
+    bytes."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._digest = hashlib.sha256()
+        self._size = 0
+
+    def read(self, count: int, /) -> bytes:
+        data = self._file.read(count)
+        self._digest.update(data)
+        self._size += len(data)
+        return data
+
+    def part(self) -> Part:
+        return Part(self._size, self._digest.hexdigest())
+
+
+def _examine(snap: BinaryIO) -> tuple[bytes, int, int, Part]:
+    """Verify a snapshot, rewind it, and return (cluster id, index, term, size and checksum).
+
+    Raises BackupError on damage. An old file may have decayed, and a fresh checksum would hide
+    that.
+    """
+    measured = _Measured(snap)
+    try:
+        cluster, index, term, chunks = read_copy(measured)
+        for _ in chunks:
+            pass
+    except SnapshotFileError as error:
+        raise BackupError(
+            f"the snapshot for this backup is damaged: {snap.name}: {error}; ask another node for "
+            "a backup"
+        ) from error
+    snap.seek(0)
+    return cluster, index, term, measured.part()
+
+
+def write_file(taken: Taken, path: Path) -> None:
+    """Write the backup to `path`, atomically and durably. Raises OSError."""
+    with closing(taken):
+        replace_file(path, stream(taken.manifest, taken.files))

@@ -1,0 +1,308 @@
+"""Carries out a split: on the leader of the cell that is split, and on the new cell's nodes.
+
+1. The leader adds the new nodes as learners, and waits until they have the state and the history.
+2. `home` registers the new cell, which gives it a range of ids.
+3. The leader commits `SplitOff`. From this entry on, the tenants belong to the new cell.
+4. Each new node stops at that entry, removes everything else, and restarts as a voter of a new
+   cluster (`write_new_cell`). Until then, the old cell keeps its log and takes no snapshot.
+5. The leader removes the new nodes from its members, and ends the split.
+
+The leader keeps no progress in memory. Each round reads the state and does the next missing step,
+so any later leader continues a split, and the command that started it may be killed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+
+import msgspec
+from msgspec import Struct
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import Keyring
+from cluster.api.errors import ProblemError, problem_of
+from cluster.api.jobs.proposal_helpers import propose
+from cluster.cells.peer_cell_client import Peers
+from cluster.consensus import MembershipError
+from cluster.consensus.snapshots.new_cluster_from_member import write_successor
+from cluster.consensus_settings import api_url
+from cluster.history import History
+from cluster.machine import cells as tables
+from cluster.machine import snapshot
+from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.cells import HOME, CellName, PutCell, Urls
+from cluster.machine.command_results import DONE
+from cluster.machine.splits import CancelSplit, EndSplit, Split, SplitOff, splits
+from cluster.machine.splitting.cross_tenant_references import find_crossings
+from cluster.machine.splitting.reducers import found_cell, strangers
+from cluster.raft_state import RaftState
+from cluster.settings import Settings
+
+log = logging.getLogger("quorate.cells")
+
+ROUND_SECONDS = 0.2
+CROSSING_SECONDS = 2.0  # The search for crossings reads every job, so it is repeated less often.
+CHANGE_MS = 5_000
+BEHIND_ENTRIES_MAX = 256
+STRAGGLER_MS = 600_000  # After this long, a split ends without the nodes that have not founded.
+
+
+class MemberReport(Struct):
+    """What a node of the new cell tells the leader of the old cell."""
+
+    id: str
+    cell: str
+    has_leader: bool
+    applied_index: int
+    history_lacks: int  # log entries whose finished jobs it does not have
+    missing_keys: str
+
+
+class Reservation(Struct):
+    """Asks `home` to register a cell that is split from `parent`. Without URLs, it is removed."""
+
+    parent: CellName
+    urls: Urls
+
+
+class WaitError(Exception):
+    """The split cannot take its next step yet. The message is for the operator."""
+
+    def __init__(self, reason: str, seconds: float = ROUND_SECONDS) -> None:
+        super().__init__(reason)
+        self.seconds = seconds
+
+
+def own_report(services: Services) -> MemberReport:
+    raft, watch = services.raft, services.region_watch
+    return MemberReport(
+        raft.node_id, tables.own_cell(raft.state), raft.leader_id is not None, raft.applied_index,
+        services.history.stats()["entries_lacking"], "" if watch is None else watch.missing_keys(),
+    )  # fmt: skip
+
+
+async def reserve(services: Services, name: str, reservation: Reservation) -> None:
+    """Apply a reservation in `home`. A repeat changes nothing. Raises ProblemError."""
+    state = services.raft.state
+    row = tables.cells(state).find(name)
+    if row is None or not row.urls:
+        if reservation.urls:
+            await propose(services, PutCell(name, reservation.urls, True, reservation.parent))
+        return
+    is_used = any(each.cell == name for each in tables.placements(state).rows())
+    if row.parent == reservation.parent and not is_used:
+        if row.urls != reservation.urls:
+            await propose(services, PutCell(name, reservation.urls))
+    elif reservation.urls and (row.parent, row.urls) != (reservation.parent, reservation.urls):
+        raise ProblemError("conflict", f"Another cluster has become the cell {name}.")
+
+
+async def crossings(services: Services, tenants: tuple[str, ...]) -> str:
+    """Describe what would span the two cells, or return "" if nothing does."""
+    await services.raft.whole()
+    found = at_once(find_crossings(services.raft.state, tenants))
+    found += _stranded_workers(services, frozenset(tenants))
+    if not found:
+        return ""
+    return (
+        f"These connect the tenants that move with the rest of the cell: {', '.join(found[:10])}. "
+        "Let them finish or remove them. Give each moving tenant workers with its own key."
+    )
+
+
+def _stranded_workers(services: Services, moved: frozenset[str]) -> list[str]:
+    """Find the workers that serve moving tenants with a key that would not lead to the new cell."""
+    state, found = services.raft.state, []
+    for worker_id, session in services.registry.sessions.items():
+        row = state.tables.workers.get(worker_id)
+        if row is None or not row.spec.queues or session.key_id is None:
+            continue
+        key = state.tables.keys.find(session.key_id)
+        follows = key is not None and key.queues and moved >= {*map(prefix_owner, key.queues)}
+        if moved >= {*map(prefix_owner, row.spec.queues)} and not follows:
+            found.append(f"the key of the worker w{row.id} ({row.spec.name})")
+    return found
+
+
+class Splitter:
+    """The leader's part. `waits_for` says why the split in progress has not taken its next step."""
+
+    def __init__(self, services: Services, peers: Peers) -> None:
+        self._services = services
+        self._raft = services.raft
+        self._peers = peers
+        self._task: asyncio.Task[None] | None = None
+        self.waits_for = ""
+
+    def update(self, *, may_lead: bool) -> None:
+        """Start or stop the work. Call this when leadership or the table of splits changes."""
+        is_needed = may_lead and splits(self._raft.state).current is not None
+        if is_needed and self._task is None:
+            self._task = asyncio.create_task(self._run(), context=contextvars.Context())
+        elif not is_needed and self._task is not None:
+            self._task.cancel()
+            self._task, self.waits_for = None, ""
+
+    async def _run(self) -> None:
+        while True:
+            reason, pause_s = "", 0.0
+            try:
+                await self._round()
+            except WaitError as error:
+                reason, pause_s = str(error), error.seconds
+            except MembershipError as error:
+                reason, pause_s = f"The members cannot be changed: {error}.", ROUND_SECONDS
+            except Exception as error:
+                problem, pause_s = problem_of(error), ROUND_SECONDS
+                reason = repr(error) if problem is None else problem.detail
+                if problem is None and reason != self.waits_for:
+                    log.exception("A step of the split failed, and is repeated.")
+            if reason and reason != self.waits_for:
+                log.info("The split waits: %s", reason)
+            self.waits_for = reason
+            await asyncio.sleep(pause_s)
+
+    async def _round(self) -> None:
+        state = self._raft.state
+        row = splits(state).current
+        if row is None:
+            return
+        if row.stage == "copying":
+            if row.life != state.first_own_id or strangers(state, row.tenants):
+                log.warning(
+                    "The split into %s is cancelled, because this cell was restored or a tenant "
+                    "was deleted.", row.cell,
+                )  # fmt: skip
+                await propose(self._services, CancelSplit(row.cell))
+            else:
+                await self._copy(row)
+            return
+        if row.stage == "founding":
+            await self._await_founding(row)
+        elif row.life == state.first_own_id:
+            await self._reserve(row, ())
+        for member in self._raft.consensus.members().members:
+            if member.id in row.members and member.standing == "learner":
+                await self._raft.remove_member(member.id, CHANGE_MS)
+        # The removals must be committed before the log may be compacted, also if an earlier leader
+        # began them. They are, once a later entry is.
+        await propose(self._services, EndSplit(row.number))
+
+    async def _copy(self, row: Split) -> None:
+        raft = self._raft
+        for member_id in row.members:
+            if raft.consensus.members().find(member_id) is None:
+                await raft.add_member(member_id, CHANGE_MS, is_learner=True)
+        members = await self._ready_members(row)
+        urls, cell = tuple(sorted(members.values())), tables.cells(raft.state).find(row.cell)
+        if cell is None or (cell.parent, cell.urls) != (tables.own_cell(raft.state), urls):
+            await self._reserve(row, urls)
+            raise WaitError(f"The cell home is registering the cell {row.cell}.")
+        if found := await crossings(self._services, row.tenants):
+            raise WaitError(found, CROSSING_SECONDS)
+        await self._cut(SplitOff(row.number, tuple(members)))
+
+    async def _ready_members(self, row: Split) -> dict[str, str]:
+        """Return the API URL of each new node by the id of its data folder. Raises WaitError unless
+        all are ready."""
+        raft, own = self._raft, own_report(self._services)
+        if self._services.fetcher.activity not in ("complete", "unavailable"):
+            raise WaitError("The leader is still fetching its own history.")
+        peers, urls = {peer.id: peer for peer in raft.consensus.peers()}, {}
+        for member_id in row.members:
+            peer, member = peers.get(member_id), raft.consensus.members().find(member_id)
+            if peer is None or member is None or not peer.connected or not member.folder:
+                raise WaitError(
+                    f"The node {member_id} is not connected. Start it with an empty data folder, "
+                    "with --join, and with the nodes of this cell as --peers."
+                )
+            if member.standing != "learner":
+                raise WaitError(f"The node {member_id} has become a voter. Cancel the split.")
+            urls[member.folder], commit_index = api_url(peer.meta), raft.commit_index
+            report = await self._report(row, urls[member.folder])
+            if report is None or report.id != member_id:
+                raise WaitError(f"The node {member_id} does not answer at {urls[member.folder]}.")
+            if report.applied_index < commit_index - BEHIND_ENTRIES_MAX or peer.disk_full:
+                raise WaitError(f"The node {member_id} is copying the state.")
+            if report.history_lacks > own.history_lacks:
+                raise WaitError(f"The node {member_id} is copying the history.")
+            if report.missing_keys not in ("", own.missing_keys):
+                raise WaitError(
+                    f"The node {member_id} {report.missing_keys}. Add it to the node's "
+                    "encryption_key_file, and restart the node."
+                )
+        return urls
+
+    async def _reserve(self, row: Split, urls: tuple[str, ...]) -> None:
+        """Have `home` register the new cell with these URLs, or remove it if there are none."""
+        state = self._raft.state
+        reservation = Reservation(tables.own_cell(state), urls)
+        if reservation.parent == HOME:
+            await reserve(self._services, row.cell, reservation)
+            return
+        home = tables.cells(state).find(HOME)
+        reply = await self._peers.call(
+            HOME, home.urls if home else (), ("PUT", f"/v1/cells/{row.cell}/reservation"),
+            key=self._token(), body=msgspec.json.encode(reservation),
+            headers={"Content-Type": "application/json"},
+        )  # fmt: skip
+        if reply.status >= 300:
+            raise WaitError(reply.problem[1])
+
+    async def _cut(self, command: SplitOff) -> None:
+        """Propose `SplitOff` in an entry of its own. If it succeeds, this task is cancelled."""
+        results: asyncio.Queue[object] = asyncio.Queue()
+        raw = msgspec.Raw(msgspec.msgpack.encode(command))
+        self._raft.propose_raw([raw], lambda _, result: results.put_nowait(result))
+        if await results.get() != [DONE]:
+            raise WaitError("The handover was not committed, and is tried again.")
+
+    async def _await_founding(self, row: Split) -> None:
+        """Raise WaitError while a node of the new cell may still need this cell's log."""
+        cell = tables.cells(self._raft.state).find(row.cell)
+        if cell is None or not cell.urls:
+            return
+        reports = await asyncio.gather(*(self._report(row, url) for url in cell.urls))
+        founded = [each for each in reports if each is not None and each.cell == row.cell]
+        learners = {*row.members} & {*self._raft.consensus.members().ids}
+        missing = sorted(learners - {each.id for each in founded})
+        is_overdue = self._raft.now_ms > row.cut_ms + STRAGGLER_MS
+        if missing and not (is_overdue and any(each.has_leader for each in founded)):
+            raise WaitError(
+                f"The tenants belong to {row.cell}, but {', '.join(missing)} did not start as a "
+                "node of that cell yet. If a node is down, start it with its data folder."
+            )
+
+    async def _report(self, row: Split, url: str) -> MemberReport | None:
+        with contextlib.suppress(ProblemError, msgspec.DecodeError):
+            request = "GET", f"/v1/cells/{row.cell}/member"
+            reply = await self._peers.call(row.cell, [url], request, key=self._token())
+            return msgspec.json.decode(reply.body, type=MemberReport)
+        return None
+
+    def _token(self) -> str:
+        return Keyring.of(self._services).node_token() or ""
+
+
+async def write_new_cell(raft: RaftState, history: History, settings: Settings) -> None:
+    """Write the new cell's first snapshot on a node that has stopped at its `SplitOff`."""
+    state, index = raft.state, raft.split_off_at
+    row = splits(state).current
+    assert row is not None
+    log.warning("founding the cell %s at log entry %d", row.cell, index)
+    await history.flushed(index)
+    origin = f"split {raft.consensus.cluster_id} {index} {state.digest}".encode()
+
+    def write() -> None:
+        found_cell(state)
+        write_successor(
+            settings.data, raft.node_id, row.members, settings.cluster_secret, index=index,
+            term=state.epoch, origin=origin, chunks=snapshot.dump(state),
+        )  # fmt: skip
+        state.tables.jobs.clear_slowly()
+
+    await asyncio.to_thread(write)

@@ -1,0 +1,200 @@
+"""An archive of old snapshots and journal segments, for log replay (`bisect` and similar tools).
+
+Compaction moves files here instead of deleting them. The oldest files are removed when the archive
+is too large or too old, and all of them when the disk is full. The node never depends on the
+archive, so errors are ignored and only shorten the replayable history.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import shutil
+import threading
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from cluster.consensus.public_types import ConsensusConfig
+from cluster.consensus.snapshots.file import NAME as SNAPSHOT
+from cluster.consensus.snapshots.file import SnapshotFile
+
+logger = logging.getLogger("quorate.consensus.past")
+
+FOLDER = "past"
+SEGMENT = re.compile(r"(\d{16})-(\d{20})\.seg")  # Sequence number and base index.
+BROKEN = re.compile(r"from-(\d{20})")  # A marker file: entries before this index are missing.
+FIRST_INDEX = 1  # The base index of a log that was never compacted; the state there is empty.
+LOOK_EVERY_S = 10.0
+
+
+class ArchivedSegment(NamedTuple):
+    """A journal segment in the archive."""
+
+    sequence: int
+    base_index: int
+    path: Path
+
+
+class Kept(NamedTuple):
+    """The usable contents of the archive, oldest first. No entries are missing between the segments
+    or after any of the snapshots. Both lists may be empty."""
+
+    segments: list[ArchivedSegment]
+    snapshots: list[SnapshotFile]
+
+    @property
+    def starts(self) -> list[SnapshotFile]:
+        """The snapshots from which a replay can start, including the empty state if the log is
+        complete."""
+        is_whole = bool(self.segments) and self.segments[0].base_index == FIRST_INDEX
+        first = [SnapshotFile(Path(), FIRST_INDEX, 0)] if is_whole else []
+        return [*first, *self.snapshots]
+
+
+def kept_in(folder: Path) -> Kept:
+    """List the contiguous segments and usable snapshots in an archive folder. Raises OSError."""
+    paths = sorted(folder.iterdir()) if folder.is_dir() else []
+    segments = [
+        ArchivedSegment(int(match[1]), int(match[2]), path)
+        for path in paths
+        if (match := SEGMENT.fullmatch(path.name))
+    ]
+    for place in range(len(segments) - 1, 0, -1):
+        if segments[place].sequence != segments[place - 1].sequence + 1:
+            del segments[:place]
+            break
+    whole_from = max(
+        (int(match[1]) for path in paths if (match := BROKEN.fullmatch(path.name))), default=0
+    )
+    if segments:
+        whole_from = max(whole_from, segments[0].base_index)
+    snapshots = [
+        SnapshotFile(path, int(match[1]), int(match[2]))
+        for path in paths
+        if (match := SNAPSHOT.fullmatch(path.name)) and int(match[1]) >= whole_from
+    ]
+    return Kept(segments, snapshots)
+
+
+class LogArchive:
+    """Maintains the archive folder. It is thread-safe, and no method raises."""
+
+    def __init__(self, data: Path, bytes_max: int, age_max_s: float) -> None:
+        self._folder = data / FOLDER
+        self._bytes_max = bytes_max
+        self._age_max_s = age_max_s
+        self._lock = threading.Lock()
+        self._looked_at = time.monotonic()
+
+    def keep_segment(self, path: Path, base_index: int) -> None:
+        self._keep(path, f"{path.stem}-{base_index:020d}{path.suffix}")
+
+    def sync(self) -> None:
+        """Makes the moves into this folder durable. A sync of the folder that a file has left is
+        not enough for that."""
+        with contextlib.suppress(OSError):
+            descriptor = os.open(self._folder, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+
+    def keep_snapshot(self, path: Path) -> None:
+        self._keep(path, path.name)
+
+    def _keep(self, path: Path, name: str) -> None:
+        """Move a file into the archive. On failure it stays in place, and the caller deletes it."""
+        with self._lock, contextlib.suppress(OSError):
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            path.rename(self._folder / name)
+
+    def break_off(self, index: int) -> None:
+        """Clear the archive and record that the log resumes after a gap, at `index`."""
+        self.clear()
+        with self._lock, contextlib.suppress(OSError):
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            (self._folder / f"from-{index:020d}").touch()
+
+    def clear(self) -> bool:
+        """Delete all archived files, and return whether there were any."""
+        is_freed = False
+        with self._lock, contextlib.suppress(OSError):
+            for path in self._folder.iterdir() if self._folder.is_dir() else ():
+                if not BROKEN.fullmatch(path.name):
+                    path.unlink(missing_ok=True)
+                    is_freed = True
+        return is_freed
+
+    def look(self) -> None:
+        """Call `tidy` at most every LOOK_EVERY_S, because other programs can fill the disk too."""
+        if time.monotonic() - self._looked_at > LOOK_EVERY_S:
+            self.tidy()
+
+    def tidy(self) -> None:
+        """Remove files that exceed the size limit, the age limit or half of the available space."""
+        self._looked_at = time.monotonic()
+        with self._lock, contextlib.suppress(OSError):
+            if self._folder.is_dir():
+                self._tidy()
+
+    def _tidy(self) -> None:
+        stats = {path: path.stat() for path in self._folder.iterdir()}
+        total = sum(each.st_size for each in stats.values())
+        limit = min(self._bytes_max, (shutil.disk_usage(self._folder).free + total) // 2)
+
+        def remove(path: Path) -> None:
+            nonlocal total
+            path.unlink(missing_ok=True)
+            total -= stats[path].st_size
+
+        kept = kept_in(self._folder)
+        segments, starts = kept.segments, kept.starts
+        of_use = {each.path for each in segments} | {each.path for each in starts}
+        for path in set(stats) - of_use:
+            if not BROKEN.fullmatch(path.name):
+                remove(path)
+        for snapshot in _superfluous(kept, {path: each.st_size for path, each in stats.items()}):
+            remove(snapshot.path)
+            starts.remove(snapshot)
+        oldest_s = time.time() - self._age_max_s
+        while True:
+            while segments and (not starts or _is_before(segments, starts[0].index)):
+                remove(segments.pop(0).path)
+            is_old = len(starts) > 1 and stats[starts[1].path].st_mtime < oldest_s
+            if not starts or not (is_old or total > limit):
+                return
+            first = starts.pop(0)
+            if first.path in stats:
+                remove(first.path)
+
+
+def _superfluous(kept: Kept, sizes: dict[Path, int]) -> list[SnapshotFile]:
+    """Return the snapshots that are larger than the log since the previous one. Removing them
+    limits snapshots to half of the space. The newest is kept, as its log is still in the
+    journal."""
+    found, starts = [], kept.starts
+    before = starts[0].index if starts else 0
+    for snapshot in starts[1:-1]:
+        log = [each.path for each in kept.segments if before <= each.base_index < snapshot.index]
+        if sum(sizes[path] for path in log) < sizes[snapshot.path]:
+            found.append(snapshot)
+        else:
+            before = snapshot.index
+    return found
+
+
+def _is_before(segments: list[ArchivedSegment], index: int) -> bool:
+    """Return whether the first segment lies entirely before `index`."""
+    return len(segments) > 1 and segments[1].base_index <= index
+
+
+def open_past(config: ConsensusConfig) -> LogArchive | None:
+    """Return the archive. If archiving is off, delete any existing archive and return None."""
+    if config.past_bytes:
+        return LogArchive(config.data_dir, config.past_bytes, config.past_age_s)
+    if (config.data_dir / FOLDER).is_dir():
+        shutil.rmtree(config.data_dir / FOLDER, ignore_errors=True)
+    return None

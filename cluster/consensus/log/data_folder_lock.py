@@ -1,0 +1,218 @@
+"""Locks and validates a node's data folder.
+
+Only one process can use a folder at a time, and a folder belongs to one node permanently. Another
+node's folder is rejected without changes. `members/identity.py` defines the identity file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from concurrent.futures import Future
+from pathlib import Path
+
+import msgspec
+
+from cluster.consensus.members.identity import Identity, decode_identity, encode_identity
+from cluster.consensus.members.regions_and_generations import Founding
+from cluster.consensus.public_types import ConsensusStartError
+from cluster.consensus.snapshots.file import SnapshotFile
+
+from .file_system_interface import Storage, make_folders, sync_path, write_file
+from .recovery import FIX, Recovered
+from .segments import DiskFullError, SegmentFiles
+
+logger = logging.getLogger("quorate.consensus.folder")
+
+IDENTITY_FILE = "identity.json"
+LOCK_FILE = "lock"
+JOURNAL_FOLDER = "journal"
+SNAPSHOT_FOLDER = "snapshots"
+UNFINISHED_FILE = "unfinished"  # Exists while a restore fills the folder, or if it was interrupted.
+ENDING_S = 10.0  # How long shutdown waits for a hung disk write.
+PARTED_FILE = "parted"  # Exists if this node's log has diverged from the others'; holds the reason.
+FENCED_FILE = "fenced"  # Exists if a failover has left this node behind; holds a `FenceMark`.
+
+
+class FenceMark(msgspec.Struct):
+    """The founding that left a node behind, and the message for the operator."""
+
+    founding: Founding
+    why: str
+
+
+class DataFolder:
+    """A node's data folder. `open()` takes its lock and `close()` releases it."""
+
+    def __init__(self, storage: Storage, root: Path, node_id: str) -> None:
+        self._storage = storage
+        self.root = root
+        self.journal = root / JOURNAL_FOLDER
+        self.snapshots = root / SNAPSHOT_FOLDER
+        self._node_id = node_id
+        self._lock = -1
+        self._ended: Future[None] | None = None
+
+    def open(self) -> Identity | None:
+        """Lock the folder and return its identity, or None if it is new. Raises
+        ConsensusStartError."""
+        try:
+            make_folders(self._storage, self.root)
+            self._lock = self._storage.lock(self.root / LOCK_FILE)
+        except BlockingIOError as error:
+            raise ConsensusStartError(
+                f"data folder {self.root} is in use by another process; stop that node or choose "
+                "another folder"
+            ) from error
+        except OSError as error:
+            raise ConsensusStartError(
+                f"data folder {self.root} cannot be used: {error.strerror}; choose another folder "
+                "or correct its owner and permissions"
+            ) from error
+        try:
+            self._refuse_unfinished()
+            self._refuse_parted()
+            self._refuse_fenced()
+            return self._read_identity()
+        except ConsensusStartError:
+            self.close()
+            raise
+
+    def begin_filling(self) -> None:
+        """Mark the folder as unfinished, so that no node starts from it before `end_filling`."""
+        write_file(self._storage, self.root / UNFINISHED_FILE, b"")
+
+    def end_filling(self) -> None:
+        self._storage.remove(self.root / UNFINISHED_FILE)
+        self._storage.sync_folder(self.root)
+
+    def _refuse_unfinished(self) -> None:
+        if self._storage.exists(self.root / UNFINISHED_FILE):
+            raise ConsensusStartError(
+                f"{self.root} is unfinished: a restore into it was interrupted; remove the folder "
+                "and restore once more"
+            )
+
+    def part(self, why: str) -> None:
+        """Mark the folder as diverged, so that no node starts from it until an operator decides. It
+        may hold the only copy of some acknowledged jobs."""
+        try:
+            write_file(self._storage, self.root / PARTED_FILE, why.encode())
+        except OSError as error:
+            logger.error(
+                "%s cannot be written: %s. This file marks a data folder with jobs that other "
+                "members have lost, so keep the folder",
+                self.root / PARTED_FILE,
+                error,
+            )
+
+    def _refuse_parted(self) -> None:
+        path = self.root / PARTED_FILE
+        if self._storage.exists(path):
+            why = self._storage.read(path).decode(errors="replace")
+            raise ConsensusStartError(
+                f"{self.root} has acknowledged jobs that other members have lost ({why}), "
+                "because one of them restarted from an old copy of its data. This folder "
+                "stays unchanged until you decide. To discard these jobs: `mv "
+                f"{self.root} {self.root}.parted`, and add the node to the cluster again. "
+                f"To save them: stop the other nodes, `rm {path}`, and start this node to "
+                "take a backup. For each step, see docs/run/runbooks.md, nodes that "
+                "parted"
+            )
+
+    def fence(self, founding: Founding, why: str) -> None:
+        """Mark the folder as left behind by a failover, so that no node starts from it again."""
+        path = self.root / FENCED_FILE
+        try:
+            write_file(self._storage, path, msgspec.json.encode(FenceMark(founding, why)))
+        except OSError as error:
+            logger.error(
+                "%s cannot be written: %s. This file records that a failover has replaced this "
+                "node, so do not restart the node on this folder",
+                path,
+                error,
+            )
+
+    def _refuse_fenced(self) -> None:
+        path = self.root / FENCED_FILE
+        if not self._storage.exists(path):
+            return
+        try:
+            why = msgspec.json.decode(self._storage.read(path), type=FenceMark).why
+        except (OSError, ValueError):
+            why = f"this node is fenced, because {path} exists: see docs/run/regions.md"
+        raise ConsensusStartError(why)
+
+    def check_content(self, found: Recovered, snapshot: SnapshotFile | None) -> None:
+        """Raise ConsensusStartError if the journal or identity file of a used folder is missing."""
+        if self._is_signed():
+            if not found.segments:
+                # The term and vote are lost, so this node could vote twice.
+                raise ConsensusStartError(
+                    f"journal {self.journal} is empty, but {self.root} was in use; {FIX}"
+                )
+        elif snapshot is not None or not found.is_pristine:
+            raise ConsensusStartError(
+                f"{self.root / IDENTITY_FILE} is missing although {self.root} holds data; restore "
+                "it from a backup or choose an empty folder"
+            )
+
+    def prepare(self) -> None:
+        """Create and sync the subfolders. This is the first change to the folder, after all checks.
+
+        The sync matters because a killed process may have left directory entries that are not
+        durable.
+        """
+        for folder in (self.journal, self.snapshots):
+            self._storage.make_folder(folder)
+            self._storage.sync_folder(folder)
+        self._storage.sync_folder(self.root)
+
+    def sign(self, identity: Identity, files: SegmentFiles, opening: list[bytes]) -> None:
+        """Complete a first start by creating the journal and writing the identity file."""
+        if self._is_signed():
+            return
+        sync_path(self._storage, self.root)
+        try:
+            if files.is_empty:
+                files.begin(opening)
+            write_file(self._storage, self.root / IDENTITY_FILE, encode_identity(identity))
+        except (OSError, DiskFullError) as error:
+            raise ConsensusStartError(
+                f"data folder {self.root} cannot be prepared: {error}; free space or choose "
+                "another folder"
+            ) from error
+
+    def _is_signed(self) -> bool:
+        return self._storage.exists(self.root / IDENTITY_FILE)
+
+    def close(self, ended: Future[None] | None = None) -> None:
+        """Release the lock. If `ended` is given, wait until the disk thread has completed it."""
+        if ended is not None and not ended.done():
+            self._ended = ended
+            ended.add_done_callback(lambda _: self.close())
+        elif self._lock >= 0:
+            self._storage.unlock(self._lock)
+            self._lock = -1
+
+    async def closed(self) -> None:
+        """Wait until a deferred `close` has finished, for at most ENDING_S."""
+        if self._ended is not None:
+            await asyncio.wait([asyncio.wrap_future(self._ended)], timeout=ENDING_S)
+
+    def _read_identity(self) -> Identity | None:
+        if not self._is_signed():
+            return None
+        path = self.root / IDENTITY_FILE
+        try:
+            identity = decode_identity(self._storage.read(path), str(path))
+        except OSError as error:
+            raise ConsensusStartError(
+                f"the node's identity file {path} is unreadable ({error}); restore it from a backup"
+            ) from error
+        if identity.node_id != self._node_id:
+            raise ConsensusStartError(
+                f"data folder {self.root} belongs to node {identity.node_id}, this is "
+                f"{self._node_id}; choose this node's own folder"
+            )
+        return identity

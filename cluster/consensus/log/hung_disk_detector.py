@@ -1,0 +1,38 @@
+"""Detects a hung journal disk, and makes a leader with such a disk step down."""
+
+from __future__ import annotations
+
+import logging
+
+from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.replication.replicator import Replicator
+from cluster.consensus.shared_dependencies import Shared, Side
+
+logger = logging.getLogger("quorate.consensus.core")
+
+
+class DiskWatch(Side):
+    """Measures how long the journal's current write has been pending."""
+
+    def __init__(self, shared: Shared, replicator: Replicator) -> None:
+        super().__init__(shared)
+        self._replicator = replicator
+        self.moved_at = now()  # When the disk last finished a write or was idle.
+
+    def silent_s(self) -> float:
+        return 0.0 if self._journal.is_durable else max(now() - self.moved_at, 0.0)
+
+    def look(self, at: float) -> None:
+        """Step down if this leader's disk hangs while a majority of the others make progress."""
+        engine = self._engine
+        if self._journal.is_durable:
+            self.moved_at = at
+            return
+        hung = at - self.moved_at > self._config.disk_stall_ms / 1000
+        hung = hung and self._guards.on("disk_stall")
+        if hung and engine.is_leader and self._replicator.others_are_ahead():
+            logger.error(
+                "the journal's disk hangs; another node has to lead, so this one steps down"
+            )
+            self._counters.errors["disk_stalled"] += 1
+            engine.step_down()

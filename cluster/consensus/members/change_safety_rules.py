@@ -1,0 +1,219 @@
+"""The leader's rules for membership changes: one at a time, and catch up before voting.
+
+A change is refused until the previous change and an entry of the leader's own term are committed.
+Without the second condition, two leaders could each commit a configuration that the other does not
+know (Ongaro on raft-dev, 2015). A new member votes only after its log has caught up, so a quorum
+never waits for a state transfer. See docs/understand/decisions.md.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from cluster.consensus.public_types import (
+    FatalError,
+    MembershipError,
+    ProposalCallback,
+    ProposalOutcome,
+)
+from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.replication.proposals import Proposals
+from cluster.consensus.replication.replicator import Replicator
+from cluster.consensus.shared_dependencies import Shared, Side
+
+from .incarnation import UNNAMED, is_named, new_incarnation_id
+from .member_list import (
+    MemberList,
+    Standing,
+    adding,
+    binding,
+    config_entry,
+    is_single_step,
+    promoting,
+    removing,
+)
+
+logger = logging.getLogger("quorate.consensus.membership")
+
+CAUGHT_UP_ENTRIES = 256  # a member that is so close to the end of the log will not delay a commit
+HEARD_WITHIN_S = 1.0
+CAUGHT_UP_S = 1.0  # A distant member is always a round trip behind, which may be many entries.
+
+
+class Membership(Side):
+    """Makes membership changes on the leader. `may_change()` says whether this node is a ready
+    leader that accepts proposals."""
+
+    def __init__(
+        self,
+        shared: Shared,
+        proposals: Proposals,
+        replicator: Replicator,
+        may_change: Callable[[], bool],
+    ) -> None:
+        super().__init__(shared)
+        self._proposals = proposals
+        self._replicator = replicator
+        self._may_change = may_change
+        self.lag_s: Callable[[str], float] = lambda peer: 0.0
+
+    # On request ----------------------------------------------------------------------------
+
+    def add(self, node_id: str, standing: Standing, callback: ProposalCallback) -> None:
+        """Start adding a member; `callback` gets the outcome. Raises MembershipError if it cannot
+        start."""
+        self.check_ready()
+        after = adding(self._roster.current, node_id, standing)
+        for member in self._roster.current.members:
+            if member.standing == "joining":
+                raise MembershipError(
+                    "change_pending",
+                    f"only one member can be added at a time, and {member.id} is joining; "
+                    "wait for it or remove it first",
+                )
+        self._enter(after, callback)
+
+    def remove(self, node_id: str, callback: ProposalCallback) -> None:
+        self.check_ready()
+        after = removing(self._roster.current, node_id)
+        if node_id == self._config.node_id:
+            raise MembershipError(
+                "is_leader", f"{node_id} leads; hand leadership over before it is removed"
+            )
+        self._check_quorum(after)
+        self._enter(after, callback)
+
+    def change(self, after: MemberList, callback: ProposalCallback) -> None:
+        """Start any other single step. Raises MembershipError if it cannot start."""
+        self.check_ready()
+        self._check_quorum(after)
+        self._enter(after, callback)
+
+    # By itself -----------------------------------------------------------------------------
+
+    def consider(self) -> None:
+        """Make the next automatic change: set the incarnation id, bind data folders or promote a
+        member that has caught up. Called in every run."""
+        roster = self._roster
+        if not roster.is_unsettled or not self._may_change() or self._is_changing():
+            return
+        folders, life = self._unbound(), self._life()
+        if folders or life != roster.current.life:
+            self._enter(binding(roster.current, folders, life), _ignore)
+            return
+        for member in roster.current.members:
+            if member.standing == "joining" and self.has_caught_up(member.id):
+                logger.info("the new member %s has caught up and votes from now on", member.id)
+                self._enter(promoting(roster.current, member.id), _ignore)
+                return
+
+    @property
+    def is_naming(self) -> bool:
+        """True until the incarnation id is committed. No proposal may enter the log before that."""
+        return not self._roster.life and bool(self._network.folder(self._config.node_id))
+
+    def _life(self) -> str:
+        """Choose the incarnation id. The first leader of a new cluster generates it and never
+        adopts a peer's. A leader whose state comes from an earlier release takes the id that a peer
+        reports, or else derives it from the folder ids."""
+        known = self._roster.current.life
+        if known or not self.is_naming:
+            return known
+        if self._roster.life_of_log != UNNAMED:
+            return new_incarnation_id()
+        reported = (self._network.life_of(peer) for peer in self._roster.others)
+        found = next((life for life in reported if life and is_named(life)), None)
+        return found or self._roster.current.life_of_folders or new_incarnation_id()
+
+    def _unbound(self) -> dict[str, str]:
+        """Return the folder ids of unbound members that have acknowledged entries. A silent
+        connection may belong to an earlier process whose folder has since been emptied."""
+        found = {}
+        for member in self._roster.current.members:
+            answers = member.id == self._config.node_id or self._replicator.acked(member.id) > 0
+            if not member.folder and answers and (folder := self._network.folder(member.id)):
+                found[member.id] = folder
+        return found
+
+    def has_caught_up(self, peer: str) -> bool:
+        if not self._guards.on("a7_catch_up"):
+            return True
+        acked = self._replicator.acked(peer)
+        if not acked or self.absence_of(peer):
+            return False
+        if self._journal.last_index - acked <= CAUGHT_UP_ENTRIES:
+            return True
+        is_measured = "region" in self._config.meta and acked >= self._engine.noop_index()
+        return is_measured and 0 < self.lag_s(peer) < CAUGHT_UP_S
+
+    def absence_of(self, peer: str) -> str:
+        """Return why a member takes no entries at the moment, or ""."""
+        if not self._network.epoch(peer):
+            return "is not connected"
+        if self._replicator.lacks_space(peer):
+            return "has a full disk"
+        return "does not answer" if now() - self._engine.heard_from(peer) > HEARD_WITHIN_S else ""
+
+    # Steps ---------------------------------------------------------------------------------
+
+    def _is_changing(self) -> bool:
+        """Return whether a change must wait: the last one is uncommitted, or a commit is pending.
+        Entries must be committed under the configuration by which they were counted."""
+        if self._replicator.is_commit_due():
+            return True
+        if not self._guards.on("a7_one_change"):
+            return False
+        return self._roster.index > self._engine.commit_index
+
+    def check_ready(self) -> None:
+        if not self._engine.is_leader:
+            raise MembershipError("not_leader", "only the leader changes the members")
+        if not self._may_change():
+            raise MembershipError(
+                "change_pending",
+                "leadership is being taken over or handed over; try again",
+                is_brief=True,
+            )
+        if self._is_changing():
+            raise MembershipError(
+                "change_pending",
+                "the last change of members is not committed yet; try again",
+                is_brief=True,
+            )
+
+    def _check_quorum(self, after: MemberList) -> None:
+        """Refuse a change that leaves no reachable majority, as the cluster would lose its
+        leader."""
+        voters = after.voters
+        alive = [
+            voter for voter in voters if voter == self._config.node_id or self._network.epoch(voter)
+        ]
+        if len(alive) * 2 <= len(voters):
+            missing = ", ".join(voter for voter in voters if voter not in alive)
+            raise MembershipError(
+                "no_majority",
+                f"of the voters that would be left, {missing} cannot be reached, so nothing could "
+                "be committed any more; bring it back, or remove it first",
+            )
+
+    def _enter(self, members: MemberList, callback: ProposalCallback) -> None:
+        before = self._roster.current
+        if not is_single_step(before, members) or self._config.node_id not in members.voters:
+            raise FatalError(
+                f"internal error: the leader attempted an unsafe change of members: {before} to "
+                f"{members}"
+            )
+        index = self._engine.append(config_entry(members))
+        self._proposals.enter(index, self._engine.term, callback)
+        self._counters.member_changes += 1
+        logger.info(
+            "the cluster's membership has changed: members %d at entry %d: %s",
+            members.epoch,
+            index,
+            members.members,
+        )
+
+
+def _ignore(outcome: ProposalOutcome, result: object) -> None:
+    """Ignore the outcome of an automatic change, which is retried if it was lost."""

@@ -1,0 +1,84 @@
+"""The part of a Raft configuration that describes regions, and the generations of a cluster.
+
+A cluster starts in generation 0. Each forced failover *founds* the next generation: some members
+become the only voters, without the consent of the previous voters. The log continues, but the
+previous voters may have a longer one, so the two groups must never exchange Raft messages again.
+
+The generation is therefore the high part of the Raft term. This has three consequences:
+
+* A member that has voted for a founding rejects the previous leader, also after a restart.
+* No entry of the new generation has the same index and term as an entry that was lost.
+* A node drops the messages of a later generation, because their terms leap further than
+  `TERM_LEAP_MAX`. Only the founding vote and `regions/old_generation_fencing.py` move it to that
+  generation.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+TERMS_PER_GENERATION = 10**10
+TERM_MAX = 1 << 52  # The most for a founding. Terms then stay within JavaScript's integers.
+FOUNDINGS_KEPT = 32
+
+
+def generation_of(term: int) -> int:
+    return term // TERMS_PER_GENERATION
+
+
+class Founding(msgspec.Struct, frozen=True, array_like=True):
+    """The start of a generation, which inherits the founder's log up to the index `cut`.
+
+    The founder knew that the entries up to `committed` were committed. `tail` identifies the later
+    ones: it has a (first index, term) pair for each of their terms.
+    """
+
+    term: Annotated[int, msgspec.Meta(ge=0, le=TERM_MAX)]
+    founders: tuple[str, ...]
+    committed: int
+    cut: int
+    tail: tuple[tuple[int, int], ...] = ()
+
+    @property
+    def generation(self) -> int:
+        return generation_of(self.term)
+
+    def inherits(self, index: int, term: int) -> bool:
+        """Return whether the new generation has this committed entry of the previous one."""
+        if index <= self.committed:
+            return True
+        terms = [own for first, own in self.tail if first <= index]
+        return index <= self.cut and terms[-1:] == [term]
+
+
+class Layout(msgspec.Struct, frozen=True, array_like=True):
+    """The replicated facts about regions.
+
+    `regions` has a (member id, region) pair for each member that has a region and has caught up
+    once. `moving_to` is the target of a switchover in progress. `lease_ms` is 0 without a lease.
+    `foundings` are oldest first.
+    """
+
+    regions: tuple[tuple[str, str], ...] = ()
+    moving_to: str = ""
+    lease_ms: int = 0
+    foundings: tuple[Founding, ...] = ()
+
+    @property
+    def generation(self) -> int:
+        return self.foundings[-1].generation if self.foundings else 0
+
+    @property
+    def names(self) -> list[str]:
+        return sorted({region for _, region in self.regions})
+
+    def region_of(self, node_id: str) -> str:
+        return next((region for member, region in self.regions if member == node_id), "")
+
+    def members_in(self, region: str) -> tuple[str, ...]:
+        return tuple(member for member, own in self.regions if own == region)
+
+
+NO_LAYOUT = Layout()

@@ -1,0 +1,383 @@
+"""The messages that members exchange and the frames that carry them.
+
+A frame is lengths and CRCs, a MessagePack head (one of the types below, nothing else is accepted)
+and an opaque blob. The blob of an append is encoded once and shared by all followers. Nothing here
+opens a socket.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Annotated
+
+import msgspec
+
+from cluster.consensus.log.recovery import Entry
+from cluster.consensus.members.regions_and_generations import Founding
+from cluster.fast_zlib import crc32
+
+PROTOCOL = 2
+FRAME = struct.Struct("<IIII")  # head length, blob length, crc of head, crc of blob
+FRAME_HEAD_BYTES = FRAME.size
+CHECKED = struct.Struct("<III")  # The fields of the frame header that the head's CRC covers.
+FRAME_BYTES_MAX = 32 << 20
+HEAD_BYTES_MAX = 64 << 10
+NUMBER_MAX = 1 << 62  # far beyond any log, far below where files and formats overflow
+Natural = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
+ENTRY_HEAD = struct.Struct("<QI")  # term, length
+Part = bytes | memoryview  # Received bytes, possibly a view that avoids a copy.
+
+
+class Hello(msgspec.Struct, tag=1, array_like=True, frozen=True):
+    """Identifies a node. It is each side's first frame, and is resent when the incarnation id
+    changes.
+
+    A joining node sends an empty `cluster_id` to ask for the real one.
+    """
+
+    protocol: Natural
+    cluster_id: bytes
+    node_id: str
+    folder_id: str
+    boot_id: bytes
+    meta: dict[str, str]
+    # The incarnation id (see `incarnation.py`); None from an earlier release.
+    life: str | None = None
+
+
+class Ping(msgspec.Struct, tag=2, array_like=True, frozen=True):
+    """Keeps an idle connection known to be alive."""
+
+
+class Append(msgspec.Struct, tag=3, array_like=True, frozen=True):
+    """Raft's AppendEntries, for entries after (prev_index, prev_term). A heartbeat has none.
+
+    In this and the following messages, `life` is the incarnation id in the sender's log, committed
+    or not (see `MemberList.life_of_log`). It is None from an earlier release.
+    """
+
+    term: Natural
+    seq: Natural
+    commit_index: Natural
+    prev_index: Natural
+    prev_term: Natural
+    count: Natural
+    life: str | None = None
+
+
+class AppendReply(msgspec.Struct, tag=4, array_like=True, frozen=True):
+    """The reply to `Append`. With `success`, the log matches and is durable up to `next_index - 1`.
+    With `reset`, the leader should resend from `next_index`."""
+
+    term: Natural
+    seq: Natural
+    next_index: Natural
+    reset: bool
+    success: bool
+
+
+class RequestVote(msgspec.Struct, tag=5, array_like=True, frozen=True):
+    term: Natural
+    last_index: Natural
+    last_term: Natural
+    transfer: bool
+    life: str | None = None
+
+
+class VoteReply(msgspec.Struct, tag=6, array_like=True, frozen=True):
+    term: Natural
+
+
+class PreVote(msgspec.Struct, tag=7, array_like=True, frozen=True):
+    term: Natural  # the term the candidate would campaign in
+    last_index: Natural
+    last_term: Natural
+    round: Natural
+    life: str | None = None
+
+
+class PreVoteReply(msgspec.Struct, tag=8, array_like=True, frozen=True):
+    term: Natural  # the voter's own term
+    round: Natural
+    granted: bool
+
+
+class HigherTerm(msgspec.Struct, tag=9, array_like=True, frozen=True):
+    """Tells a sender that its term is over (C3)."""
+
+    term: Natural
+
+
+class TimeoutNow(msgspec.Struct, tag=10, array_like=True, frozen=True):
+    term: Natural
+
+
+class SnapshotChunk(msgspec.Struct, tag=11, array_like=True, frozen=True):
+    """A part of a snapshot file at `offset`. An empty chunk asks for the receiver's offset."""
+
+    term: Natural
+    seq: Natural
+    index: Natural
+    index_term: Natural
+    size: Natural
+    offset: Natural
+
+
+class SnapshotReply(msgspec.Struct, tag=12, array_like=True, frozen=True):
+    """Acknowledges all bytes of a snapshot file below `offset`."""
+
+    term: Natural
+    seq: Natural
+    index: Natural
+    offset: Natural
+
+
+class NoSpace(msgspec.Struct, tag=30, array_like=True, frozen=True):
+    """Tells the leader that the sender's disk is full and it stored nothing."""
+
+    term: Natural
+
+
+class ReadPing(msgspec.Struct, tag=13, array_like=True, frozen=True):
+    """A leader asks whether it still leads in `term`; `seq` names the round."""
+
+    term: Natural
+    seq: Natural
+
+
+class ReadPong(msgspec.Struct, tag=14, array_like=True, frozen=True):
+    """Confirms a `ReadPing`. Only a follower of that leader in that term sends it."""
+
+    term: Natural
+    seq: Natural
+
+
+class ReadAsk(msgspec.Struct, tag=15, array_like=True, frozen=True):
+    """A follower asks its leader for an index to read at."""
+
+    seq: Natural
+
+
+class ReadAnswer(msgspec.Struct, tag=16, array_like=True, frozen=True):
+    """The read index, which covers everything committed before the `ReadAsk`. An index of 0 means
+    that the sender is not the leader."""
+
+    seq: Natural
+    index: Natural
+
+
+class Refusal(msgspec.Struct, tag=20, array_like=True, frozen=True):
+    """Last frame before a connection is closed on purpose; `reason` is a counter name."""
+
+    reason: str
+
+
+# The following messages cross generations, so none has a field named `term`: see
+# `regions_and_generations.py`. They are sent only in a cluster with a `Layout`, whose members all
+# understand them.
+
+
+class Survey(msgspec.Struct, tag=40, array_like=True, frozen=True):
+    """Asks a member for a `SurveyReply`. With `lease_ms`, the leader also asks for the lease.
+    `stamp_ms` is the sender's monotonic time."""
+
+    stamp_ms: int
+    own_term: Natural
+    lease_ms: Natural
+
+
+class SurveyReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
+    """A member's state. `generation` is that of its configuration, and `silent_ms` is the time
+    since it heard a leader. While it `must_wait`, it votes for no founding."""
+
+    survey: Survey
+    grants: bool
+    own_term: Natural
+    generation: Natural
+    last_term: Natural
+    last_index: Natural
+    commit_index: Natural
+    silent_ms: int
+    must_wait: bool
+    obstacle: str
+
+
+class FoundNow(msgspec.Struct, tag=42, array_like=True, frozen=True):
+    """Tells a member to found a generation with the members of `region`."""
+
+    new_term: Natural
+    region: str
+
+
+class FoundingAsk(msgspec.Struct, tag=43, array_like=True, frozen=True):
+    """Asks for a vote for the last of these foundings."""
+
+    foundings: tuple[Founding, ...]
+
+
+class FoundingVote(msgspec.Struct, tag=44, array_like=True, frozen=True):
+    voted_in: Natural
+
+
+class Founded(msgspec.Struct, tag=45, array_like=True, frozen=True):
+    """Announces the cluster's committed foundings, oldest first."""
+
+    foundings: tuple[Founding, ...]
+
+
+Message = (
+    Hello
+    | Refusal
+    | Ping
+    | Append
+    | AppendReply
+    | RequestVote
+    | VoteReply
+    | PreVote
+    | PreVoteReply
+    | HigherTerm
+    | TimeoutNow
+    | SnapshotChunk
+    | SnapshotReply
+    | NoSpace
+    | ReadPing
+    | ReadPong
+    | ReadAsk
+    | ReadAnswer
+    | Survey
+    | SurveyReply
+    | FoundNow
+    | FoundingAsk
+    | FoundingVote
+    | Founded
+)
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder[Message](Message).decode
+
+
+@dataclass(frozen=True)
+class Blob:
+    """Opaque bytes in write parts with their CRC, so that two followers cost one encoding."""
+
+    parts: tuple[bytes, ...]
+    size: int
+    crc: int
+
+    @staticmethod
+    def of(parts: tuple[bytes, ...]) -> Blob:
+        crc = 0
+        for part in parts:
+            crc = crc32(part, crc)
+        return Blob(parts, sum(map(len, parts)), crc)
+
+
+EMPTY = Blob((), 0, 0)
+
+
+class FrameError(Exception):
+    """The peer sent something that is not a frame; `reason` is a counter name."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+_latest: tuple[Message, int, bytes] = (Ping(), -1, b"")
+
+
+def encode_frame(message: Message, blob: Blob = EMPTY) -> bytes:
+    """Encode a frame's header and message; the caller writes `blob.parts` after it. The last result
+    is cached, so a message for several peers is encoded once."""
+    global _latest
+    latest, blob_crc, frame = _latest
+    if message is latest and blob_crc == blob.crc:
+        return frame
+    head, blob_size, blob_crc = _encode(message), blob.size, blob.crc
+    size = len(head)
+    if size > HEAD_BYTES_MAX or size + blob_size > FRAME_BYTES_MAX:
+        raise FrameError("oversize_out")
+    crc = crc32(head, crc32(CHECKED.pack(size, blob_size, blob_crc)))
+    frame = FRAME.pack(size, blob_size, crc, blob_crc) + head
+    _latest = message, blob_crc, frame
+    return frame
+
+
+class FrameDecoder:
+    """Turns a byte stream into (message, blob) pairs; FrameError ends the stream."""
+
+    def __init__(self, bytes_max: int = FRAME_BYTES_MAX) -> None:
+        self._parts: list[bytes] = []  # The bytes of an incomplete frame.
+        self._missing = 0  # How many more bytes that frame is known to need.
+        self.bytes_max = bytes_max
+
+    def feed(self, data: bytes) -> list[tuple[Message, Part]]:
+        return list(self.frames(data))
+
+    def frames(self, data: bytes) -> Iterator[tuple[Message, Part]]:
+        """Yield frames lazily, because handling one may change `bytes_max` for the next."""
+        if self._parts:
+            self._parts.append(data)
+            self._missing -= len(data)
+            if self._missing > 0:
+                return
+            data, self._parts = b"".join(self._parts), []
+        offset, size, end = 0, len(data), 0
+        try:
+            while (start := offset + FRAME_HEAD_BYTES) <= size:
+                head_size, blob_size, head_crc, blob_crc = FRAME.unpack_from(data, offset)
+                if head_size > HEAD_BYTES_MAX or head_size + blob_size > self.bytes_max:
+                    raise FrameError("oversize")
+                middle = start + head_size
+                end = middle + blob_size
+                if size < end:
+                    break
+                head = data[start:middle]
+                blob = memoryview(data)[middle:end] if blob_size else b""
+                check = crc32(CHECKED.pack(head_size, blob_size, blob_crc))
+                if crc32(head, check) != head_crc or crc32(blob) != blob_crc:
+                    raise FrameError("bad_crc")
+                offset = end
+                try:
+                    message = _decode(head)
+                except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+                    raise FrameError("bad_message") from error
+                yield message, blob
+        finally:
+            if offset < size:
+                self._parts = [data[offset:]]
+                self._missing = max(end, offset + FRAME_HEAD_BYTES) - size
+
+    @property
+    def is_inside_frame(self) -> bool:
+        """True while a frame is partly received, which shows that the sender is alive."""
+        return bool(self._parts)
+
+
+def encode_entries(entries: list[Entry]) -> Blob:
+    """Encode entries without copying commands. Indexes follow from the append's `prev_index`."""
+    parts: list[bytes] = []
+    for command, _, term in entries:
+        parts.append(ENTRY_HEAD.pack(term, len(command)))
+        parts.append(command)
+    return Blob.of(tuple(parts))
+
+
+def decode_entries(blob: Part, count: int, first_index: int) -> list[Entry]:
+    """Decode an append's entries. Raises FrameError unless there are exactly `count`."""
+    entries: list[Entry] = []
+    offset = 0
+    for index in range(first_index, first_index + count):
+        if offset + ENTRY_HEAD.size > len(blob):
+            raise FrameError("bad_entries")
+        term, size = ENTRY_HEAD.unpack_from(blob, offset)
+        offset += ENTRY_HEAD.size
+        if size < 1 or offset + size > len(blob):
+            raise FrameError("bad_entries")
+        entries.append((bytes(blob[offset : offset + size]), index, term))
+        offset += size
+    if offset != len(blob):
+        raise FrameError("bad_entries")
+    return entries

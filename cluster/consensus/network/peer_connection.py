@@ -1,0 +1,280 @@
+"""One TCP connection to another member: the handshake and framing, without Raft logic.
+
+A link moves through the states GREETING, HELLO, UP and CLOSED, and never goes back. A reconnect
+creates a new link with a higher epoch, so that frames from the old link can be recognized.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import logging
+import socket
+import ssl
+from typing import TYPE_CHECKING, cast
+
+import msgspec
+
+from cluster.consensus.members.refused_connection_messages import TOLD
+
+from .handshake import Handshake, HandshakeError
+from .message_format import (
+    EMPTY,
+    FRAME_BYTES_MAX,
+    HEAD_BYTES_MAX,
+    Blob,
+    FrameDecoder,
+    FrameError,
+    Hello,
+    Message,
+    Refusal,
+    encode_frame,
+)
+from .tls import node_ids, reason_of
+
+if TYPE_CHECKING:
+    from .mesh import Mesh
+
+logger = logging.getLogger("quorate.consensus.link")
+
+WRITE_HIGH_BYTES = 4 << 20
+WRITE_DROP_BYTES = 96 << 20  # A peer is disconnected if its write buffer exceeds this.
+FULL_READ_BYTES = 256_000  # uvloop reads at most this much from a socket at a time.
+UNACKNOWLEDGED_MAX_MS = 2000
+JOIN_BYTES = 16 << 10  # small frames are joined into one write
+
+
+class LinkState(enum.Enum):
+    GREETING = 1
+    HELLO = 2
+    UP = 3
+    CLOSED = 4
+
+
+class Link(asyncio.Protocol):
+    """A dialed or accepted peer connection. `peer` is set once its `Hello` has arrived."""
+
+    def __init__(self, mesh: Mesh, key: bytes, dialed: str | None) -> None:
+        self._mesh = mesh
+        self._transport: asyncio.Transport | None = None
+        self._decoder = FrameDecoder(HEAD_BYTES_MAX)  # The limit is raised after a valid Hello.
+        self.dialed = dialed
+        self.source = ""  # the address an accepted connection came from
+        self.certified: frozenset[str] | None = None  # the ids in its certificate, with TLS
+        self.handshake = Handshake(key, is_dialer=dialed is not None)
+        self.state = LinkState.GREETING
+        self.peer = ""
+        self.epoch = 0
+        self.hello: Hello | None = None
+        self.said: str | None = None  # The incarnation id that this node last sent.
+        self.writable = True
+        self.last_read = mesh.clock()
+        self.has_written = False  # Whether anything was sent since the last keep-alive check.
+        self.closed = asyncio.get_running_loop().create_future()
+        self._deadline: asyncio.TimerHandle | None = None
+
+    @property
+    def initiator(self) -> str:
+        return self._mesh.node_id if self.dialed is not None else self.peer
+
+    @property
+    def is_receiving(self) -> bool:
+        return self._decoder.is_inside_frame
+
+    def expect_handshake(self) -> None:
+        """Start the handshake timeout."""
+        self._deadline = asyncio.get_running_loop().call_later(
+            self._mesh.handshake_timeout_s, self._give_up
+        )
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        if self.state is LinkState.CLOSED:
+            self._transport.abort()
+            return
+        self._transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
+        if self._mesh.certificates is not None:
+            self.certified = node_ids(transport.get_extra_info("peercert"))
+            if self.dialed is not None and self.dialed not in self.certified:
+                self.close("wrong_certificate")
+                return
+        self._tune()
+        if self._deadline is None:
+            self.expect_handshake()
+        greeting = self.handshake.begin()
+        if greeting:
+            self._transport.write(greeting)
+
+    def _tune(self) -> None:
+        """Disable Nagle's algorithm and set a short timeout for unacknowledged data. After a
+        partition, TCP would back off for longer than the partition lasted, while reconnecting is
+        immediate. A paused peer is not affected, because its kernel still acknowledges."""
+        assert self._transport is not None
+        sock = self._transport.get_extra_info("socket")
+        if sock is None:
+            return
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MAX_MS)
+
+    def data_received(self, data: bytes) -> None:
+        mesh = self._mesh
+        self.last_read = mesh.clock()
+        mesh.counters.bytes_in += len(data)
+        try:
+            if self.state is LinkState.GREETING:
+                self._greet(data)
+            elif self.state is not LinkState.CLOSED:
+                self._frames(data)
+        except (HandshakeError, FrameError) as error:
+            self.close(error.reason)
+
+    def greet(self) -> None:
+        """Send this node's `Hello`."""
+        hello = self._mesh.hello()
+        self.said = hello.life
+        self.send(hello)
+
+    def _greet(self, data: bytes) -> None:
+        answer = self.handshake.feed(data)
+        if answer and self._transport is not None:
+            self._transport.write(answer)
+        if self.handshake.rest is None:
+            return
+        self.state = LinkState.HELLO
+        if self.dialed is not None:
+            self.greet()
+        if self.handshake.rest:
+            self._frames(self.handshake.rest)
+
+    def _frames(self, data: bytes) -> None:
+        mesh = self._mesh
+        for message, blob in self._decoder.frames(data):
+            if self.state is not LinkState.UP or isinstance(message, (Hello, Refusal)):
+                self._introduce(message)
+            else:
+                mesh.counters.frames_in += 1
+                mesh.receive(self, message, blob)
+        if not mesh.inbox:
+            return
+        if len(data) < FULL_READ_BYTES:
+            mesh.arrived()
+        else:  # More data follows at once. Handling each read here would starve other callbacks.
+            mesh.wake()
+
+    def _introduce(self, message: Message) -> None:
+        if isinstance(message, Refusal):
+            self._mesh.refused(self, message.reason)
+            raise HandshakeError("refused_by_peer")
+        if self.state is LinkState.HELLO:
+            self._handle_hello(message)
+        elif isinstance(message, Hello):
+            self._handle_repeated_hello(message)
+
+    def _handle_hello(self, message: Message) -> None:
+        if not isinstance(message, Hello):
+            raise HandshakeError("no_hello")
+        self.hello = message
+        self.peer = message.node_id
+        if self.certified is not None and message.node_id not in self.certified:
+            raise HandshakeError("wrong_certificate")
+        refusal = self._mesh.judge(self)
+        if refusal:
+            self.refuse(refusal)
+            return
+        if self._deadline is not None:
+            self._deadline.cancel()
+        if self.dialed is None:
+            self.greet()
+        self.state = LinkState.UP
+        self._decoder.bytes_max = FRAME_BYTES_MAX
+        self._mesh.link_up(self)
+
+    def _handle_repeated_hello(self, hello: Hello) -> None:
+        """Handle a repeated `Hello`, in which only the peer's incarnation id may have changed."""
+        assert self.hello is not None
+        self.hello = msgspec.structs.replace(self.hello, life=hello.life)
+        self._mesh.look_again()
+
+    def announce_incarnation(self, life: str) -> None:
+        """Resend `Hello` if this node's incarnation id changed and the peer's release supports
+        it."""
+        if self.said != life and self.hello is not None and self.hello.life is not None:
+            self.greet()
+
+    def refuse(self, reason: str) -> None:
+        """Close the link, first sending the reason if the peer needs it, or `Hello` to a joining
+        node."""
+        if reason == "introduction" and self.dialed is None:
+            self.send(self._mesh.hello())
+        elif reason in TOLD:
+            self.send(Refusal(reason))
+        transport, self._transport = self._transport, None
+        self._finish(reason)
+        if transport is not None:
+            transport.close()  # unlike abort(), lets the last frame out
+
+    def send(self, message: Message, blob: Blob = EMPTY) -> bool:
+        """Send a message. Return False if the link is closed, or is closed now because of
+        overflow."""
+        transport = self._transport
+        if transport is None or self.state is LinkState.CLOSED:
+            return False
+        head = encode_frame(message, blob)
+        if not self.writable and transport.get_write_buffer_size() > WRITE_DROP_BYTES:
+            self.close("write_overflow")
+            return False
+        if not blob.size:
+            transport.write(head)
+        elif blob.size <= JOIN_BYTES:
+            transport.write(b"".join((head, *blob.parts)))
+        else:
+            transport.writelines((head, *blob.parts))
+        self.has_written = True
+        counters = self._mesh.counters
+        counters.frames_out += 1
+        counters.bytes_out += len(head) + blob.size
+        return True
+
+    def pause_writing(self) -> None:
+        self.writable = False
+
+    def resume_writing(self) -> None:
+        self.writable = True
+        self._mesh.wake()
+
+    def eof_received(self) -> bool:
+        return False
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if exc is not None and self.state is LinkState.UP:
+            logger.info("the Raft connection is lost: the link with %s broke: %r", self.peer, exc)
+        if isinstance(exc, ssl.SSLError):
+            self._finish(reason_of(exc))
+        elif self.state is LinkState.UP:
+            self._finish("")
+        else:
+            self._finish("connection_lost" if self.dialed is None else "hung_up")
+
+    def close(self, reason: str) -> None:
+        """Drops the connection at once; `reason` is counted ("" counts nothing)."""
+        self._finish(reason)
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _finish(self, reason: str) -> None:
+        if self.state is LinkState.CLOSED:
+            return
+        was_up = self.state is LinkState.UP
+        self.state = LinkState.CLOSED
+        if self._deadline is not None:
+            self._deadline.cancel()
+        if reason:
+            self._mesh.counters.dropped[reason] += 1
+        if not self.closed.done():
+            self.closed.set_result(None)
+        self._mesh.link_down(self, reason, was_up=was_up)
+
+    def _give_up(self) -> None:
+        if self.state in (LinkState.GREETING, LinkState.HELLO):
+            self.close("handshake_timeout")

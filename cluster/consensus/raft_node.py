@@ -1,0 +1,627 @@
+"""The `Consensus` class: one Raft node on asyncio, with its files, sockets and timers.
+
+The order of start-up matters. Every check that can fail (port, folder, journal, snapshots) runs
+before anything on disk is changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TYPE_CHECKING
+
+from cluster.scratch_files import Scratch, ScratchError
+
+from .counters import Counters
+from .io_interfaces import Host, HostDisk, HostNetwork, RealHost
+from .log.compacted_log_archive import open_past
+from .log.data_folder_lock import DataFolder
+from .log.journal import Journal
+from .log.recovery import Recovered, read_journal, settle
+from .log.segments import Batch, SegmentFiles
+from .log.spill_to_disk import LogSpiller, ReadAhead
+from .members.change_request import change_members
+from .members.current_configuration import Roster
+from .members.identity import Identity, cluster_id_of, cluster_key, new_identity
+from .members.member_list import NOBODY, MemberList, Standing
+from .network.listener import split_address
+from .public_types import (
+    ConsensusConfig,
+    ConsensusError,
+    ConsensusStartError,
+    FatalError,
+    KnowsRegions,
+    MembershipError,
+    PeerStatus,
+    ProposalCallback,
+    ReadError,
+    ReadFailure,
+    ReplicatedMachine,
+    Role,
+    RoleCallback,
+    TransferError,
+)
+from .pysyncobj_patches import now
+from .raft_protocol import Core
+from .replication.commit_announcer import call_after_delay
+from .replication.leadership_transfer import give_way, transfer_leadership
+from .safety_guards import Guards
+from .snapshots.file import SnapshotFile
+from .snapshots.install import Installer, align, choose_snapshot, restore_in_background
+from .snapshots.receive import Arrived, SnapshotReceiver
+from .snapshots.snapshotter import Snapshotter
+from .snapshots.store import SnapshotStore
+
+if TYPE_CHECKING:
+    from .regions.failover import FailedOver
+
+# The longest idle sleep. A longer one could look like a stall (see `Core._note_stall`), and one
+# shorter than the heartbeat interval would wake an idle node needlessly.
+REST_SHARE = 1 / 4  # of the shortest election timeout
+
+ENTRY_BYTES_LIMIT = 16 << 20  # well below the frame limit and the engine's own splitting
+
+logger = logging.getLogger("quorate.consensus")
+
+
+# The single timer of a Raft node, which drives heartbeats, elections and timeouts.
+#
+# It fires often while work is in progress, and otherwise only when a heartbeat or election is due.
+# Incoming messages run the node immediately and do not wait for the timer.
+class Ticker:
+    """Calls `tick` when the timer fires. The run that `tick` triggers must call `plan` again."""
+
+    def __init__(self, host: Host, tick: Callable[[], None]) -> None:
+        self._host = host
+        self._tick = tick
+        self._timer: asyncio.TimerHandle | None = None
+        self._at = 0.0
+        # A hook for measuring event loop lag.
+        self.on_due: Callable[[float], None] = lambda due_at: None
+
+    def plan(self, core: Core) -> None:
+        """Schedule the next tick. Call this after every run, because deadlines may have changed."""
+        at, often_s = now(), self._host.timer_s
+        if self._timer is not None and self._at - at <= often_s:
+            return
+        delay_s = max(rest_s(core, at), often_s)
+        if self._timer is not None:
+            if at + delay_s >= self._at:
+                return
+            self._timer.cancel()
+        self._at = at + delay_s
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._due)
+
+    def _due(self) -> None:
+        self._timer = None
+        self.on_due(self._at)
+        self._tick()
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+def rest_s(core: Core, at: float) -> float:
+    """Return how long the node may sleep if no message arrives, or 0 while work is in progress."""
+    engine = core.engine
+    if engine.leader() is None or _has_work(core):
+        return 0.0
+    longest_s = core.config.election_min_ms / 1000 * REST_SHARE
+    due = engine.heartbeat_due_at() if engine.role() is Role.LEADER else engine.deadline
+    return min(due - at, longest_s)
+
+
+def _has_work(core: Core) -> bool:
+    """Return whether any operation in progress needs timeouts or further steps."""
+    return (
+        not core.journal.is_durable
+        or len(core.proposals) > 0
+        or len(core.reads) > 0
+        or core.engine.applied_index < core.appliable()
+        or core.replicator.lowest_sender_index() is not None
+    )
+
+
+# Collects the status of a running `Core` as plain values, for the status API and metrics.
+def core_status(core: Core) -> dict[str, object]:
+    engine, journal, members = core.engine, core.journal, core.roster.current
+    own = members.find(core.config.node_id)
+    return {
+        "node_id": core.config.node_id,
+        "term": engine.term,
+        "commit_index": core.known_commit_index(),
+        "applied_index": engine.applied_index,
+        "last_index": journal.last_index,
+        "durable_index": journal.durable_index,
+        "first_index": journal.first_index,
+        "log_bytes": journal.log_bytes,
+        "disk_silent_seconds": round(core.disk_watch.silent_s(), 3),
+        "proposals_waiting": len(core.proposals),
+        "members_epoch": members.epoch,
+        "standing": own.standing if own is not None else "none",
+        "voters": len(members.voters),
+        **core.counters.view(),
+    }
+
+
+# Validates the timeouts and sizes in a `ConsensusConfig` before the node starts.
+def check_settings(config: ConsensusConfig) -> None:
+    """Raise ConsensusStartError if the entry size limit or the timeouts are invalid."""
+    if not 0 < config.entry_bytes_max <= ENTRY_BYTES_LIMIT:
+        raise ConsensusStartError(
+            f"entry_bytes_max={config.entry_bytes_max} must be between 1 and {ENTRY_BYTES_LIMIT}"
+        )
+    if not 0 < config.heartbeat_ms * 3 < config.election_min_ms < config.election_max_ms:
+        raise ConsensusStartError(
+            f"heartbeat_ms={config.heartbeat_ms}, "
+            f"election_min_ms={config.election_min_ms} and "
+            f"election_max_ms={config.election_max_ms} do not fit: three heartbeats must "
+            "be shorter than election_min_ms, which must be shorter than election_max_ms"
+        )
+
+
+class Consensus:
+    """One Raft node. Call all methods on the event loop that called `start()`."""
+
+    def __init__(
+        self,
+        config: ConsensusConfig,
+        machine: ReplicatedMachine,
+        on_role: RoleCallback,
+        host: Host | None = None,
+    ) -> None:
+        """Create the node. `host` provides I/O; the default uses real sockets, files and
+        threads."""
+        self._config = config
+        self._host: Host = host or RealHost()
+        self._machine = machine
+        self._on_role = on_role
+        self._counters = Counters()
+        self.cluster_id = self.folder_id = ""  # Hexadecimal; set by `start()`.
+        self._core: Core | None = None
+        self._journal: Journal | None = None
+        self._disk: HostDisk | None = None
+        self._mesh: HostNetwork | None = None
+        self._folder: DataFolder | None = None
+        self._snapshotter: Snapshotter | None = None
+        self._receiver: SnapshotReceiver | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._ticker = Ticker(self._host, self._tick)
+        scratch = Scratch(config.data_dir, self.fail_soon)
+        self._spiller = LogSpiller(scratch, machine)
+        self._is_scheduled = False
+        self._stopped = False
+        self._jobs: set[asyncio.Future[None]] = set()
+
+    # Life ----------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Recover from disk, listen and connect to peers. Raises ConsensusStartError."""
+        if self._loop is not None:
+            raise ConsensusError(
+                "a consensus node starts once, and this one has been started already"
+            )
+        config = self._config
+        self._loop = asyncio.get_running_loop()
+        members = tuple(sorted((config.node_id, *config.peers)))
+        for address in (config.listen, *members):
+            split_address(address)
+        check_settings(config)
+        key = await self._host.offload(lambda: cluster_key(config.cluster_secret))
+        self._mesh = self._host.open_network(config, key, self._counters, self.wake)
+        storage = self._host.storage
+        self._folder = DataFolder(storage, config.data_dir, config.node_id)
+        self._mesh.bind()
+        try:
+            identity = self._folder.open()
+            if identity is None and config.join:
+                identity = new_identity(await self._mesh.introduce(), config.node_id, ())
+            elif identity is None:
+                identity = new_identity(cluster_id_of(key, members), config.node_id, members)
+            self.cluster_id, self.folder_id = identity.cluster_id, identity.folder_id
+            self._mesh.identify(identity.cluster, identity.folder_id)
+            await self._recover(identity)
+        except BaseException:
+            self._mesh.release()
+            self._folder.close()
+            raise
+        await self._mesh.start()
+        self._tick()
+
+    async def _recover(self, identity: Identity) -> None:
+        config, folder, cluster_id = self._config, self._folder, identity.cluster
+        assert folder is not None and self._mesh is not None
+        storage, guards = self._host.storage, Guards(config.disabled_guards)
+        store = SnapshotStore(storage, folder.snapshots, cluster_id)
+
+        def read() -> tuple[Recovered, SnapshotFile | None]:
+            # The state is not loaded yet, but a large snapshot implies a long journal.
+            is_long = any(store.size(e) > config.snapshot_journal_bytes for e in store.all())
+            spill = self._spiller.spill_recovered if is_long else None
+            found = read_journal(storage, folder.journal, cluster_id, guards, spill)
+            snapshot = choose_snapshot(store, found, guards)
+            folder.check_content(found, snapshot)
+            return found, snapshot
+
+        found, snapshot = await self._host.offload(read)
+        folder.prepare()
+        store.remove_unfinished()
+        await self._host.offload(lambda: settle(storage, folder.journal, found, guards))
+        if snapshot is not None:
+            try:
+                await restore_in_background(self._machine, store, snapshot, self._host.offload)
+            except FatalError as error:
+                raise ConsensusStartError(f"{error}; use the release that wrote it") from error
+        applied = snapshot.index if snapshot is not None else 1
+        members = store.members(snapshot) if snapshot is not None else identity.first
+        journal = self._journal = Journal(found, applied, guards)
+        files = SegmentFiles(
+            storage, folder.journal, cluster_id, found, config.segment_bytes,
+            fsync=config.fsync and guards.on("b1_fsync"),
+        )  # fmt: skip
+        files.committed = journal.committed_here
+        files.past = store.past = open_past(config)
+        await self._host.offload(lambda: folder.sign(identity, files, journal.opening()))
+        self._disk = self._host.open_disk(files, self._on_durable, self._fail)
+        journal.attach(self._disk)
+        journal.read_ahead = ReadAhead(self._read_in_thread)
+        if guards.on("b3_align"):
+            align(journal, snapshot)
+        keep = journal.trailing_index(applied, config.trailing_entries, config.trailing_bytes)
+        journal.trim(keep)
+        core = self._core = Core(
+            config=config,
+            machine=self._machine,
+            journal=journal,
+            network=self._mesh,
+            counters=self._counters,
+            wake=self.wake,
+            on_role=self._notify_role,
+            applied=applied,
+            members=members,
+            later=call_after_delay,
+        )
+        core.on_diverged = folder.part
+        core.regions.fencing.mark_folder = folder.fence
+        core.regions.placement.meta_of = self._mesh.meta
+        if isinstance(self._machine, KnowsRegions):
+            core.regions.is_allowed = self._machine.allows_regions
+        self._mesh.vet, self._mesh.note, self._mesh.arrived = core.vet, core.note, self._arrived
+        self._note_members(core.roster)
+        self._receiver = SnapshotReceiver(store, self._verify, core.snapshot_arrived, guards)
+        installer = Installer(core.acceptor, self._machine, self._receiver, store, core.roster)
+        core.enable_snapshots(store, installer)
+        self._snapshotter = Snapshotter(core, self._machine, store, self._disk, self._host)
+        installer.on_installed = self._snapshotter.remember
+        installer.run_aside = lambda job: self._keep(asyncio.ensure_future(self._host.offload(job)))
+        core.replicator.on_suspect = self._snapshotter.suspect
+        if snapshot is not None:
+            self._snapshotter.remember(snapshot)
+
+    async def stop(self) -> None:
+        """Fail pending proposals, flush the journal and close everything. This is idempotent."""
+        core, self._stopped = self._running, True
+        if core is None:
+            if self._folder is not None:
+                await self._folder.closed()
+            return
+        self._end_proposals("this node is stopping")
+        if self._snapshotter is not None:
+            await self._snapshotter.close()
+        if self._mesh is not None:
+            await self._mesh.close()
+        if self._journal is not None and self._disk is not None:
+            self._journal.kick()
+            await self._host.offload(self._disk.close)
+        await asyncio.gather(*self._jobs, return_exceptions=True)
+        self._release()
+
+    def abort(self) -> None:
+        """Drops everything at once without flushing, as a crash would."""
+        core, self._stopped = self._running, True
+        if core is None:
+            return
+        self._end_proposals("this node was aborted")
+        if self._snapshotter is not None:
+            self._snapshotter.abort()
+        if self._mesh is not None:
+            self._mesh.abort()
+        self._release(self._disk.abandon() if self._disk is not None else None)
+
+    def _end_proposals(self, reason: str) -> None:
+        assert self._core is not None
+        self._core.halted = True
+        self._core.replicator.end()
+        self._core.end_all(reason)
+
+    def _release(self, ended: Future[None] | None = None) -> None:
+        if self._receiver is not None:
+            self._receiver.abandon()
+        self._ticker.stop()
+        if self._folder is not None:
+            self._folder.close(ended)
+
+    # Public state --------------------------------------------------------------------------
+
+    @property
+    def role(self) -> Role:
+        core = self._running
+        return core.engine.role() if core is not None else Role.FOLLOWER
+
+    @property
+    def term(self) -> int:
+        return self._core.engine.term if self._core is not None else 0
+
+    @property
+    def leader_id(self) -> str | None:
+        core = self._running
+        return core.engine.leader() if core is not None else None
+
+    @property
+    def commit_index(self) -> int:
+        """The highest index known to be committed, even if this node's log lacks it so far."""
+        return self._core.known_commit_index() if self._core is not None else 0
+
+    @property
+    def applied_index(self) -> int:
+        return self._core.engine.applied_index if self._core is not None else 0
+
+    @property
+    def is_leader_ready(self) -> bool:
+        """True if this node is the leader and accepts proposals: it has applied an entry of its own
+        term, so its state is current, and the cluster's incarnation id is committed."""
+        core = self._running
+        return core is not None and core.is_leader_ready() and not core.membership.is_naming
+
+    def peers(self) -> list[PeerStatus]:
+        if self._core is None or self._mesh is None:
+            return []
+        mesh, core = self._mesh, self._core
+        standing = {member.id: member.standing for member in self.members().members}
+        return [
+            PeerStatus(
+                peer,
+                mesh.epoch(peer) > 0,
+                mesh.meta(peer),
+                core.replicator.acked(peer),
+                mesh.last_contact_ms(peer),
+                standing.get(peer, "voter"),
+                core.space.is_out_at(peer),
+            )
+            for peer in core.roster.others
+        ]
+
+    def members(self) -> MemberList:
+        """Return the membership in effect on this node, which may be stale or uncommitted."""
+        return self._core.roster.current if self._core is not None else NOBODY
+
+    def status(self) -> dict[str, object]:
+        """Return the node's status as plain values, for /v1/cluster and metrics."""
+        if self._core is None or self._disk is None:
+            return {}
+        newest = self._snapshotter.newest if self._snapshotter is not None else None
+        return {
+            **core_status(self._core),
+            "role": self.role.value,
+            "leader_id": self.leader_id,
+            "is_leader_ready": self.is_leader_ready,
+            "journal_bytes": self._disk.size_bytes(),
+            "snapshot_index": newest.index if newest is not None else 0,
+        }
+
+    # Work ----------------------------------------------------------------------------------
+
+    def propose(self, entry: bytes, callback: ProposalCallback) -> None:
+        """Append an entry to the log if this node is the leader.
+
+        `callback(outcome, result)` is called once, later, on the event loop. It runs inside this
+        call only if the call causes a fatal error. If the entry was applied, `result` is the state
+        machine's return value (or the exception that it wrongly raised). Otherwise it is the
+        reason, as text.
+        """
+        if self._core is None or self._loop is None:
+            raise ConsensusError(
+                "the consensus node is not running: it was asked to propose() before start()"
+            )
+        self._core.propose(entry, callback)
+        if self._core.halted:
+            self._loop.call_soon(self._core.proposals.call_back)
+
+    async def read_index(self, timeout_ms: int) -> int:
+        """Wait until this node has applied every write acknowledged before the call, and return
+        that index (Raft's ReadIndex).
+
+        This works on every member. Raises ReadError within `timeout_ms`.
+        """
+        core = self._running
+        if core is None or core.halted:
+            raise ReadError(ReadFailure.STOPPED)
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+
+        def ended(answer: int | ReadError) -> None:
+            if future.done():
+                return  # The caller was cancelled.
+            if isinstance(answer, ReadError):
+                future.set_exception(answer)
+            else:
+                future.set_result(answer)
+
+        core.read_index(ended, timeout_ms)
+        return await future
+
+    async def transfer_leadership(self, target: str | None, timeout_ms: int) -> str:
+        """Transfer leadership to `target`, or to the most up-to-date follower, and return its id.
+
+        Raises TransferError if this node is not the leader, no follower is connected, or the target
+        does not take over in time. A leader then keeps leading and accepting proposals.
+        """
+        core = self._running
+        if core is None:
+            raise TransferError("this node is not running, so it cannot transfer leadership")
+        return await transfer_leadership(core, self.wake, target, timeout_ms)
+
+    async def add_member(
+        self, node_id: str, timeout_ms: int, standing: Standing = "joining"
+    ) -> MemberList:
+        """Add a node and wait until the change is committed. Only the leader can do this.
+
+        A `joining` member becomes a voter automatically once it has caught up. On MembershipError
+        nothing has changed, unless its code is "unknown". Adding a learner as `joining` promotes
+        it.
+        """
+        split_address(node_id)
+        core = self._leading()
+        if standing == "joining" and (why := core.regions.obstacle_of(node_id)):
+            raise MembershipError(
+                "unsafe", f"this member cannot become a voter: {node_id} is a learner that {why}"
+            )
+        add = functools.partial(core.membership.add, node_id, standing)
+        return await change_members(core, self.wake, add, timeout_ms)
+
+    async def remove_member(self, node_id: str, timeout_ms: int) -> MemberList:
+        """Remove a node permanently; its data folder can never rejoin.
+
+        Errors are as for `add_member`. The leader cannot remove itself (code "is_leader"), so
+        transfer leadership first.
+        """
+        core = self._leading()
+        remove = functools.partial(core.membership.remove, node_id)
+        return await change_members(core, self.wake, remove, timeout_ms)
+
+    async def switch_over(self, region: str, timeout_ms: int) -> None:
+        """Start moving all votes and the leadership to `region`, and return once that decision is
+        committed. Only the leader can do this. Errors are as for `add_member`."""
+        core = self._leading()
+        start = functools.partial(core.regions.switch_over, region)
+        await change_members(core, self.wake, start, timeout_ms)
+
+    async def set_lease(self, lease_ms: int, timeout_ms: int) -> None:
+        """Set the period of the standby lease, or lift the lease with 0. Only the leader can do
+        this, and it need not hold the lease. Errors are as for `add_member`."""
+        core = self._leading()
+        change = functools.partial(core.regions.set_lease, lease_ms)
+        await change_members(core, self.wake, change, timeout_ms)
+
+    async def fail_over(self, region: str, *, ignore_obstacles: bool = False) -> FailedOver:
+        """Make this node's region the primary without the consent of the voters. Writes that the
+        region has not received are lost. Raises MembershipError."""
+        from .regions.failover import fail_over
+
+        return await fail_over(self._leading(), region, ignore_obstacles=ignore_obstacles)
+
+    def _leading(self) -> Core:
+        if self._running is None:
+            raise MembershipError("not_leader", "this node is not running")
+        return self._running
+
+    async def snapshot_now(self) -> int:
+        """Writes a snapshot of the applied state and returns its index.
+
+        Raises SnapshotError with what went wrong; the log is then kept as it is.
+        """
+        if self._snapshotter is None:
+            raise ConsensusError(
+                "the consensus node is not running: it was asked to snapshot_now() before start()"
+            )
+        return await self._snapshotter.take()
+
+    @property
+    def newest_snapshot(self) -> SnapshotFile | None:
+        """The latest snapshot. Its file is removed or moved once two newer snapshots exist."""
+        return self._snapshotter.newest if self._snapshotter is not None else None
+
+    def _note_members(self, roster: Roster) -> None:
+        """Warn if the configured peers differ from the stored membership, which takes
+        precedence."""
+        config = self._config
+        known, given = set(roster.links), set(config.peers)
+        if known and given != known and not config.join:
+            logger.warning(
+                "the members are %s, as recorded in this node's data folder; the peers "
+                "setting differs, and is used only at the first start",
+                ", ".join(roster.current.ids),
+            )
+
+    # Plumbing ------------------------------------------------------------------------------
+
+    @property
+    def _running(self) -> Core | None:
+        return None if self._stopped else self._core
+
+    def wake(self) -> None:
+        """Schedule one run of the core for the next iteration of the event loop."""
+        if not self._is_scheduled and self._loop is not None:
+            self._is_scheduled = True
+            self._loop.call_soon(self._run)
+
+    def _arrived(self) -> None:
+        core = None if self._is_scheduled or self._stopped else self._core
+        # Otherwise a run is already scheduled, or the fast path handled the message.
+        if core is not None and not core.try_fast_path():
+            self._run()
+
+    def _run(self) -> None:
+        self._is_scheduled = False
+        if self._core is not None and not self._stopped:
+            self._core.run()
+            self._ticker.plan(self._core)
+
+    def _tick(self) -> None:
+        if (core := self._running) is None:
+            return
+        self.wake()
+        if self._snapshotter is not None:
+            self._snapshotter.consider()
+        if self._spiller.is_due(core.journal):
+            self._keep(asyncio.ensure_future(self._spiller.begin(core.journal, self._host.offload)))
+        wanted = core.regions.tick() if core.regions.is_in_use and not core.halted else None
+        if heir := core.space.successor() or core.doubts.successor() or wanted:
+            self._keep(asyncio.ensure_future(give_way(core, self.wake, heir)))
+
+    def _on_durable(self, batch: Batch, seconds: float, fsyncs: int, written: int) -> None:
+        self._counters.fsync.add(seconds)
+        self._counters.fsyncs, self._counters.journal_bytes_written = fsyncs, written
+        if self._core is not None and not self._stopped:
+            self._core.on_durable(batch)
+
+    def _read_in_thread(self, job: Callable[[], None], done: Callable[[], None]) -> None:
+        async def work() -> None:
+            try:
+                await self._host.offload(job)
+            except ScratchError:
+                return  # The scratch file has reported it, and this node stops.
+            done()
+            if (core := self._running) is not None:
+                core.run_soon()
+
+        self._keep(asyncio.ensure_future(work()))
+
+    def fail_soon(self, reason: str) -> None:
+        """Stop this node with a fatal error. Any thread may call this."""
+        if self._loop is not None and not self._stopped:
+            self._loop.call_soon_threadsafe(self._fail, reason)
+
+    def _fail(self, reason: str) -> None:
+        if self._core is not None:
+            self._core.fail(reason)
+
+    def _notify_role(self, role: Role, term: int, leader: str | None) -> None:
+        asyncio.get_running_loop().call_soon(self._on_role, role, term, leader)
+
+    def _verify(self, job: Callable[[], Arrived], done: Callable[[Arrived], None]) -> None:
+        """Runs a receiver's file work in a thread and brings the result back to the loop."""
+
+        async def work() -> None:
+            arrived = await self._host.offload(job)
+            if not self._stopped:
+                done(arrived)
+
+        self._keep(asyncio.ensure_future(work()))
+
+    def _keep(self, job: asyncio.Future[None]) -> None:
+        self._jobs.add(job)
+        job.add_done_callback(self._jobs.discard)

@@ -1,0 +1,483 @@
+"""The protocol logic of one Raft node, without I/O.
+
+The network, disk, clock and scheduling are injected, so the same code runs on asyncio and in a
+deterministic simulation. Each call of `Core.run()` (a "run") handles received messages, appends
+proposals, sends entries, starts the disk write, commits, applies and then calls callbacks. Errors
+never propagate from a run; they go to `on_fatal`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from .counters import Counters
+from .log.full_disk_handling import Space
+from .log.hung_disk_detector import DiskWatch
+from .log.journal import Journal
+from .log.segments import Batch
+from .members.change_safety_rules import Membership
+from .members.current_configuration import Roster
+from .members.member_list import MemberList, first_members
+from .members.refused_connection_messages import IN_DOUBT
+from .members.rejected_by_peers import Doubts
+from .network.mesh import Network, Received
+from .network.message_format import (
+    Append,
+    AppendReply,
+    VoteReply,
+)
+from .network_event_routing import Events
+from .public_types import (
+    ConsensusConfig,
+    FatalError,
+    LogDivergedError,
+    ProposalCallback,
+    ReadCallback,
+    ReadFailure,
+    ReplicatedMachine,
+    Role,
+    RoleCallback,
+)
+from .pysyncobj_adapter import Engine, Standing
+from .pysyncobj_patches import now, uniform
+from .regions.lease import NO_LEASE
+from .regions.region_coordinator import Regions
+from .replication.applier import COMMAND, Applier
+from .replication.commit_announcer import Announcer, Work
+from .replication.election import Election
+from .replication.follower_appends import Acceptor
+from .replication.linearizable_reads import Reads
+from .replication.proposals import Proposals
+from .replication.replicator import Replicator
+from .replication.replies_awaiting_fsync import SendQueue
+from .safety_guards import Guards
+from .shared_dependencies import Shared
+from .snapshots.install import Installer
+from .snapshots.receive import Arrived
+from .snapshots.store import SnapshotStore
+
+logger = logging.getLogger("quorate.consensus.core")
+
+INTAKE_MAX = 512
+DEFERRED_S = (0.015, 0.03)
+DEFERRED_ENTRIES_MAX = 64
+DEFERRED_BYTES_MAX = 16 << 10  # of one message; larger entries gain nothing by waiting
+MOVES_LOG = (Append, AppendReply)
+
+
+class Core:
+    """Connects the components of one Raft node and drives them.
+
+    `wake()` schedules a single `run()`. `later(work)` delays commit announcements; it is
+    `call_after_delay` on asyncio, and runs the work immediately by default.
+    """
+
+    def __init__(
+        self,
+        *,
+        config: ConsensusConfig,
+        machine: ReplicatedMachine,
+        journal: Journal,
+        network: Network,
+        counters: Counters,
+        wake: Callable[[], None],
+        on_role: RoleCallback,
+        applied: int,
+        members: MemberList | None = None,
+        later: Callable[[Work], object] = lambda work: work(),
+    ) -> None:
+        """Build the components. `members` is the membership as of index `applied`, and defaults to
+        the initial membership."""
+        self.config = config
+        self.journal = journal
+        self.network = network
+        self.counters = counters
+        self.guards = Guards(config.disabled_guards)
+        self.halted = False
+        self.intake_open = True
+        self.handing_over = False
+        self.on_diverged: Callable[[str], None] = lambda why: None
+        self._wake = wake
+        self._on_role = on_role
+        self._reported_standing: Standing | None = None
+        self._last_run = now()
+        self._will_tick = False  # True while the current run has yet to tick the engine.
+        # True if only plain replication is in progress, which allows the fast path.
+        self._is_quiet = False
+        # When a follower must apply its deferred entries; 0 if there are none.
+        self._deferred_until = 0.0
+        members = members or first_members((config.node_id, *config.peers))
+        self.roster = Roster(config.node_id, members, applied)
+        journal.watch(self.roster)
+        self.engine = Engine(config, journal, self, applied, self.roster, self.guards)
+        self.send_queue = SendQueue(network, journal, self.guards)
+        self.proposals = Proposals(config, self.guards, counters)
+        self.applier = Applier(machine, self.engine, journal, self.proposals, counters, self.guards)
+        shared = Shared(
+            config,
+            self.engine,
+            journal,
+            network,
+            self.send_queue,
+            self.guards,
+            counters,
+            self.roster,
+        )
+        self.space = Space(shared)
+        self.doubts = Doubts(shared)
+        self.election = Election(shared, self.space)
+        self.replicator = Replicator(shared, self.space)
+        self.space.acked = self.doubts.acked = self.replicator.acked
+        self.announcer = Announcer(
+            shared,
+            self.proposals,
+            self.replicator,
+            lambda work: later(partial(self._run_guarded, work)),
+        )
+        self.disk_watch = DiskWatch(shared, self.replicator)
+        self.reads = Reads(shared, self.replicator)
+        self.acceptor = Acceptor(
+            self.engine,
+            journal,
+            self.send_queue,
+            self.election,
+            self.guards,
+            counters,
+            self.space,
+            self.roster,
+        )
+        self.membership = Membership(shared, self.proposals, self.replicator, self._may_change)
+        self.regions = Regions(shared, self.election, self.replicator, self.membership, self.fail)
+        self.lease = self.regions.lease
+        self.reads.lacks_lease = lambda: self.lease.is_missing
+        self.events = Events(
+            shared, self.election, self.replicator, self.reads, self.acceptor, self.doubts,
+            self.space, self.regions, self.fail,
+        )  # fmt: skip
+        self.roster.on_change = self._members_changed
+        self._members_changed()
+        if self.roster.is_alone:
+            self.engine.deadline = 0.0  # A sole voter campaigns immediately.
+
+    # The one loop --------------------------------------------------------------------------
+
+    def run(self) -> None:
+        self._run_guarded(self._run)
+
+    def note(self, event: Received) -> bool:
+        """Handle an acknowledgement that needs no run. Return False for any other message."""
+        message = event.message
+        if type(message) is not AppendReply or self.halted or not self.config.fast_paths:
+            return False
+        return self.replicator.try_record_ack(event.peer, event.epoch, message)
+
+    def try_fast_path(self) -> bool:
+        """Try the fast path, which handles a single append or append reply without a full run.
+
+        Return True if the message was handled, and False if the caller must call `run()`.
+        """
+        inbox = self.network.inbox
+        if not self._is_quiet or len(inbox) != 1:
+            return False
+        event = inbox[0]
+        if type(event) is not Received or type(event.message) not in MOVES_LOG:
+            return False
+        inbox.clear()
+        self._run_guarded(self._run_fast_path, event)
+        return True
+
+    def _run_fast_path(self, event: Received) -> None:
+        self._note_stall()
+        self.events.on_message(event)
+        engine = self.engine
+        if not self._is_quiet or engine.standing() != self._reported_standing:
+            self._run()
+            return
+        self.counters.runs += 1
+        if engine.is_leader:
+            self.replicator.send(heartbeat=False)  # The reply may have opened the send window.
+            self.replicator.commit()
+            self.applier.apply(engine.commit_index)
+            self.proposals.call_back()
+            self.announcer.look()
+        else:
+            self.journal.kick()
+            if self._may_defer(event):
+                return
+            self.applier.apply(engine.commit_index)
+        if engine.applied_index < engine.commit_index:
+            self.run_soon()
+
+    def _may_defer(self, event: Received) -> bool:
+        """Whether this follower leaves the committed entries for later.
+
+        While small entries keep arriving, a follower only stores and acknowledges them. It applies
+        a few dozen in one go, which takes less than half the CPU time, because the code is then in
+        the processor's caches. Any other message ends the wait, and so does a full run, which
+        every linearizable read causes. A leader that has no next entry announces the commit."""
+        engine, deadline = self.engine, self._deferred_until
+        self._deferred_until = 0.0
+        if not 0 < len(event.blob) <= DEFERRED_BYTES_MAX or self.applier.is_midway:
+            return False
+        if not 0 < self.acceptor.leader_commit - engine.applied_index <= DEFERRED_ENTRIES_MAX:
+            return False
+        if deadline and self._last_run >= deadline:
+            return False
+        # The followers' deadlines differ, so that one of them is free to acknowledge.
+        self._deferred_until = deadline or self._last_run + uniform(*DEFERRED_S)
+        return True
+
+    def _run_guarded(self, work: Callable[..., None], *arguments: object) -> None:
+        if self.halted:
+            return
+        try:
+            work(*arguments)
+        except Exception as error:
+            if not isinstance(error, FatalError):
+                logger.exception("consensus failed")
+            if isinstance(error, LogDivergedError):
+                self.on_diverged(str(error))
+            self.fail(f"consensus: {error!r}")
+
+    def _run(self) -> None:
+        self._note_stall()
+        self._deferred_until = 0.0
+        if self.lease.period_ms:
+            self.lease.enforce()
+        self.space.look()
+        self.counters.runs += 1
+        # This comes before counting acknowledgements, which uses the current voters.
+        self.membership.consider()
+        inbox = self.network.inbox
+        while inbox:
+            self.events.handle(inbox.popleft())
+            if self.halted:
+                return
+        engine, journal = self.engine, self.journal
+        self._will_tick = True
+        self._append_and_send()
+        self._will_tick = False
+        engine.tick()
+        journal.kick()
+        self.disk_watch.look(self._last_run)
+        self.proposals.expire()
+        self.roster.settled(engine.applied_index)
+        self.reads.step()
+        self._report_role()
+        self.proposals.call_back()
+        self.reads.call_back()
+        self.announcer.look()
+        queued = self.proposals.queued
+        more = queued and self.intake_open and not self.membership.is_naming
+        applied = engine.applied_index
+        has_more = more or (applied < self.appliable() and journal.is_entry_in_memory(applied + 1))
+        if has_more:
+            self._wake()
+        is_settled = self.roster.index <= applied and not self.roster.is_unsettled
+        is_busy = has_more or queued or self.space.is_out or self.reads.is_busy
+        # Only a full run checks the lease before it acknowledges anything.
+        is_leased = self.lease.period_ms and engine.is_leader
+        self._is_quiet = is_settled and not (is_busy or is_leased) and self.config.fast_paths
+
+    def run_soon(self) -> None:
+        self._is_quiet = False
+        self._wake()
+
+    def _append_and_send(self) -> None:
+        self.take_proposals()
+        # Send first: the path through the followers' disks is longer.
+        self.replicator.send(heartbeat=False)
+        self.journal.kick()
+
+    def on_durable(self, batch: Batch) -> None:
+        """Record that a batch is on disk, and send the messages that waited for it."""
+        if self.halted:
+            return
+        self.journal.on_durable(batch)
+        self.disk_watch.moved_at = now()
+        self.send_queue.release()
+        if self.engine.is_leader and not self._will_tick and self._waited_for_disk():
+            self.run_soon()
+
+    def _waited_for_disk(self) -> bool:
+        """Return whether the leader's finished disk write allows progress. Usually it does not,
+        because the entry still waits for the followers' disks."""
+        engine = self.engine
+        is_behind = engine.applied_index < max(engine.commit_index, engine.noop_index())
+        return self.roster.is_alone or is_behind or self.replicator.is_commit_due()
+
+    def fail(self, reason: str) -> None:
+        """Halt permanently and report the fatal error. The node sends nothing afterwards."""
+        if not self.halted:
+            self.halted = True
+            self.config.on_fatal(reason)
+            self.end_all(reason)
+
+    def end_all(self, reason: str) -> None:
+        """Fail all pending proposals and reads, and call their callbacks."""
+        self.applier.close()
+        self.proposals.leadership_lost(reason)
+        self.proposals.call_back()
+        self.reads.end_all(ReadFailure.STOPPED)
+        self.reads.call_back()
+
+    def propose(self, entry: bytes, callback: ProposalCallback) -> None:
+        refusal = None
+        if self.halted or not self.engine.is_leader:
+            refusal = "not the leader"
+        elif self.lease.period_ms and not self.lease.is_held:
+            refusal = NO_LEASE
+        else:
+            refusal = self.space.refusal()
+        # Later proposals are queued, so that they share a disk write and a message.
+        is_first = len(self.proposals) == 0
+        self.proposals.submit(entry, callback, refusal)
+        if is_first and refusal is None:
+            self._run_guarded(self._append_and_send)
+        if not is_first or self.proposals.needs_run:
+            self.run_soon()
+
+    def read_index(self, callback: ReadCallback, timeout_ms: int) -> None:
+        self.reads.submit(callback, timeout_ms)
+        self.run_soon()
+
+    # State ---------------------------------------------------------------------------------
+
+    def is_leader_ready(self) -> bool:
+        engine = self.engine
+        if not self.guards.on("ready_after_noop"):
+            return engine.is_leader
+        return engine.is_leader and engine.applied_index >= engine.noop_index()
+
+    def known_commit_index(self) -> int:
+        """Return the highest index known to be committed, including entries that this node lacks.
+        Entries that a follower defers do not count yet, so that a busy follower does not appear to
+        lag."""
+        if self._deferred_until:
+            return self.engine.applied_index
+        return max(self.engine.commit_index, self.acceptor.leader_commit)
+
+    def appliable(self) -> int:
+        """Return the last index that may be applied. A sole voter waits for its own disk (A9)."""
+        commit = self.engine.commit_index
+        if self.roster.is_alone and self.guards.on("a9_own_disk"):
+            return min(commit, self.journal.durable_index)
+        return commit
+
+    def _may_change(self) -> bool:
+        """Return whether membership may change, which needs disk space and a committed entry of the
+        leader's term."""
+        if self.space.is_out:
+            return False
+        if not self.guards.on("a7_own_term"):
+            return self.engine.is_leader
+        return self.intake_open and self.is_leader_ready()
+
+    def _members_changed(self) -> None:
+        """Update all components after a configuration was appended, applied or truncated."""
+        self._is_quiet = False
+        self.engine.set_members(self.roster.voters, self.roster.learners)
+        if self.engine.is_leader:
+            self.replicator.members_changed()
+        self.lease.members_changed()
+        knows_any = bool(self.roster.current.members)
+        self.network.announce_incarnation(self.roster.reported_incarnation)
+        self.network.set_peers(self.roster.links if knows_any else self.config.peers)
+
+    def vet(self, node_id: str, folder: str, life: str | None = None) -> str:
+        """Return the reason to reject a peer, such as a wiped disk or another incarnation, or ""
+        (A7)."""
+        if not self.guards.on("a7_folder"):
+            return ""
+        refusal = self.roster.refusal(self.engine.applied_index, node_id, folder, life)
+        if refusal in ("other_folder", IN_DOUBT) and self._is_replaying_earlier_generation():
+            return ""  # After a failover, all the members in that old log may have new folders.
+        return refusal
+
+    def _is_replaying_earlier_generation(self) -> bool:
+        return self.regions.has_left_generation and not self.regions.is_bound
+
+    def _note_stall(self) -> None:
+        at = now()
+        idle = at - self._last_run
+        self._last_run = at
+        if idle * 1000 > self.counters.stall_max_ms:
+            self.counters.stall_max_ms = round(idle * 1000, 1)
+        if idle > self.config.election_min_ms / 2000:
+            self.disk_watch.moved_at = at  # The disk's report may be waiting on the stalled loop.
+            self.election.slept()
+
+    def _report_role(self) -> None:
+        engine = self.engine
+        standing = engine.standing()
+        if standing != self._reported_standing:
+            self._reported_standing = standing
+            self._on_role(engine.role(), engine.term, engine.leader())
+
+    # Hooks of the engine -------------------------------------------------------------------
+
+    def engine_sends(self, peer: str, message: dict[str, Any]) -> None:
+        kind, term = message["type"], message["term"]
+        if kind == "request_vote":
+            request = self.election.request(
+                term, message["last_log_index"], message["last_log_term"]
+            )
+            self.send_queue.say(peer, request)
+        elif kind == "response_vote":
+            self.send_queue.say(peer, VoteReply(term))
+        else:
+            raise FatalError(
+                f"internal error in the Raft library: the engine sent {kind}, which is an "
+                "unexpected type of message"
+            )
+
+    def role_changes(self, old: Role, new: Role) -> None:
+        if new is Role.LEADER:
+            self.counters.leaderships += 1
+            self.replicator.begin()
+        elif old is Role.LEADER:
+            self.counters.step_downs += 1
+            self.replicator.end()
+            self.lease.leadership_ended()
+            self.proposals.leadership_lost("leadership was lost")
+
+    def before_tick(self) -> None:
+        if self.engine.is_leader:
+            self.replicator.commit()
+        else:
+            self.election.before_tick()
+
+    def heartbeat_due(self) -> None:
+        self.replicator.send(heartbeat=True)
+
+    def take_proposals(self) -> None:
+        engine, queued = self.engine, self.proposals.queued
+        if not queued or not self.intake_open or not engine.is_leader:
+            return
+        if self.membership.is_naming:
+            return
+        for _ in range(min(queued, INTAKE_MAX)):
+            proposal = self.proposals.next_queued()
+            index = engine.append(COMMAND + proposal.entry)
+            self.proposals.entered(proposal, index, engine.term)
+
+    def apply_committed(self) -> None:
+        self.applier.apply(self.appliable())
+
+    # Snapshots -----------------------------------------------------------------------------
+
+    def snapshot_arrived(self, peer: str, arrived: Arrived) -> None:
+        if self.halted or self.events.installer is None:
+            return
+        try:
+            self.events.installer.on_arrived(peer, arrived)
+        except Exception as error:
+            self.fail(f"a received snapshot cannot be installed: {error!r}")
+        self.run_soon()
+
+    def enable_snapshots(self, store: SnapshotStore, installer: Installer) -> None:
+        self.replicator.snapshots = store
+        self.events.installer = installer

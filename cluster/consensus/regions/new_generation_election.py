@@ -1,0 +1,106 @@
+"""Founding: some members, usually learners, become the voters of a new generation.
+
+It is an election among the founders. The candidate asks them to vote in a term of the new
+generation. With a majority, it appends a configuration that has only the founders, and then
+campaigns in the ordinary way. Nothing is copied and no node restarts. Every step is an ordinary
+journal record, so a founding that a crash interrupts can simply be repeated.
+
+This module does not decide whether a founding is wise, and does not touch the previous voters.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from cluster.consensus.log.journal import Journal
+from cluster.consensus.members.member_list import MemberList, config_entry, founded
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Founding, generation_of
+from cluster.consensus.network.message_format import FoundingAsk, FoundingVote
+from cluster.consensus.safety_guards import majority
+from cluster.consensus.shared_dependencies import Shared, Side
+
+logger = logging.getLogger("quorate.consensus.founding")
+
+
+def later_than(own: MemberList, foundings: tuple[Founding, ...]) -> list[Founding]:
+    """Return the foundings that came after the last one in the configuration `own`."""
+    known = (own.layout or NO_LAYOUT).foundings
+    return [each for each in foundings if not known or each.term > known[-1].term]
+
+
+def has_more_than(journal: Journal, commit: int, founding: Founding) -> bool:
+    """Return whether a log of the previous generation has entries that the founding gives up and
+    that this node may have applied. After a restart, that can be more than `commit`."""
+    if not founding.inherits(commit, journal.term_at(commit) or 0):
+        return True
+    at_cut, after_cut = journal.term_at(founding.cut), journal.term_at(founding.cut + 1)
+    if at_cut is None or after_cut is None:
+        return False
+    is_previous = generation_of(after_cut) < founding.generation
+    return is_previous and founding.inherits(founding.cut, at_cut)
+
+
+class Founder(Side):
+    """The candidate and the voter of a founding. A node does neither unless `may_leave()` says that
+    it is free to leave its generation."""
+
+    def __init__(self, shared: Shared, may_leave: Callable[[], bool]) -> None:
+        super().__init__(shared)
+        self._may_leave = may_leave
+        self._proposed: MemberList | None = None
+        self._votes: set[str] = set()
+
+    def begin(self, term: int, founders: tuple[str, ...]) -> None:
+        """Stand as the candidate in `term`, if this node may. Success shows in the roster."""
+        node_id, journal, current = self._config.node_id, self._journal, self._roster.current
+        if node_id not in founders or not self._may_vote_in(term):
+            return
+        commit, tail = self._engine.commit_index, dict[int, int]()
+        for index in range(commit + 1, journal.last_index + 1):
+            tail.setdefault(journal.term_at(index) or 0, index)
+        firsts = tuple((index, of) for of, index in tail.items())
+        self._proposed = founded(
+            current, Founding(term, founders, commit, journal.last_index, firsts)
+        )
+        self._engine.vote_in(term, node_id)
+        self._votes = set()
+        ask = FoundingAsk((self._proposed.layout or NO_LAYOUT).foundings)
+        for peer in founders:
+            if peer != node_id:
+                self._send_queue.say(peer, ask)
+        self.on_vote(node_id, FoundingVote(term))
+
+    def _may_vote_in(self, term: int) -> bool:
+        is_new = generation_of(term) > self._roster.current.generation
+        return is_new and term > self._engine.term and self._may_leave()
+
+    def on_ask(self, peer: str, message: FoundingAsk) -> None:
+        """Vote, unless this node has entries that the candidate lacks."""
+        later = later_than(self._roster.current, message.foundings)
+        if not later or not self._may_vote_in(later[-1].term):
+            return
+        if not has_more_than(self._journal, self._engine.commit_index, later[0]):
+            self._engine.vote_in(later[-1].term, peer)
+            self._send_queue.say(peer, FoundingVote(later[-1].term))
+
+    def on_vote(self, peer: str, message: FoundingVote) -> None:
+        proposed, engine = self._proposed, self._engine
+        if proposed is None:
+            return
+        founding, voter = (proposed.layout or NO_LAYOUT).foundings[-1], proposed.find(peer)
+        if not founding.term == message.voted_in == engine.term or voter is None:
+            return
+        if voter.folder not in ("", self._network.folder(peer)):
+            return  # A node that lost its disk has also lost its earlier votes and grants.
+        self._votes.add(peer)
+        if len(self._votes) < majority(len(founding.founders)):
+            return
+        self._proposed = None
+        if self._journal.last_index == founding.cut:
+            logger.warning(
+                "founding generation %d after entry %d, with the voters %s",
+                founding.generation, founding.cut, ", ".join(founding.founders),
+            )  # fmt: skip
+            engine.append(config_entry(proposed))
+            engine.deadline = 0.0  # Campaign at once.

@@ -1,0 +1,74 @@
+"""Tells every peer about this cluster's foundings, and stops a node that a founding left behind.
+
+The previous voters keep dialling the founders, which they still take for their learners. So they
+hear of the founding as soon as the network allows. A node that is left behind passes the news on,
+marks its data folder as fenced and stops. Its log is kept for `quorate cluster lost`.
+
+Any other node of an earlier generation, such as a founder that was down or an empty node that
+joins, moves to the new generation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Founding
+from cluster.consensus.network.message_format import Founded
+from cluster.consensus.shared_dependencies import Shared, Side
+
+from .new_generation_election import has_more_than, later_than
+
+FENCED = (
+    "this node is fenced: a failover made {} the voters of generation {}, after log entry {}. "
+    "Recover the jobs that only this node has with `quorate cluster lost --data {}`. Then move "
+    "that folder away, start the node with --join, and add it with `quorate cluster add {} "
+    "--learner`"
+)
+
+
+def fenced_text(founding: Founding, folder: object, node_id: str) -> str:
+    founders = ", ".join(founding.founders)
+    return FENCED.format(founders, founding.generation, founding.cut, folder, node_id)
+
+
+class Fencing(Side):
+    """Announces committed foundings and acts on announcements. `fail(reason)` stops this node."""
+
+    def __init__(self, shared: Shared, fail: Callable[[str], None]) -> None:
+        super().__init__(shared)
+        self._fail = fail
+        self._connected: set[str] = set()  # This includes nodes that are no longer members.
+        self._announced: tuple[Founding, ...] = ()
+        self.mark_folder: Callable[[Founding, str], None] = lambda founding, why: None
+
+    def peer_connected(self, peer: str) -> None:
+        self._connected = {peer, *filter(self._network.epoch, self._connected)}
+        if self._announced:
+            self._send_queue.send(peer, Founded(self._announced))
+
+    def announce(self) -> None:
+        """Tell all peers about a founding that has been committed since the last call."""
+        layout = self._roster.at(self._engine.applied_index).layout or NO_LAYOUT
+        if layout.foundings != self._announced:
+            self._announced = layout.foundings
+            self._tell_all(Founded(layout.foundings))
+
+    def _tell_all(self, message: Founded) -> None:
+        for peer in sorted(self._connected):
+            self._send_queue.send(peer, message)
+
+    def on_founded(self, peer: str, message: Founded) -> None:
+        node_id, current, engine = self._config.node_id, self._roster.current, self._engine
+        later = later_than(current, message.foundings)
+        if not later:
+            return
+        # A node that joined later and is replaying the old log does not find its folder there.
+        was_member = current.has_bound(node_id, self._network.folder(node_id))
+        is_left_out = was_member and any(node_id not in each.founders for each in later)
+        if is_left_out or has_more_than(self._journal, engine.commit_index, later[0]):
+            why = fenced_text(later[0], self._config.data_dir, node_id)
+            self.mark_folder(later[0], why)
+            self._tell_all(message)
+            self._fail(why)
+        elif engine.term < later[-1].term:
+            engine.adopt_term(later[-1].term)

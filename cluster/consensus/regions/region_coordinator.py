@@ -1,0 +1,249 @@
+"""`Regions`, the component of `Core` that connects the parts of this package.
+
+It also runs surveys. A survey asks every member where its log ends, when it last heard a leader and
+whether anything keeps it from leading. The leader's surveys also renew the lease.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster.consensus.members.change_safety_rules import Membership
+from cluster.consensus.members.member_list import with_layout
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout, generation_of
+from cluster.consensus.network.message_format import (
+    Founded,
+    FoundingAsk,
+    FoundingVote,
+    FoundNow,
+    Message,
+    Survey,
+    SurveyReply,
+)
+from cluster.consensus.public_types import MembershipError, ProposalCallback
+from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.replication.election import Election
+from cluster.consensus.replication.replicator import Replicator
+from cluster.consensus.shared_dependencies import Shared, Side
+
+from .lag import Lag
+from .lease import Lease
+from .new_generation_election import Founder
+from .old_generation_fencing import Fencing
+from .switchover_decisions import REGION, Placement
+
+SURVEY_EVERY_S = 1.0
+SURVEYS_PER_LEASE = 10
+SWITCHOVER_LAG_MAX_S = 5.0
+STRETCHED_REGIONS = 3
+NO_REGIONS = (
+    "the cluster has recorded no regions: set `region` on every node, wait until the standby has "
+    "caught up, and check with `quorate cluster upgrade` that the feature level is at least 12"
+)
+
+
+class Regions(Side):
+    """The regions as one node sees them.
+
+    The owner sets `is_allowed`, which says whether all members understand a `Layout`, and
+    `obstacle`, the reason why this node could not do a leader's work.
+    """
+
+    def __init__(
+        self,
+        shared: Shared,
+        election: Election,
+        replicator: Replicator,
+        membership: Membership,
+        fail: Callable[[str], None],
+    ) -> None:
+        super().__init__(shared)
+        self._membership = membership
+        self._has_region = REGION in shared.config.meta
+        self.is_allowed: Callable[[], bool] = lambda: False
+        self.obstacle = ""
+        self.lag = Lag(shared, replicator)
+        self.lease = Lease(shared, election)
+        self.placement = Placement(shared, membership, replicator)
+        self.fencing = Fencing(shared, fail)
+        self.founder = Founder(
+            shared, lambda: bool(self.layout.regions) and not self.lease.wait_s()
+        )
+        self.replies: dict[str, SurveyReply] = {}  # The latest of each member.
+        self._surveyed = (0, 0, 0.0)  # term, configuration index, time
+        membership.lag_s = self.lag.seconds
+        self.handlers: dict[type[Message], Callable[[str, Any], None]] = {
+            Survey: self._on_survey,
+            SurveyReply: self._on_reply,
+            FoundNow: lambda _, message: self.found(message),
+            FoundingAsk: self.founder.on_ask,
+            FoundingVote: self.founder.on_vote,
+            Founded: self.fencing.on_founded,
+        }
+
+    @property
+    def layout(self) -> Layout:
+        return self._roster.current.layout or NO_LAYOUT
+
+    @property
+    def is_in_use(self) -> bool:
+        roster = self._roster
+        return self._has_region or bool(roster.learners) or roster.current.layout is not None
+
+    @property
+    def has_left_generation(self) -> bool:
+        """True if this node's term is of a generation whose founding is not in its log yet."""
+        return generation_of(self._engine.term) > self._roster.current.generation
+
+    @property
+    def is_bound(self) -> bool:
+        """False while a node that has joined replays the log from before its own membership."""
+        own = self._config.node_id
+        return self._roster.current.has_bound(own, self._network.folder(own))
+
+    def voting_regions(self) -> list[str]:
+        regions = map(self.placement.region_of, self._roster.current.voters)
+        return sorted(set(filter(None, regions)))
+
+    def tick(self) -> str | None:
+        """Do the periodic work. Return a member to which leadership should be transferred."""
+        self.fencing.announce()
+        if not self._engine.is_leader:
+            return None
+        self.lag.sample()
+        if self.is_allowed():
+            self.placement.step()
+        if self._roster.current.layout is not None:
+            self._survey_if_due()
+        return self.placement.successor()
+
+    # Surveys -------------------------------------------------------------------------------
+
+    def _survey_if_due(self) -> None:
+        every_s = min(SURVEY_EVERY_S, self.lease.period_ms / 1000 / SURVEYS_PER_LEASE)
+        term, index, at = self._surveyed
+        is_news = (term, index) != (self._engine.term, self._roster.index)
+        # A member grants nothing before it has heard this leader's first append, so ask again.
+        if is_news or self.lease.is_missing or now() - at >= (every_s or SURVEY_EVERY_S):
+            self._surveyed = self._engine.term, self._roster.index, now()
+            self.survey()
+            if self.lease.period_ms:
+                self.lease.extend()
+
+    def survey(self) -> int:
+        """Ask all members, and return the stamp that their `replies` will have."""
+        engine, stamp_ms = self._engine, int(now() * 1000)
+        message = Survey(stamp_ms, engine.term, self.lease.period_ms if engine.is_leader else 0)
+        self.replies = {peer: r for peer, r in self.replies.items() if peer in self._roster.others}
+        for peer in self._roster.others:
+            self._send_queue.send(peer, message)
+        return stamp_ms
+
+    def describe(self, survey: Survey, *, grants: bool = False) -> SurveyReply:
+        """Return this node's own reply to a survey."""
+        engine, journal, lease = self._engine, self._journal, self.lease
+        return SurveyReply(
+            survey, grants, engine.term, self._roster.current.generation, journal.last_term,
+            journal.last_index, engine.commit_index, int(lease.silent_s() * 1000),
+            lease.wait_s() > 0, self.obstacle,
+        )  # fmt: skip
+
+    def _on_survey(self, peer: str, message: Survey) -> None:
+        grants = self.lease.grant(peer, message.own_term, message.lease_ms)
+        self._send_queue.say(peer, self.describe(message, grants=grants))
+
+    def _on_reply(self, peer: str, message: SurveyReply) -> None:
+        if peer not in self._roster.others:
+            return
+        self.replies[peer] = message
+        survey, engine = message.survey, self._engine
+        is_current = (survey.own_term, survey.lease_ms) == (engine.term, self.lease.period_ms)
+        if message.grants and engine.is_leader and is_current:
+            self.lease.granted(peer, min(survey.stamp_ms / 1000, now() - self.lag.seconds(peer)))
+
+    def obstacle_of(self, peer: str) -> str:
+        """Return why a member should not vote. A problem that the leader shares does not count."""
+        reply = self.replies.get(peer)
+        return reply.obstacle if reply is not None and reply.obstacle != self.obstacle else ""
+
+    def found(self, message: FoundNow) -> None:
+        self.founder.begin(message.new_term, self.layout.members_in(message.region))
+
+    # On request ----------------------------------------------------------------------------
+
+    def require_region(self, region: str) -> tuple[str, ...]:
+        """Return the members of a region. Raises MembershipError if it has none."""
+        layout = self.layout
+        if not layout.regions:
+            raise MembershipError("unsafe", NO_REGIONS)
+        if region not in layout.names:
+            raise MembershipError(
+                "unsafe",
+                f"no member that has caught up is in the region {region!r}; the regions are "
+                f"{', '.join(layout.names)}",
+            )
+        return layout.members_in(region)
+
+    def switch_over(self, region: str, callback: ProposalCallback) -> None:
+        """Start a switchover, or redirect the one in progress. Raises MembershipError."""
+        self._membership.check_ready()
+        targets, layout = self.require_region(region), self.layout
+        if not layout.moving_to and len(self.voting_regions()) >= STRETCHED_REGIONS:
+            raise MembershipError(
+                "unsafe",
+                "the voters are stretched over three or more regions, and a switchover would leave "
+                "them in one; use `quorate cluster transfer` or the setting preferred_region",
+            )
+        unrecorded = [
+            peer
+            for peer in self._roster.others
+            if peer not in targets and self.placement.region_of(peer) == region
+        ]
+        troubles = [f"{peer} has not caught up yet" for peer in unrecorded]
+        troubles += [why for peer in targets if (why := self._trouble_of(peer))]
+        if troubles:
+            raise MembershipError(
+                "unsafe", f"{'; '.join(troubles)}. Repair or remove such members, and try again"
+            )
+        self._change(replace(layout, moving_to=region), callback)
+
+    def _trouble_of(self, peer: str) -> str:
+        """Return why a member is not ready to get a vote, or ""."""
+        if peer in self._roster.current.voters:
+            return ""
+        if why := self._membership.absence_of(peer):
+            return f"{peer} {why}"
+        if (lag_s := self.lag.seconds(peer)) > SWITCHOVER_LAG_MAX_S:
+            return f"{peer} is {lag_s:.0f} s behind"
+        if peer not in self.replies:
+            raise MembershipError(
+                "change_pending", f"{peer} has not reported yet; try again", is_brief=True
+            )
+        return f"{peer} {why}" if (why := self.obstacle_of(peer)) else ""
+
+    def set_lease(self, lease_ms: int, callback: ProposalCallback) -> None:
+        """Set the lease period, or lift the lease with 0. Raises MembershipError."""
+        self._membership.check_ready()
+        layout = self.layout
+        if not layout.regions:
+            raise MembershipError("unsafe", NO_REGIONS)
+        if lease_ms and (len(self.voting_regions()) > 1 or len(layout.names) < 2):
+            raise MembershipError(
+                "unsafe", "a lease needs all voters in one region, and a standby in another"
+            )
+        for region in layout.names if lease_ms else ():
+            members = layout.members_in(region)
+            away = [each for each in members if not self.placement.is_healthy(each)]
+            if 2 * len(away) >= len(members):
+                raise MembershipError(
+                    "unsafe",
+                    f"the lease would expire at once, because {', '.join(away)} in {region} "
+                    "cannot be reached or lag behind",
+                )
+        self._change(replace(layout, lease_ms=lease_ms), callback)
+
+    def _change(self, layout: Layout, callback: ProposalCallback) -> None:
+        self._membership.change(with_layout(self._roster.current, layout), callback)

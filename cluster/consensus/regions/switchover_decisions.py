@@ -1,0 +1,130 @@
+"""The leader's decisions about where the votes and the leadership belong.
+
+A switchover is a sequence of single membership changes: promote every member of the target region,
+transfer leadership there, and demote all other voters. Its target is replicated, and each step
+follows from the current configuration. So whoever leads next continues it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+
+from msgspec.structs import replace
+
+from cluster.consensus.members.change_safety_rules import HEARD_WITHIN_S, Membership
+from cluster.consensus.members.member_list import MemberList, demoting, promoting, with_layout
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT
+from cluster.consensus.public_types import MembershipError
+from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.replication.replicator import Replicator
+from cluster.consensus.shared_dependencies import Shared, Side
+
+logger = logging.getLogger("quorate.consensus.placement")
+
+REGION, PREFERRED = "region", "preferred"  # keys of a node's handshake metadata
+TRANSFER_AGAIN_S = 1.0
+# A member of the preferred region must be healthy for this long before it gets the leadership.
+# Otherwise a node that is restarting, or has just handed over to shut down, would get it back.
+STEADY_S = 10.0
+
+
+class Placement(Side):
+    """Makes the automatic changes that concern regions. `meta_of(peer)` returns what a peer said
+    about itself when it connected."""
+
+    def __init__(self, shared: Shared, membership: Membership, replicator: Replicator) -> None:
+        super().__init__(shared)
+        self._membership = membership
+        self._replicator = replicator
+        self.meta_of: Callable[[str], Mapping[str, str]] = lambda peer: {}
+        self._transferred_at = -TRANSFER_AGAIN_S
+        self._steady_since: dict[tuple[str, int, int], float] = {}  # by peer, connection and term
+
+    def region_of(self, node_id: str) -> str:
+        """Return the region that a member has announced, or else the recorded one."""
+        meta = self._config.meta if node_id == self._config.node_id else self.meta_of(node_id)
+        if meta:
+            return meta.get(REGION, "")
+        return (self._roster.current.layout or NO_LAYOUT).region_of(node_id)
+
+    def step(self) -> None:
+        """Make the next change, if one is due and may start."""
+        after = self._recording() or self._moving()
+        if after is None:
+            return
+        try:
+            self._membership.change(after, lambda outcome, result: None)
+        except MembershipError as error:
+            logger.debug("a change for regions has to wait: %s", error)
+
+    def _recording(self) -> MemberList | None:
+        """Record the region of each member that has caught up. From then on the member counts
+        towards its region's majority, for the lease and for a failover."""
+        current = self._roster.current
+        layout = current.layout or NO_LAYOUT
+        regions = []
+        for member in current.members:
+            region = self.region_of(member.id)
+            if region != layout.region_of(member.id) and not (
+                member.folder and self.is_healthy(member.id)
+            ):
+                region = layout.region_of(member.id)
+            if region:
+                regions.append((member.id, region))
+        if tuple(regions) == layout.regions:
+            return None
+        return with_layout(current, replace(layout, regions=tuple(regions)))
+
+    def _moving(self) -> MemberList | None:
+        """Return the next configuration of a switchover, or None if there is nothing to do now."""
+        current = self._roster.current
+        layout = current.layout or NO_LAYOUT
+        if not layout.moving_to:
+            return None
+        targets = layout.members_in(layout.moving_to)
+        if waiting := [each for each in targets if each not in current.voters]:
+            ready = next(filter(self.is_healthy, waiting), None)
+            return None if ready is None else promoting(current, ready)
+        others = [m.id for m in current.members if m.id not in targets and m.standing != "learner"]
+        if not targets or not others:
+            return with_layout(current, replace(layout, moving_to=""))
+        if self._config.node_id not in targets:
+            return None  # See `successor`.
+        return demoting(current, min(others, key=self.is_healthy))  # Unreachable voters go first.
+
+    def is_healthy(self, node_id: str) -> bool:
+        return node_id == self._config.node_id or self._membership.has_caught_up(node_id)
+
+    def successor(self) -> str | None:
+        """Return the member to which this leader should hand over, for a switchover or because it
+        is in the preferred region."""
+        layout = self._roster.current.layout or NO_LAYOUT
+        if layout.moving_to:
+            targets = layout.members_in(layout.moving_to)
+            is_due = set(targets) <= set(self._roster.voters)
+            candidates = [peer for peer in targets if is_due and self.is_healthy(peer)]
+        else:
+            candidates = self._steady_preferred()
+        at = now()
+        lately = at - min(HEARD_WITHIN_S, self._config.election_min_ms / 1000)
+        candidates = [peer for peer in candidates if self._engine.heard_from(peer) > lately]
+        if not candidates or at - self._transferred_at < TRANSFER_AGAIN_S:
+            return None
+        self._transferred_at = at
+        self._steady_since.clear()
+        return max(candidates, key=lambda peer: (self._replicator.acked(peer), peer))
+
+    def _steady_preferred(self) -> list[str]:
+        """Each node says whether its own region is preferred. A leader that does so never hands
+        over, so nodes with conflicting settings cannot pass the leadership back and forth."""
+        if PREFERRED in self._config.meta:
+            return []
+        at, known = now(), self._steady_since
+        keys = [
+            (peer, self._network.epoch(peer), self._engine.term)
+            for peer in self._roster.voters
+            if PREFERRED in self.meta_of(peer) and self.is_healthy(peer)
+        ]
+        self._steady_since = {key: known.get(key, at) for key in keys}
+        return [key[0] for key, since in self._steady_since.items() if at - since >= STEADY_S]

@@ -1,0 +1,215 @@
+"""The follower's side of replication: validates the leader's appends and replies to them.
+
+pysyncobj would truncate the log on every append and commit on every snapshot chunk (A1, A2).
+This module rewrites each message into one that the engine handles correctly, and sends the reply
+itself.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+
+import msgspec
+
+from cluster.consensus.counters import Counters
+from cluster.consensus.log.full_disk_handling import Space
+from cluster.consensus.log.journal import Journal
+from cluster.consensus.log.recovery import Entry
+from cluster.consensus.members.current_configuration import Roster
+from cluster.consensus.members.incarnation import is_named
+from cluster.consensus.network.message_format import (
+    Append,
+    AppendReply,
+    HigherTerm,
+    Part,
+    SnapshotChunk,
+    decode_entries,
+)
+from cluster.consensus.public_types import LogDivergedError
+from cluster.consensus.pysyncobj_adapter import Engine
+from cluster.consensus.safety_guards import AppendPlan, Guards, entries_are_sound, plan_append
+
+from .election import Election
+from .replies_awaiting_fsync import SendQueue
+
+logger = logging.getLogger("quorate.consensus.acceptor")
+
+
+@dataclass
+class Acceptor:
+    """Handles the leader's appends on a follower."""
+
+    engine: Engine
+    journal: Journal
+    send_queue: SendQueue
+    election: Election
+    guards: Guards
+    counters: Counters
+    space: Space
+    roster: Roster
+    leader_commit: int = 0  # The highest commit index that this term's leader reported.
+    leader_commit_term: int = 0
+    agreed: int = 0  # The log matches this term's leader up to this index.
+    compared: int = 0  # The log was compared entry by entry with the leader's up to this index.
+
+    def __post_init__(self) -> None:
+        self._keeps_matching = self.guards.on("a2_keep_matching")
+        self._whole_terms = self.guards.on("c7_whole_term")
+
+    def on_append(self, peer: str, message: Append, blob: Part) -> None:
+        if self.roster.is_foreign(message.life):
+            self.counters.dropped["append_of_other_life"] += 1
+            return
+        if not self._is_from_leader(peer, message.term):
+            return
+        entries = decode_entries(blob, message.count, message.prev_index + 1)
+        if not entries_are_sound(message, entries):
+            self.counters.dropped["unsound_entries"] += 1
+            return
+        self._note_commit(message.term, message.commit_index)
+        if self.space.is_out:  # With a full disk, treat the append as a heartbeat.
+            message, entries = msgspec.structs.replace(message, count=0), []
+        plan = self._plan(message, entries)
+        if plan.fatal is not None:
+            raise LogDivergedError(plan.fatal)
+        self._pass_on(peer, message.term, plan, message.commit_index)
+        if plan.reset_to is None:
+            self.agreed = max(self.agreed, plan.matched)
+        if self.roster.is_incarnation_uncommitted and self.roster.index <= self.engine.commit_index:
+            self.roster.mark_incarnation_committed()
+        if message.seq == 0:
+            return  # A commit announcement needs no reply.
+        if self.space.is_out:
+            self.space.tell(peer)
+        if plan.reset_to is not None:
+            reply = AppendReply(message.term, message.seq, plan.reset_to, True, False)
+            self.send_queue.say(peer, reply)
+        elif message.count:
+            reply = AppendReply(message.term, message.seq, plan.matched + 1, False, True)
+            self.send_queue.say(peer, reply)
+        else:
+            self._answer_heartbeat(peer, message, plan.matched)
+
+    def on_chunk_heard(self, peer: str, message: SnapshotChunk) -> bool:
+        """Treat a snapshot chunk as a heartbeat. Return whether it came from the current leader."""
+        if not self._is_from_leader(peer, message.term):
+            return False
+        self._note_commit(message.term, message.index)
+        end = AppendPlan(self.journal.last_index, self.journal.last_term, [])
+        commit = self.engine.commit_index
+        if not self.guards.on("a1_chunk_commit"):
+            commit = message.index  # what the library does: commit without a match
+        self._pass_on(peer, message.term, end, commit, bounded=False)
+        return True
+
+    def _note_commit(self, term: int, index: int) -> None:
+        """Record the leader's commit index. It resets with each term, so a wrong value cannot
+        persist."""
+        if term > self.leader_commit_term:
+            self.leader_commit_term, self.leader_commit = term, 0
+            self.agreed = self.compared = 0
+            if self.journal.last_term == term:
+                # Only this term's leader can have sent that entry.
+                self.agreed = self.journal.last_index
+        self.leader_commit = max(self.leader_commit, index)
+
+    def _is_from_leader(self, peer: str, term: int) -> bool:
+        engine = self.engine
+        if term < engine.term:
+            self.counters.dropped["old_leader"] += 1
+            if self.guards.on("c3_higher_term"):
+                self.send_queue.say(peer, HigherTerm(engine.term))
+            return False
+        known = engine.leader()
+        if term == engine.term and (engine.is_leader or known not in (None, peer)):
+            self.counters.errors["two_leaders"] += 1
+            logger.critical(
+                "two Raft leaders in one term: %s claims term %d, which %s leads; its message is "
+                "ignored",
+                peer,
+                term,
+                known,
+            )
+            return False
+        return True
+
+    def _plan(self, message: Append, entries: list[Entry]) -> AppendPlan:
+        is_same_life = is_named(message.life) and message.life == self.roster.life_of_log
+        if message.life is not None and not is_same_life and self.journal.is_blank:
+            return self._plan_from_beginning(message, entries)
+        return self._plan_by_terms(message, entries)
+
+    def _plan_from_beginning(self, message: Append, entries: list[Entry]) -> AppendPlan:
+        """Plan an append for a log that has no committed incarnation id.
+
+        Two incarnations start from the same state and terms, so different entries can have the
+        same index and term. The log is therefore compared with each new leader's from the start,
+        entry by entry. Whatever differs is discarded, including committed no-ops and an
+        uncommitted id.
+        """
+        journal, engine = self.journal, self.engine
+        begin, end = journal.first_index, (journal.last_index, journal.last_term)
+        compared = max(begin, self.compared)
+        has_no_other_name = self.agreed >= begin and not is_named(self.roster.life_of_log)
+        if message.prev_index > compared and not has_no_other_name:
+            return AppendPlan(*end, [], reset_to=compared + 1)
+        plan = plan_append(journal, begin, message, entries, agreed=self.agreed)
+        if message.prev_index <= compared:
+            self.compared = max(compared, plan.matched)
+        if plan.prev_index < engine.commit_index:
+            engine.commit_index = plan.prev_index
+            engine.applied_index = min(engine.applied_index, plan.prev_index)
+        return plan
+
+    def _plan_by_terms(self, message: Append, entries: list[Entry]) -> AppendPlan:
+        if self._keeps_matching:
+            return plan_append(
+                self.journal,
+                self.engine.commit_index,
+                message,
+                entries,
+                agreed=self.agreed,
+                whole_terms=self._whole_terms,
+            )
+        own = self.journal.term_at(message.prev_index)
+        if own != message.prev_term:
+            end = (self.journal.last_index, self.journal.last_term)
+            return AppendPlan(*end, [], reset_to=min(message.prev_index, end[0] + 1))
+        matched = message.prev_index + len(entries)
+        return AppendPlan(message.prev_index, message.prev_term, entries, matched)
+
+    def _pass_on(
+        self, peer: str, term: int, plan: AppendPlan, commit: int, *, bounded: bool = True
+    ) -> None:
+        """Pass the planned append to the engine, limiting the commit index to the matched
+        entries."""
+        if bounded:
+            known = plan.matched if plan.reset_to is None else 0
+            commit = min(commit, known)
+        extends_log = plan.prev_index == self.journal.last_index  # The append needs no truncation.
+        if not extends_log or not self.engine.hear(peer, term, commit, plan.entries):
+            self.engine.deliver(
+                peer,
+                {
+                    "type": "append_entries",
+                    "term": term,
+                    "commit_index": commit,
+                    "entries": plan.entries,
+                    "prevLogIdx": plan.prev_index,
+                    "prevLogTerm": plan.prev_term,
+                },
+            )
+        self.election.heard_leader()
+
+    def _answer_heartbeat(self, peer: str, message: Append, matched: int) -> None:
+        """Reply without waiting for entries to be written, acknowledging only those already
+        durable."""
+        journal = self.journal
+        if journal.hard_state_generation <= journal.durable_generation:
+            claim = min(matched, journal.durable_index)
+            reply = AppendReply(message.term, message.seq, claim + 1, False, True)
+            self.send_queue.send(peer, reply)
+        else:
+            reply = AppendReply(message.term, message.seq, matched + 1, False, True)
+            self.send_queue.say(peer, reply)

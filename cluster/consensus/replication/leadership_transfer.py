@@ -1,0 +1,126 @@
+"""Leadership transfer: pause proposals, let the target catch up, then tell it to campaign.
+
+See Raft thesis 3.10. pysyncobj refuses unless the target is already caught up, and reports success
+as soon as it has sent the request (C11). Here, success means that another node is the leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from cluster.consensus.network.message_format import TimeoutNow
+from cluster.consensus.public_types import TransferError
+from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.raft_protocol import Core
+
+logger = logging.getLogger("quorate.consensus.transfer")
+
+POLL_S = 0.002
+GIVE_WAY_MS = 2000
+NEAR_ENTRIES = 256  # Proposals are paused once the target is this close to the end of the log.
+
+
+async def transfer_leadership(
+    core: Core, wake: Callable[[], None], target: str | None, timeout_ms: int
+) -> str:
+    """Transfer leadership and return the new leader's id. Raises TransferError.
+
+    Proposals are paused only for the final step, and for at most one election timeout. An
+    unresponsive target thus costs no more than a crashed leader would.
+    """
+    if not core.engine.is_leader:
+        raise TransferError("this node does not lead, so it cannot transfer leadership")
+    if core.handing_over:
+        raise TransferError("leadership is being handed over: a transfer is already running")
+    target = choose(core, target)
+    core.handing_over = True
+    try:
+        async with asyncio.timeout(timeout_ms / 1000):
+            while not await _try(core, wake, target):
+                pass
+    except TimeoutError as error:
+        raise TransferError(
+            f"{target} did not take over within {timeout_ms} ms of the leadership transfer"
+        ) from error
+    finally:
+        core.handing_over = False
+    return core.engine.leader() or target
+
+
+async def give_way(core: Core, wake: Callable[[], None], successor: str) -> None:
+    """Try to transfer leadership to `successor`. If that fails and the disk is full, step down."""
+    try:
+        await transfer_leadership(core, wake, successor, GIVE_WAY_MS)
+    except TransferError as error:
+        if core.engine.is_leader and core.space.is_out and not core.halted:
+            logger.error("stepping down, as the disk is full and %s", error)
+            core.engine.step_down()
+            wake()
+
+
+async def _try(core: Core, wake: Callable[[], None], target: str) -> bool:
+    """Make one attempt. Return False if the target did not catch up in time; raise TransferError if
+    it ignored the request to campaign. Proposals resume in every case."""
+    waits = core.guards.on("c11_transfer_waits")
+    if waits:
+        await _until(lambda: _behind(core, target) <= NEAR_ENTRIES)
+    core.intake_open, was_requested = not waits, False
+    try:
+        async with asyncio.timeout(core.config.election_max_ms / 1000):
+            if waits:
+                await _until(lambda: _behind(core, target) == 0 and _all_answered(core))
+            core.send_queue.send(target, TimeoutNow(core.engine.term))
+            was_requested = True
+            await _until(lambda: not core.engine.is_leader)
+    except TimeoutError:
+        if was_requested:
+            raise TransferError(
+                f"{target} did not take over when it was told to become the leader"
+            ) from None
+    finally:
+        core.intake_open = True
+        wake()
+    if core.engine.is_leader:
+        # Let proposals through before the next attempt.
+        await asyncio.sleep(core.config.election_min_ms / 1000)
+        return False
+    await _until(lambda: core.engine.leader() is not None)
+    return True
+
+
+def choose(core: Core, target: str | None) -> str:
+    """Validate `target`, or choose the responsive voter with the longest log if it is None."""
+    connected = [peer for peer in core.roster.voters if core.network.epoch(peer)]
+    if target is None:
+        if not connected:
+            raise TransferError("no other node is connected, so none can become the leader")
+        lately = now() - core.config.election_min_ms / 1000
+        return max(
+            connected,
+            key=lambda peer: (core.engine.heard_from(peer) > lately, core.replicator.acked(peer)),
+        )
+    if target not in core.roster.voters:
+        raise TransferError(f"{target} is not another voting member of this cluster")
+    if target not in connected:
+        raise TransferError(f"{target} is not connected, so it cannot become the leader")
+    return target
+
+
+def _behind(core: Core, target: str) -> int:
+    """Return how many entries the target's disk lacks."""
+    if not core.engine.is_leader:
+        raise TransferError("leadership was lost during the leadership transfer")
+    return max(core.journal.last_index - core.replicator.acked(target), 0)
+
+
+def _all_answered(core: Core) -> bool:
+    """Return whether the whole log is applied, so that no proposal would end as unknown."""
+    return core.engine.applied_index >= core.journal.last_index
+
+
+async def _until(condition: Callable[[], bool]) -> None:
+    """Poll until `condition()` is true. Transfers are rare, and polling needs no hook in `Core`."""
+    while not condition():  # noqa: ASYNC110
+        await asyncio.sleep(POLL_S)

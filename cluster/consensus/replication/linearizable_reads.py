@@ -1,0 +1,339 @@
+"""Linearizable reads without a log entry, using ReadIndex (Raft thesis 6.4; fixes A10).
+
+The leader notes its commit index and then asks a majority to confirm its leadership. A follower
+asks the leader for that index. The index covers everything committed before the request. No clock
+is involved, so a paused or partitioned leader cannot serve stale data. One round serves all reads
+that were waiting when it began. If the leader changes, a read is retried until its deadline, and
+every read gets a result.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+from cluster.consensus.network.message_format import (
+    HigherTerm,
+    ReadAnswer,
+    ReadAsk,
+    ReadPing,
+    ReadPong,
+)
+from cluster.consensus.public_types import ReadCallback, ReadError, ReadFailure
+from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.shared_dependencies import Shared, Side
+
+from .replicator import Replicator
+
+logger = logging.getLogger("quorate.consensus.reads")
+
+
+@dataclass(slots=True)
+class Read:
+    callback: ReadCallback
+    deadline: float
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """A follower's request for a read index. It includes the connection's epoch, because a
+    restarted follower numbers its requests from 1 again."""
+
+    peer: str
+    epoch: int
+    seq: int
+
+
+@dataclass(slots=True)
+class Round:
+    """One round in which the leader confirms its leadership, started after noting `index`."""
+
+    term: int
+    seq: int
+    index: int
+    reads: list[Read]
+    questions: list[Question]
+    sent_at: float = 0.0
+    confirmed_by: set[str] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class Asked:
+    """This follower's pending request to the leader, and the reads that wait for it."""
+
+    leader: str
+    epoch: int
+    seq: int
+    sent_at: float
+    reads: list[Read]
+
+
+@dataclass(slots=True)
+class Confirmed:
+    """Reads that may be served once `index` is applied here."""
+
+    index: int
+    reads: list[Read]
+
+
+class Reads(Side):
+    """Serves linearizable reads, on the event loop only. Only `call_back` calls the callbacks."""
+
+    def __init__(self, shared: Shared, replicator: Replicator) -> None:
+        super().__init__(shared)
+        self._replicator = replicator
+        self._resend_s = shared.config.heartbeat_ms / 1000
+        self._seq = 0
+        self._queued: list[Read] = []  # Not yet part of a round or request.
+        self._questions: dict[str, Question] = {}  # The newest request of each follower.
+        self._round: Round | None = None
+        self._asked: Asked | None = None
+        self._ask_not_before = 0.0
+        self._confirmed: list[Confirmed] = []
+        self._ended: deque[tuple[Read, int | ReadError]] = deque()
+        self._waiting = 0
+        self._next_deadline = 0.0
+        # Without the lease, a later generation may have acknowledged writes.
+        self.lacks_lease: Callable[[], bool] = lambda: False
+
+    def __len__(self) -> int:
+        return self._waiting
+
+    @property
+    def is_busy(self) -> bool:
+        """True if any read, request or round is pending."""
+        return bool(self._waiting or self._questions or self._round)
+
+    def submit(self, callback: ReadCallback, timeout_ms: int) -> None:
+        """Start a read. `callback` later gets an applied index that covers every write acknowledged
+        before this call, or a ReadError. It is called once, and never from inside this call."""
+        read = Read(callback, now() + timeout_ms / 1000)
+        self._counters.reads += 1
+        if self._waiting >= self._config.reads_max:
+            self._waiting += 1
+            self._end(read, ReadError(ReadFailure.OVERLOADED))
+            return
+        self._waiting += 1
+        if not self._guards.on("a10_read_index"):
+            self._end(read, self._engine.applied_index)
+            return
+        if self._waiting == 1:
+            self._next_deadline = read.deadline
+        self._next_deadline = min(self._next_deadline, read.deadline)
+        self._queued.append(read)
+
+    def step(self) -> None:
+        """Advance all pending reads. Called in each run."""
+        if not self.is_busy:
+            return
+        if self._engine.is_leader:
+            self._lead()
+        else:
+            self._follow()
+        self._serve_applied()
+        if self._waiting and now() >= self._next_deadline:
+            self._expire()
+
+    def end_all(self, reason: ReadFailure) -> None:
+        """Fail all pending reads, because this node is stopping."""
+        for reads in self._all_read_lists():
+            for read in reads:
+                self._end(read, ReadError(reason))
+            reads.clear()
+        self._questions.clear()
+
+    def call_back(self) -> None:
+        """Call the callbacks of finished reads. Exceptions are logged and counted."""
+        while self._ended:
+            read, answer = self._ended.popleft()
+            try:
+                read.callback(answer)
+            except Exception:  # A bug in a callback must not stop the node.
+                self._counters.errors["callback"] += 1
+                logger.exception(
+                    "a read's callback raised an exception: this is a bug, and the node keeps "
+                    "running"
+                )
+
+    # The leader's side ---------------------------------------------------------------------
+
+    def _lead(self) -> None:
+        self._take_back_asked()
+        current = self._round
+        if current is not None and current.term != self._engine.term:
+            self._take_back_round()
+            current = None
+        if current is None or not (current.reads or current.questions):
+            self._begin_round()
+        elif now() - current.sent_at >= self._resend_s:
+            self._ping(current)
+
+    def _begin_round(self) -> None:
+        self._round = None
+        if not (self._queued or self._questions) or self.lacks_lease():
+            return
+        index = self._commit_index()
+        if index < self._engine.noop_index():
+            return  # The commit index may be stale until an entry of this term commits.
+        self._seq += 1
+        questions = list(self._questions.values())
+        self._round = Round(self._engine.term, self._seq, index, self._queued, questions)
+        self._queued = []
+        self._questions = {}
+        self._ping(self._round)
+        self._count(self._round)
+
+    def _commit_index(self) -> int:
+        """Return the commit index. On a sole voter, it is limited to the durable index (A9)."""
+        commit = self._engine.commit_index
+        if not self._roster.is_alone or not self._guards.on("a9_own_disk"):
+            return commit
+        return min(commit, self._journal.durable_index)
+
+    def _ping(self, current: Round) -> None:
+        current.sent_at = now()
+        ping = ReadPing(current.term, current.seq)
+        for peer in self._roster.voters:
+            if peer not in current.confirmed_by:
+                self._send_queue.send(peer, ping)
+
+    def on_pong(self, peer: str, message: ReadPong) -> None:
+        current, engine = self._round, self._engine
+        if current is None or (message.term, message.seq) != (current.term, current.seq):
+            return
+        if engine.is_leader and engine.term == current.term:
+            current.confirmed_by.add(peer)
+            self._count(current)
+
+    def _count(self, current: Round) -> None:
+        if not self._roster.is_majority(current.confirmed_by | {self._config.node_id}):
+            return
+        self._round = None
+        self._counters.read_rounds += 1
+        self._wait_applied(current.index, current.reads)
+        if current.questions:
+            # The followers need the commit index to apply that far.
+            self._replicator.send(heartbeat=False, announce=True)
+        for question in current.questions:
+            if question.epoch == self._network.epoch(question.peer):
+                self._send_queue.send(question.peer, ReadAnswer(question.seq, current.index))
+
+    def on_ask(self, peer: str, message: ReadAsk) -> None:
+        if not self._engine.is_leader:
+            self._send_queue.send(peer, ReadAnswer(message.seq, 0))
+            return
+        question = Question(peer, self._network.epoch(peer), message.seq)
+        if self._round is None or question not in self._round.questions:
+            self._questions[peer] = question
+
+    def _take_back_round(self) -> None:
+        """Cancel the round after losing leadership. Local reads are requeued; followers ask
+        again."""
+        self._questions.clear()
+        if self._round is not None:
+            self._queued = self._round.reads + self._queued
+            self._round = None
+
+    # The follower's side -------------------------------------------------------------------
+
+    def on_ping(self, peer: str, message: ReadPing) -> None:
+        """Confirm the leader without waiting for the disk. A vote for another node would already
+        have raised this node's term."""
+        engine = self._engine
+        if message.term == engine.term and engine.leader() == peer:
+            self._send_queue.send(peer, ReadPong(message.term, message.seq))
+        elif message.term < engine.term and self._guards.on("c3_higher_term"):
+            self._send_queue.say(peer, HigherTerm(engine.term))
+
+    def _follow(self) -> None:
+        self._take_back_round()
+        leader = self._engine.leader() or ""
+        epoch = self._network.epoch(leader)
+        asked = self._asked
+        if asked is not None and (asked.leader, asked.epoch) != (leader, epoch):
+            self._take_back_asked()
+        asked = self._asked
+        if asked is None or not asked.reads:
+            self._ask(leader, epoch)
+        elif now() - asked.sent_at >= self._resend_s:
+            asked.sent_at = now()
+            self._send_queue.send(leader, ReadAsk(asked.seq))
+
+    def _ask(self, leader: str, epoch: int) -> None:
+        self._asked = None
+        if not self._queued or not epoch or now() < self._ask_not_before:
+            return
+        self._seq += 1
+        self._asked = Asked(leader, epoch, self._seq, now(), self._queued)
+        self._queued = []
+        self._send_queue.send(leader, ReadAsk(self._seq))
+
+    def on_answer(self, peer: str, message: ReadAnswer) -> None:
+        asked = self._asked
+        if asked is None or (asked.leader, asked.seq) != (peer, message.seq):
+            return
+        if message.index:
+            self._asked = None
+            self._wait_applied(message.index, asked.reads)
+        else:
+            # That node is not the leader; wait to learn the new one.
+            self._ask_not_before = now() + self._resend_s
+            self._take_back_asked()
+
+    def _take_back_asked(self) -> None:
+        if self._asked is not None:
+            self._queued = self._asked.reads + self._queued
+            self._asked = None
+
+    # Ends ----------------------------------------------------------------------------------
+
+    def _wait_applied(self, index: int, reads: list[Read]) -> None:
+        if reads:
+            self._confirmed.append(Confirmed(index, reads))
+
+    def _serve_applied(self) -> None:
+        applied = self._engine.applied_index
+        if not any(confirmed.index <= applied for confirmed in self._confirmed):
+            return
+        for confirmed in self._confirmed:
+            if confirmed.index <= applied:
+                for read in confirmed.reads:
+                    self._end(read, confirmed.index)
+        self._confirmed = [c for c in self._confirmed if c.index > applied]
+
+    def _end(self, read: Read, answer: int | ReadError) -> None:
+        self._waiting -= 1
+        self._counters.reads_failed += isinstance(answer, ReadError)
+        self._ended.append((read, answer))
+
+    def _all_read_lists(self) -> Iterator[list[Read]]:
+        yield self._queued
+        if self._round is not None:
+            yield self._round.reads
+        if self._asked is not None:
+            yield self._asked.reads
+        for confirmed in self._confirmed:
+            yield confirmed.reads
+
+    def _expire(self) -> None:
+        at = now()
+        for reads in self._all_read_lists():
+            late = [read for read in reads if read.deadline <= at]
+            if late:
+                reason = self._timeout_reason(reads)
+                reads[:] = [read for read in reads if read.deadline > at]
+                for read in late:
+                    self._end(read, ReadError(reason))
+        waiting = [read.deadline for reads in self._all_read_lists() for read in reads]
+        self._next_deadline = min(waiting, default=0.0)
+
+    def _timeout_reason(self, reads: list[Read]) -> ReadFailure:
+        if any(confirmed.reads is reads for confirmed in self._confirmed):
+            return ReadFailure.BEHIND
+        if self._engine.is_leader:
+            return ReadFailure.NO_QUORUM
+        if self._engine.leader() is None:
+            return ReadFailure.NO_LEADER
+        return ReadFailure.NO_ANSWER

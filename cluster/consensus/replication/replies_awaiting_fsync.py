@@ -1,0 +1,48 @@
+"""Holds back votes and acknowledgements until the state behind them is on disk.
+
+A held message is dropped if its connection has been replaced. A reply to the leader of an
+earlier term is also dropped, because the next leader may have truncated the entries that it
+acknowledges.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from cluster.consensus.log.journal import Journal
+from cluster.consensus.network.mesh import Network
+from cluster.consensus.network.message_format import EMPTY, AppendReply, Blob, Message
+from cluster.consensus.safety_guards import Guards
+
+
+class SendQueue:
+    """Sends messages to peers, either immediately or once the journal is durable."""
+
+    def __init__(self, network: Network, journal: Journal, guards: Guards) -> None:
+        self._network = network
+        self._journal = journal
+        self._waits_for_disk = guards.on("persist_then_speak")
+        self._knows_epoch = guards.on("outbox_epoch")
+        self._held: deque[tuple[int, str, int, Message]] = deque()
+
+    def send(self, peer: str, message: Message, blob: Blob = EMPTY) -> bool:
+        """Send a message immediately. Use this only if it makes no claim about durable state."""
+        return self._network.send(peer, message, blob)
+
+    def say(self, peer: str, message: Message) -> None:
+        """Send a message once everything journaled so far is durable."""
+        journal = self._journal
+        if journal.is_durable or not self._waits_for_disk:
+            self._network.send(peer, message)
+            return
+        self._held.append((journal.generation, peer, self._network.epoch(peer), message))
+
+    def release(self) -> None:
+        """Send the held messages whose journal generation is now durable."""
+        while self._held and self._held[0][0] <= self._journal.durable_generation:
+            _, peer, epoch, message = self._held.popleft()
+            is_same = epoch != 0 and epoch == self._network.epoch(peer)
+            if isinstance(message, AppendReply) and message.term < self._journal.getCurrentTerm():
+                continue
+            if is_same or not self._knows_epoch:
+                self._network.send(peer, message)

@@ -1,0 +1,86 @@
+"""Runs work in a forked child, which sees the state frozen at the fork and never returns.
+
+Cheaper than a copy and harmless to the loop, at the price of copy-on-write memory while it runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+import signal
+from collections.abc import Callable
+from itertools import pairwise
+
+from cluster.consensus.public_types import SnapshotError
+from cluster.scratch_files import DESCRIPTORS
+
+MAX_DESCRIPTOR = 65_536
+ERROR_BYTES = 2_000
+
+# The work gets a function to call between steps, which returns False once the parent has died.
+BackgroundWork = Callable[[Callable[[], bool]], None]
+
+
+class ForkedChild:
+    """Runs work in a forked child process, one at a time."""
+
+    def __init__(self) -> None:
+        self._child = 0
+
+    async def run(self, work: BackgroundWork) -> None:
+        """Run `work` in a child and wait for it. Raises SnapshotError if the child fails."""
+        reader, writer = os.pipe()
+        parent = os.getpid()
+        try:
+            self._child = os.fork()
+            if self._child == 0:
+                run_child(lambda: work(lambda: os.getppid() == parent), writer)
+            os.close(writer)
+            writer = -1
+            _, status = await asyncio.to_thread(os.waitpid, self._child, 0)
+            self._child = 0
+            if status != 0:
+                message = os.read(reader, ERROR_BYTES).decode(errors="replace")
+                raise SnapshotError(message or f"the child ended with status {status}")
+        finally:
+            os.close(reader)
+            if writer >= 0:
+                os.close(writer)
+
+    def kill(self) -> None:
+        if self._child:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._child, signal.SIGKILL)
+
+
+def run_child(work: Callable[[], None], error_pipe: int) -> None:
+    """Runs `work` in a forked child and ends it; never returns into the parent's code (B11).
+
+    Everything inherited is closed first: the child must not keep the port or the folder's lock when
+    the parent dies. Only scratch files stay open, because they hold a part of the state.
+    """
+    status = 1
+    try:
+        gc.disable()
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        kept = sorted({2, error_pipe, MAX_DESCRIPTOR, *DESCRIPTORS})
+        for before, after in pairwise(kept):
+            os.closerange(max(before + 1, 3), after)
+        with contextlib.suppress(OSError):
+            os.nice(10)
+        work()
+        status = 0
+    except BaseException as error:
+        with contextlib.suppress(BaseException):
+            os.write(error_pipe, _describe(error).encode()[:ERROR_BYTES])
+    finally:
+        os._exit(status)
+
+
+def _describe(error: BaseException) -> str:
+    """Describe an error: the plain message for an OSError, and the repr for a bug."""
+    return str(error) if isinstance(error, OSError) else repr(error)

@@ -1,0 +1,83 @@
+"""Lets a member leave its cluster and start a new one from its state, in the same data folder.
+
+The new log is written into a subfolder first. Renaming that subfolder is the decision. Before it, a
+restarted node is still a member of its old cluster. After it, every start completes the exchange.
+The history and the other files of the data folder stay as they are.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from cluster.consensus.log.compacted_log_archive import FOLDER as ARCHIVE_FOLDER
+from cluster.consensus.log.data_folder_lock import (
+    IDENTITY_FILE,
+    JOURNAL_FOLDER,
+    LOCK_FILE,
+    SNAPSHOT_FOLDER,
+)
+from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.public_types import ConsensusStartError
+
+from .restored_data_folder import bootstrap, new_folder
+
+DRAFT_FOLDER, SUCCESSOR_FOLDER = "successor.new", "successor"
+
+
+def write_successor(
+    data: Path,
+    node_id: str,
+    members: Sequence[str],
+    secret: str | None,
+    *,
+    index: int,
+    term: int,
+    origin: bytes,
+    chunks: Iterable[bytes],
+) -> None:
+    """Write the log with which the node starts next. The arguments are those of `bootstrap`. Raises
+    ConsensusStartError or OSError."""
+    draft = data / DRAFT_FOLDER
+    _remove(draft)
+    with new_folder(draft, node_id) as folder:
+        bootstrap(
+            folder, node_id, members, secret, index=index, term=term, origin=origin, chunks=chunks
+        )
+    draft.rename(data / SUCCESSOR_FOLDER)
+    FILES.sync_folder(data)
+
+
+def adopt_successor(data: Path) -> None:
+    """Replace the node's log with its successor, if one was written. Call this before the node
+    opens its log. Raises ConsensusStartError or OSError."""
+    successor = data / SUCCESSOR_FOLDER
+    if not successor.is_dir():
+        return
+    try:
+        lock = FILES.lock(data / LOCK_FILE)
+    except BlockingIOError:
+        raise ConsensusStartError(
+            f"data folder {data} is in use by another process; stop that node or choose another "
+            "folder"
+        ) from None
+    try:
+        _remove(data / ARCHIVE_FOLDER)  # It holds the old cluster's log.
+        for name in (JOURNAL_FOLDER, SNAPSHOT_FOLDER, IDENTITY_FILE):
+            if (successor / name).exists():
+                _remove(data / name)
+                (successor / name).rename(data / name)
+                FILES.sync_folder(data)
+                FILES.sync_folder(successor)
+        _remove(successor)
+        FILES.sync_folder(data)
+    finally:
+        FILES.unlock(lock)
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)

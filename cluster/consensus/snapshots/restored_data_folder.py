@@ -1,0 +1,135 @@
+"""Creates the data folder of a node whose cluster starts from a restored state.
+
+All initial members get the same snapshot, so any majority of them elects a leader that has it. The
+cluster id is new, which keeps out nodes of the old cluster and nodes started empty by mistake.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster.consensus.log.data_folder_lock import UNFINISHED_FILE, DataFolder
+from cluster.consensus.log.file_system_interface import FILES, BufferedWriter
+from cluster.consensus.log.journal import Journal
+from cluster.consensus.log.recovery import read_journal, settle
+from cluster.consensus.log.segments import SegmentFiles
+from cluster.consensus.members.identity import cluster_id_of, cluster_key, new_identity
+from cluster.consensus.members.member_list import MemberList, first_members
+from cluster.consensus.members.regions_and_generations import Founding, Layout, generation_of
+from cluster.consensus.network.listener import split_address
+from cluster.consensus.public_types import ConsensusStartError
+from cluster.consensus.safety_guards import ALL_ON
+
+from .file import write_content
+from .store import TEMPORARY, SnapshotStore
+
+SEGMENT_BYTES = 16 << 20
+
+
+@contextlib.contextmanager
+def new_folder(data_dir: Path, node_id: str) -> Iterator[DataFolder]:
+    """Yield an empty, locked data folder for `bootstrap` and any other restored files.
+
+    No node can start from it until the block ends. If the block fails, its contents are removed.
+    Raises ConsensusStartError if the folder is in use or not empty.
+    """
+    _require_empty(data_dir)
+    is_new = not data_dir.exists()
+    folder = DataFolder(FILES, data_dir, node_id)
+    folder.open()
+    try:
+        folder.begin_filling()
+        yield folder
+        folder.end_filling()
+    except BaseException:
+        _clear(data_dir)
+        if is_new:
+            data_dir.rmdir()
+        raise
+    finally:
+        folder.close()
+
+
+def bootstrap(
+    folder: DataFolder,
+    node_id: str,
+    members: Sequence[str],
+    secret: str | None,
+    *,
+    index: int,
+    term: int,
+    origin: bytes,
+    chunks: Iterable[bytes],
+) -> None:
+    """Write a snapshot at `index`, an empty journal and an identity for `node_id` into a new
+    folder.
+
+    `origin` identifies the restored state; members with different origins reject each other. Raises
+    ConsensusStartError or OSError.
+    """
+    names = tuple(sorted({node_id, *members}))
+    for name in names:
+        split_address(name)
+    cluster_id = _bootstrap_id(cluster_id_of(cluster_key(secret), names), origin)
+    folder.prepare()
+    store = SnapshotStore(FILES, folder.snapshots, cluster_id)
+    temporary = folder.snapshots / f"planting-{os.getpid()}{TEMPORARY}"
+    with contextlib.closing(BufferedWriter(FILES, temporary)) as file:
+        write_content(
+            file,
+            cluster=cluster_id,
+            index=index,
+            term=term,
+            members=_first_members_at(names, index, term),
+            chunks=chunks,
+        )
+        file.finish()
+    store.validate_as(temporary, index, term)
+    store.publish(temporary, index, term)
+    found = read_journal(FILES, folder.journal, cluster_id, ALL_ON)
+    settle(FILES, folder.journal, found, ALL_ON)
+    files = SegmentFiles(FILES, folder.journal, cluster_id, found, SEGMENT_BYTES, fsync=True)
+    folder.sign(new_identity(cluster_id, node_id, names), files, Journal(found, 1).opening())
+    files.close()
+
+
+def _first_members_at(names: tuple[str, ...], index: int, term: int) -> MemberList:
+    """Return the first configuration. If the state comes from a cluster that had failed over, its
+    term belongs to a later generation, and the members must be that generation's founders."""
+    members = first_members(names)
+    if not generation_of(term):
+        return members
+    return replace(members, layout=Layout(foundings=(Founding(term, names, index, index),)))
+
+
+def _require_empty(data_dir: Path) -> None:
+    if data_dir.exists() and (not data_dir.is_dir() or any(_found(data_dir))):
+        raise ConsensusStartError(
+            f"{data_dir} is not an empty folder, and a restore never overwrites data; "
+            "choose another folder"
+        )
+
+
+def _found(data_dir: Path) -> list[Path]:
+    """List the folder's contents, ignoring the `lost+found` of a new ext4 file system."""
+    return [path for path in data_dir.iterdir() if path.name != "lost+found"]
+
+
+def _clear(data_dir: Path) -> None:
+    """Empty the folder. The `unfinished` marker goes last, in case this process is killed."""
+    for path in sorted(_found(data_dir), key=lambda path: path.name == UNFINISHED_FILE):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+
+def _bootstrap_id(plain: bytes, origin: bytes) -> bytes:
+    return hashlib.sha256(b"quorate planted\n" + plain + origin).digest()[:16]

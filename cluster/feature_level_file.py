@@ -1,0 +1,92 @@
+"""The file `feature-level.json`, which records the feature level of the data in a data folder.
+
+The log and snapshots also contain the level, and a release stops when it meets a level that it does
+not support. This file lets the release refuse to start before it reads or changes any data.
+"""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from zlib import crc32
+
+import msgspec
+
+from cluster.consensus.log.data_folder_lock import JOURNAL_FOLDER
+from cluster.consensus.log.file_system_interface import FILES, write_file
+from cluster.machine.levels import Support, refusal
+
+FILE = "feature-level.json"
+ADVICE = "move it away and start the node again, because the log also records the feature level"
+
+log = logging.getLogger("quorate.levels")
+
+
+class LevelError(Exception):
+    """This release must not use the data folder. The message names the folder and the fix."""
+
+
+class _Note(msgspec.Struct):
+    """The contents of the level file. `born` is the highest level supported by the release that
+    created the folder, or 0 if the node joined an existing cluster."""
+
+    level: int = 0
+    born: int = 0
+    check: int | None = None  # Checksum; None in files written at feature level 4.
+
+    def sum(self) -> int:
+        return crc32(f"{self.level} {self.born}".encode())
+
+
+class LevelFile:
+    """Reads and writes one folder's level file, for a release that supports levels up to
+    `highest`."""
+
+    def __init__(self, folder: Path, highest: int) -> None:
+        self._folder = folder
+        self._path = folder / FILE
+        self._highest = highest
+        self._note = _Note()
+
+    def read(self, *, joins: bool) -> None:
+        """Read and validate the file. Call this before opening anything else in the folder. Raises
+        LevelError."""
+        try:
+            self._note = msgspec.json.decode(self._path.read_bytes(), type=_Note)
+        except FileNotFoundError:
+            is_new = not joins and not (self._folder / JOURNAL_FOLDER).exists()
+            self._note.born = self._highest if is_new else 0
+        except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise LevelError(
+                f"The feature-level file {self._path} cannot be read ({error}): {ADVICE}"
+            ) from error
+        check = self._note.check
+        if check is not None and check != self._note.sum():
+            raise LevelError(f"The feature-level file {self._path} has a wrong checksum: {ADVICE}")
+        if too_new := refusal(self._note.level, self._highest):
+            hint = ""
+            if check is None:
+                hint = (
+                    f". This level comes from {self._path}; if no such release ever ran here, "
+                    f"{ADVICE}"
+                )
+            raise LevelError(f"cannot start on {self._folder}: {too_new}{hint}")
+
+    def support(self, held: int) -> Support:
+        return Support(self._highest, held=held, born=self._note.born)
+
+    def reached(self, level: int) -> None:
+        if level > self._note.level:
+            self._note.level = level
+            self.write()
+
+    def write(self) -> None:
+        """Write the file durably. A failure is only logged, because the log also records the
+        level."""
+        try:
+            self._note.check = self._note.sum()
+            write_file(FILES, self._path, msgspec.json.encode(self._note) + b"\n")
+        except OSError as error:
+            log.warning(
+                "The feature-level file %s cannot be written: %s", self._path, error.strerror
+            )

@@ -1,0 +1,599 @@
+"""`History`, which moves finished jobs from the event loop to SQLite without blocking the loop.
+
+`add` only buffers a reference to the jobs that a log entry finished. A writer thread encodes the
+buffer as chunks and writes them every few tenths of a second. A row is readable as soon as `add`
+returns: first from the buffer, then from the file. A crash loses unsynced rows, but the log is
+truncated only up to the index that `flushed` confirmed, so an idempotent replay restores them.
+
+When the disk is full, rows accumulate in memory up to a limit. Beyond it, rows are dropped with a
+critical log message and `flushed` raises, so that the log keeps the entries that the history is
+missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import itertools
+import logging
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Self
+
+from cluster.clock import Clock, SystemClock
+from cluster.history import hourly_and_daily_totals
+from cluster.history.chunks.inserts import BAND_BITS
+from cluster.history.finished_job_conversion import FinishedBatch, record_of, size_bytes
+from cluster.history.pruning_and_merging import Maintenance
+from cluster.history.readers import Readers
+from cluster.history.record_types import FinishedJob, HistoryError, PastEvent, Query
+from cluster.history.schedule_runs import index_of
+from cluster.history.sqlite_store import Store
+from cluster.history.step_journals import StepJournalHistory
+from cluster.history.transfer.gap_tracker import MissingHistory
+from cluster.history.transfer.gaps import Gap, total_entries
+from cluster.history.transfer.peer_exchange_thread import Exchange
+from cluster.history.worker_counts import WorkerCountHistory
+from cluster.machine.effects import Finished
+from cluster.machine.jobs.description_and_metadata import Search
+from cluster.machine.jobs.lifecycle import STATUS
+from cluster.machine.queues import SomeQueues
+from cluster.vitals.cpu_thread_throttling import AT_ONCE, Pace
+
+if TYPE_CHECKING:
+    from cluster.history.readers import Readers
+    from cluster.history.sqlite_store import Store
+
+GATHER_SECONDS = 0.2  # how long the writer waits to batch more rows with the first
+BATCH_ROWS = 8192  # the writer stops waiting at this many rows
+BUFFER_ROWS_MAX = 500_000
+BUFFER_BYTES_MAX = 256 << 20  # counted only while writing fails
+RETRY_SECONDS = 1.0  # after a failed write
+ID_MAX = (1 << 63) - 1
+
+log = logging.getLogger("quorate.history")
+
+_Waiter = tuple[asyncio.AbstractEventLoop, "asyncio.Future[None]"]
+
+
+IDS_PER_LOOKUP = 50  # Ids that are looked up before other searches get a turn.
+
+
+class History:
+    """The finished jobs of this node. All methods are called from one event loop."""
+
+    def __init__(self, path: Path, retention_ms: int, clock: Clock) -> None:
+        self._path = path
+        self._retention_ms = retention_ms
+        self._clock = clock
+        self._writer_store = Store.repaired(path, clock.now_ms())
+        standing = self._writer_store.standing()
+        self._index_at_open = standing.index_last
+        self._index_written = self._index_at_open
+        self._index_added = 0
+        self._missing = MissingHistory(standing)
+        self.exchange = Exchange(path, self._writer_store, self._missing, self._notify_gap)
+        self._readers = Readers(path, self.exchange.retry_after_repair)
+        self.search = self._readers.search  # runs other modules' queries in the search thread
+        self.functions, self.crews = StepJournalHistory(self._readers), WorkerCountHistory()
+        self.ids = PastIds(self._readers)
+        self._upkeep = Maintenance(path, self._writer_store, retention_ms, clock)
+        self.hurry = self._upkeep.hurry
+        self.exchange.readers = (*self._readers.stores, self._upkeep.reader)
+        self._index_missing: int | None = None  # first log index whose rows were dropped
+        self._deleted: dict[str, tuple[int, int]] = {}  # by tenant: the index and time of `hide`
+        self._changed = threading.Condition()  # guards the attributes below
+        self._buffer = WriteBuffer()
+        self._writing = WriteBuffer()
+        self._events: list[PastEvent] = []  # buffered schedule events
+        self._events_writing: list[PastEvent] = []
+        self._waiters: list[_Waiter] = []
+        self._gap_listeners: list[Callable[[], None]] = []
+        self._replaying = False  # the buffer has rows that the file may hold already
+        self._closing = False
+        self._failing = False
+        self._failing_bytes = 0
+        self._counts = dict.fromkeys(("rows_written", "write_errors", "rows_lost"), 0)
+        self._writer = threading.Thread(target=self._run, name="history-writer", daemon=True)
+        self._writer.start()
+        self._upkeep.start()
+
+    @classmethod
+    def open(cls, path: Path | str, retention_ms: int, clock: Clock | None = None) -> Self:
+        """Opens or creates the file; `retention_ms` 0 keeps everything. Raises HistoryError."""
+        return cls(Path(path), retention_ms, clock or SystemClock())
+
+    def add(self, index: int, finished: Sequence[Finished]) -> None:
+        """Buffers the jobs that log entry `index` finished. Never blocks and never raises."""
+        crowded = self._failing or self._buffer.rows >= BUFFER_ROWS_MAX
+        if crowded and not self._has_room(index, finished):
+            return
+        with self._changed:
+            buffer = self._buffer
+            if index <= self._index_at_open:
+                self._replaying = True
+            self._mark_applied(index)
+            is_first = not buffer.rows
+            buffer.add(index, finished)
+            if is_first or buffer.rows >= BATCH_ROWS:
+                self._changed.notify()
+
+    def add_schedule_events(self, index: int, events: Sequence[PastEvent]) -> None:
+        """Buffers the schedule events of log entry `index`. Never blocks and never raises."""
+        crowded = self._failing or len(self._events) >= BUFFER_ROWS_MAX
+        if crowded and not self._has_room(index, (), len(events)):
+            return
+        with self._changed:
+            self._mark_applied(index)
+            self._events += events
+            self._changed.notify()
+
+    def skip_to(self, index: int, until_ms: int) -> None:
+        """Records a gap for the entries up to `index` that this node never applied, as after
+        installing a snapshot. All jobs in the gap finished at or before `until_ms`."""
+        with self._changed:
+            if not self._missing.skip_to(index, until_ms):
+                return
+            self._index_added = max(self._index_added, index)
+            self._index_missing = None  # the gap covers the dropped rows
+            self._changed.notify()
+        gap = self._missing.gaps[-1]
+        log.warning("history %s lacks log entries %d to %d", self._path, gap[0], gap[2])
+        self._notify_gap()
+
+    def _notify_gap(self) -> None:
+        with self._changed:
+            self._replaying = True  # a peer may deliver buffered rows before we write them
+        for listener in self._gap_listeners:
+            listener()
+
+    def on_gap(self, listener: Callable[[], None]) -> None:
+        """Registers a listener that is called on the event loop when a new gap appears."""
+        self._gap_listeners.append(listener)
+
+    @property
+    def lacks(self) -> Sequence[Gap]:
+        """The known gaps, in log order."""
+        return self._missing.gaps
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the history has every finished job within the retention period."""
+        return not self._missing.gaps and self._index_missing is None
+
+    def lacking(self, index: int) -> tuple[tuple[int, int], ...]:
+        """Returns the missing ranges up to entry `index` as (first, last), including dropped
+        rows."""
+        found = [gap.entries for gap in self._missing.gaps]
+        if self._index_missing is not None:
+            found.append((self._index_missing, index))
+        return tuple((first, min(last, index)) for first, last in found if first <= index)
+
+    def kept_since_ms(self) -> int:
+        """Returns the retention cutoff, before which finished jobs are pruned; 0 if all are
+        kept."""
+        return self._clock.now_ms() - self._retention_ms if self._retention_ms else 0
+
+    def get(self, job_id: int) -> FinishedJob | None:
+        """Returns the job's row if it is still in the write buffer. Does not read the file."""
+        with self._changed:
+            row = self._buffer.find(job_id)
+            other = self._writing.find(job_id)
+        return self._visible(row if other is None else _latest(row, other))
+
+    def _visible(self, row: FinishedJob | None) -> FinishedJob | None:
+        if row is None or not self._deleted:
+            return row
+        return None if self._is_hidden(row.queue, row.index, row.finished_ms) else row
+
+    def _is_hidden(self, name: str, index: int, at_ms: int) -> bool:
+        """Whether a row of this queue or schedule belongs to a tenant that was deleted since."""
+        tenant, dot, _ = name.partition(".")
+        until = self._deleted.get(tenant) if dot else None
+        return until is not None and index <= until[0] and at_ms <= until[1]
+
+    async def lookup(self, job_id: int) -> FinishedJob | None:
+        """Returns a job's row from the buffer or the file; None if it never finished or was pruned.
+
+        Raises HistoryError when the file cannot be read.
+        """
+        row = self.get(job_id)
+        if row is not None and row.index > self._index_at_open:
+            return row
+        stored = await self._readers.look_up(lambda store: store.find(job_id))
+        return row if stored is None else self._visible(_latest(row, stored))
+
+    async def list(
+        self,
+        status: str | None = None,
+        queue: str | None = None,
+        name: str | None = None,
+        tag: str | None = None,
+        before_id: int | None = None,
+        limit: int = 100,
+        queues: SomeQueues | None = None,
+        notes: Search | None = None,
+    ) -> list[FinishedJob]:
+        """Returns up to `limit` matching rows with ids below `before_id`, highest id first.
+
+        A shorter list means that there are no more. Raises HistoryError when the file cannot be
+        read.
+        """
+        query = Query(status, queue, name, tag, queues, notes)
+        end_id = ID_MAX if before_id is None else before_id
+        # Read the buffer before the file, so that a row written in between is seen twice instead of
+        # missed.
+        with self._changed:
+            buffered = self._writing.then(self._buffer)
+        stored: dict[int, FinishedJob] = {}
+        next_id: int | None = end_id
+        while next_id is not None and len(stored) < limit:
+            page = functools.partial(Store.page, query=query, before_id=next_id, limit=limit)
+            rows, next_id = await self._readers.search(page)
+            for row in rows:
+                newer = buffered.find(row.job_id)
+                if (newer is None or newer.index <= row.index) and self._visible(row):
+                    stored[row.job_id] = row
+        for row in itertools.islice(filter(self._visible, buffered.newest(query, end_id)), limit):
+            stored.setdefault(row.job_id, row)
+        return [stored[job_id] for job_id in sorted(stored, reverse=True)[:limit]]
+
+    async def runs(
+        self,
+        schedule_id: str,
+        nominal_ms: int | None = None,
+        before_id: int | None = None,
+        limit: int = 100,
+    ) -> Sequence[FinishedJob]:
+        """Returns a schedule's finished jobs, newest first, optionally only for the occurrence at
+        `nominal_ms`. Raises HistoryError when the file cannot be read."""
+        end_id = ID_MAX if before_id is None else before_id
+        with self._changed:
+            buffered = self._writing.then(self._buffer)
+        found = {row.job_id: row for row in buffered.runs(schedule_id, nominal_ms, end_id)}
+        stored = await self._readers.search(
+            lambda store: store.runs(schedule_id, nominal_ms, end_id, limit)
+        )
+        for row in stored:
+            found[row.job_id] = _latest(found.get(row.job_id), row)
+        newest = (found[job_id] for job_id in sorted(found, reverse=True)[:limit])
+        return [*filter(self._visible, newest)]
+
+    async def runs_by_date(
+        self, schedule_id: str, from_ms: int, until_ms: int, limit: int
+    ) -> Sequence[FinishedJob]:
+        """Returns a schedule's finished jobs with nominal times in [from_ms, until_ms), the latest
+        time first. Raises HistoryError when the file cannot be read."""
+        with self._changed:
+            buffered = self._writing.then(self._buffer)
+        rows = buffered.runs(schedule_id, None, ID_MAX)
+        found = {row.job_id: row for row in rows if from_ms <= row.nominal_ms < until_ms}
+        stored = await self._readers.search(
+            lambda store: store.runs_by_date(schedule_id, from_ms, until_ms, limit)
+        )
+        for row in stored:
+            found[row.job_id] = _latest(found.get(row.job_id), row)
+        newest = sorted(found.values(), key=lambda row: (row.nominal_ms, row.job_id), reverse=True)
+        return [*filter(self._visible, newest[:limit])]
+
+    async def schedule_events(
+        self, schedule_id: str, before_seq: int | None = None, limit: int = 100
+    ) -> Sequence[PastEvent]:
+        """Returns a schedule's events, such as pauses and missed runs, newest first. Raises
+        HistoryError when the file cannot be read."""
+        end_seq = ID_MAX if before_seq is None else before_seq
+        with self._changed:
+            buffered = [
+                each
+                for each in (*self._events_writing, *self._events)
+                if each.schedule_id == schedule_id and each.seq < end_seq
+            ]
+        found = {each.seq: each for each in buffered}
+        stored = await self._readers.search(lambda store: store.events(schedule_id, end_seq, limit))
+        found.update({each.seq: each for each in stored})
+        newest = (found[seq] for seq in sorted(found, reverse=True)[:limit])
+        return [
+            each for each in newest if not self._is_hidden(schedule_id, index_of(each), each.at_ms)
+        ]
+
+    async def totals(
+        self, span_ms: int, since_ms: int, kind: str, pace: Pace = AT_ONCE
+    ) -> dict[hourly_and_daily_totals.Key, hourly_and_daily_totals.Total]:
+        """Returns aggregates of the jobs that finished since `since_ms`, from hourly or daily
+        buckets. They lag by about half a minute. Raises HistoryError when the file cannot be
+        read."""
+        steps = await self._readers.search(
+            lambda store: [
+                s.sums() for s in hourly_and_daily_totals.stored(store.db, span_ms, since_ms, kind)
+            ]
+        )
+        return await asyncio.to_thread(
+            hourly_and_daily_totals.summed, pace.of(chain.from_iterable(steps)), kind
+        )
+
+    async def flushed(self, index: int) -> None:
+        """Returns when all rows of log entries up to `index` are safely on disk.
+
+        Waits while the disk is full. Raises HistoryError if rows were left out: the log must then
+        be kept, and a restart replays them.
+        """
+        if self._closing:
+            raise HistoryError(f"history {self._path} is closed")
+        loop = asyncio.get_running_loop()
+        waiter: asyncio.Future[None] = loop.create_future()
+        with self._changed:
+            self._mark_applied(index)
+            self._waiters.append((loop, waiter))
+            self._changed.notify()
+        await waiter
+        if self._index_missing is not None and index >= self._index_missing:
+            raise HistoryError(
+                f"history {self._path} lacks jobs since log index {self._index_missing}: "
+                "free space on its disk and restart the node"
+            )
+
+    def hide(self, index: int, tenant: str, until_ms: int) -> None:
+        """Stops returning what `erase` will remove, so that a new tenant with the same name cannot
+        read it in the meantime."""
+        self._deleted[tenant] = index, until_ms
+
+    async def erase(self, index: int, tenant: str, until_ms: int) -> None:
+        """Schedules deletion of a tenant's jobs and schedule events up to `until_ms` and log entry
+        `index`. Deletion takes a few minutes. Raises HistoryError like `flushed`."""
+        await self.flushed(index)
+        self._upkeep.eraser.ask(tenant, until_ms)
+
+    def keep_only(self, tenants: Iterable[str], until_ms: int) -> None:
+        """Schedules deletion of what is on disk and finished by `until_ms`, except the data of
+        these tenants. A new cell uses this for the history that it has copied."""
+        self._upkeep.eraser.keep_only(tenants, until_ms)
+
+    async def close(self) -> None:
+        """Makes one attempt to write and sync the buffer, then closes the file."""
+        if self._closing:
+            return
+        with self._changed:
+            self._closing = True
+            self._changed.notify()
+        loop = asyncio.get_running_loop()
+        await loop.run_in_executor(None, self._writer.join)
+        await loop.run_in_executor(None, self._upkeep.close)
+        await self._readers.close()
+        await loop.run_in_executor(None, self.exchange.close)
+        self._writer_store.close()
+
+    def stats(self) -> dict[str, int | bool]:
+        """Counters since the start, for metrics."""
+        return {
+            **self._counts,
+            **self._upkeep.stats(),
+            **self.exchange.counts,
+            "cached_bytes": self._readers.cached_bytes(),
+            "complete": self.is_complete,
+            "entries_lacking": total_entries(self._missing.gaps),
+            "rows_buffered": self._buffer.rows + self._writing.rows,
+            "index_written": self._index_written,
+            "failing": self._failing,
+        }
+
+    def _mark_applied(self, index: int) -> None:
+        """Records that entry `index` was applied. The caller holds the lock."""
+        self._index_added = max(self._index_added, index)
+        if self._index_missing is None:
+            self._missing.came(index)
+
+    def _has_room(self, index: int, finished: Sequence[Finished], events: int = 0) -> bool:
+        """Whether these rows fit in memory while writing fails or lags. Logs and counts rows that
+        do not fit."""
+        size = size_bytes(finished) + 200 * events
+        buffered = self._buffer.rows + self._writing.rows + len(self._events)
+        buffered += len(finished) + events
+        if self._failing_bytes + size <= BUFFER_BYTES_MAX and buffered <= BUFFER_ROWS_MAX:
+            self._failing_bytes += size
+            return True
+        if self._index_missing is None:
+            self._index_missing = index
+            log.critical(
+                "history %s cannot be written and memory is full: finished jobs from log index %d "
+                "on are left out until the disk has space and the node is restarted",
+                self._path,
+                index,
+            )
+        self._counts["rows_lost"] += len(finished)
+        return False
+
+    def _run(self) -> None:
+        """Runs the writer thread: swaps the buffer, writes it and wakes `flushed` callers."""
+        waiters: list[_Waiter] = []
+        while True:
+            with self._changed:
+                self._wait_for_work(bool(waiters))
+                closing = self._closing
+                replaying, self._replaying = self._replaying, False
+                waiters, self._waiters = waiters + self._waiters, []
+                self._writing, self._buffer = self._buffer, WriteBuffer()
+                self._events_writing, self._events = self._events, []
+                lacks = self._missing
+                lacks.writing, lacks.unwritten = lacks.unwritten, []
+                reached = self._index_added, lacks.complete_to
+            try:
+                self._write(*reached, replaying, durable=bool(waiters) or closing)
+                error: Exception | None = None
+            except Exception as caught:
+                error = caught
+                self._put_back(replaying, error)
+            if error is None or closing:
+                for waiter in waiters:
+                    _settle(*waiter, error)
+                waiters = []
+            if closing:
+                return
+
+    def _wait_for_work(self, retrying: bool) -> None:
+        """Returns when there is something to do; called with the lock held."""
+        if self._failing:
+            self._changed.wait_for(lambda: self._closing, RETRY_SECONDS)
+            return
+        self._changed.wait_for(self._has_work)
+        if (self._buffer.rows or self._events) and not (self._waiters or self._closing or retrying):
+            self._changed.wait_for(self._is_urgent, GATHER_SECONDS)
+
+    def _has_work(self) -> bool:
+        return bool(
+            self._buffer.rows
+            or self._events
+            or self._missing.unwritten
+            or self._waiters
+            or self._closing
+        )
+
+    def _is_urgent(self) -> bool:
+        return bool(self._buffer.rows >= BATCH_ROWS or self._waiters or self._closing)
+
+    def _write(self, index_last: int, complete_to: int, replaying: bool, *, durable: bool) -> None:
+        events, lacks = self._events_writing, self._missing
+        if self._writing.rows or events or lacks.writing or durable:
+            ended = FinishedBatch.of(self._writing.lots)
+            if replaying:
+                ended = self._writer_store.without_known(ended)
+            self._writer_store.write(
+                ended, index_last, durable=durable, events=events, complete_to=complete_to,
+                new_gaps=lacks.writing, also=(self.functions.write, self.crews.write),
+            )  # fmt: skip
+            self.functions.written()
+            self.crews.written()
+            self._counts["rows_written"] += sum(map(len, ended.in_turn()))
+            self._index_written = max(self._index_written, index_last)
+            self._writing, self._events_writing, lacks.writing = WriteBuffer(), [], []
+        if self._failing:
+            self._failing = False
+            self._failing_bytes = 0
+            log.info("history %s is written again after an earlier write error", self._path)
+
+    def _put_back(self, replaying: bool, error: Exception) -> None:
+        """Returns the rows of a failed write to the buffer for the next attempt."""
+        self._counts["write_errors"] += 1
+        if not self._failing:
+            log.error(
+                "%s; finished jobs wait in memory",
+                error,
+                exc_info=not isinstance(error, HistoryError),
+            )
+        with self._changed:
+            self._failing = True
+            self._replaying = self._replaying or replaying
+            self._buffer = self._writing.then(self._buffer)
+            self._events = self._events_writing + self._events
+            lacks = self._missing
+            lacks.unwritten, lacks.writing = lacks.pending(), []
+            self._writing, self._events_writing = WriteBuffer(), []
+
+
+def _latest(row: FinishedJob | None, other: FinishedJob) -> FinishedJob:
+    return other if row is None or other.index >= row.index else row
+
+
+def _settle(
+    loop: asyncio.AbstractEventLoop, waiter: asyncio.Future[None], error: Exception | None
+) -> None:
+    def settle() -> None:
+        if waiter.done():
+            return
+        if error is None:
+            waiter.set_result(None)
+        else:
+            waiter.set_exception(
+                HistoryError(f"the history was closed before its buffer could be written: {error}")
+            )
+
+    with contextlib.suppress(RuntimeError):  # the loop is closed, so no caller is waiting
+        loop.call_soon_threadsafe(settle)
+
+
+class PastIds:
+    """Checks in bulk which job ids the history file still holds. Use it from the event loop."""
+
+    def __init__(self, readers: Readers) -> None:
+        self._readers = readers
+
+    async def known(self, job_ids: Sequence[int]) -> set[int]:
+        """Returns the ids that are in the file. Raises HistoryError."""
+        found = set[int]()
+        for start in range(0, len(job_ids), IDS_PER_LOOKUP):
+            some = job_ids[start : start + IDS_PER_LOOKUP]
+            found |= await self._readers.search(functools.partial(_known, job_ids=some))
+        return found
+
+
+def _known(store: Store, job_ids: Sequence[int]) -> set[int]:
+    found = set[int]()
+    sql = "SELECT id FROM chunk WHERE band = ? AND first_id <= ? AND last_id >= ?"
+    with store.moment():
+        for job_id in job_ids:
+            chunks = store.db.execute(sql, (job_id >> BAND_BITS, job_id, job_id)).fetchall()
+            if any(store.chunk(chunk_id).find(job_id) is not None for (chunk_id,) in chunks):
+                found.add(job_id)
+    return found
+
+
+class WriteBuffer:
+    """The write buffer: finished jobs that are not in the file yet, as one list per log entry.
+
+    Adding a list takes constant time, because the index by job id is built lazily on lookup. One
+    thread adds and queries. Another thread may read `lots` once adding has stopped.
+    """
+
+    def __init__(self, entries: list[tuple[int, Sequence[Finished]]] | None = None) -> None:
+        self.lots = [] if entries is None else entries
+        self.rows = sum(len(finished) for _, finished in self.lots)
+        self._by_id: dict[int, tuple[int, Finished]] = {}  # covers the first `_indexed` lists
+        self._indexed = 0
+
+    def add(self, index: int, finished: Sequence[Finished]) -> None:
+        self.lots.append((index, finished))
+        self.rows += len(finished)
+
+    def then(self, later: WriteBuffer) -> WriteBuffer:
+        """Returns a new buffer with this buffer's rows followed by those of `later`."""
+        return WriteBuffer(self.lots + later.lots)
+
+    def find(self, job_id: int) -> FinishedJob | None:
+        found = self._all().get(job_id)
+        return None if found is None else record_of(found[1], found[0])
+
+    def newest(self, query: Query, before_id: int) -> Iterator[FinishedJob]:
+        """Yields matching rows with ids below `before_id`, newest first."""
+        by_id = self._all()
+        for job_id in sorted((job_id for job_id in by_id if job_id < before_id), reverse=True):
+            index, finished = by_id[job_id]
+            state, spec = finished.job.state, finished.job.kind.spec
+            if query.accepts(STATUS[state], spec.queue, spec.name, spec.tags, finished.notes):
+                yield record_of(finished, index)
+
+    def runs(
+        self, schedule_id: str, nominal_ms: int | None, before_id: int
+    ) -> Iterator[FinishedJob]:
+        """Yields a schedule's jobs with ids below `before_id`."""
+        for job_id, (index, finished) in self._all().items():
+            extra = finished.job.extra
+            if (
+                extra is not None
+                and "" != extra.schedule_id == schedule_id
+                and job_id < before_id
+                and nominal_ms in (None, extra.nominal_ms)
+            ):
+                yield record_of(finished, index)
+
+    def _all(self) -> dict[int, tuple[int, Finished]]:
+        by_id = self._by_id
+        for index, lot in self.lots[self._indexed :]:
+            for finished in lot:
+                job_id = finished.job.id
+                other = by_id.get(job_id)
+                if other is None or other[0] <= index:
+                    by_id[job_id] = (index, finished)
+        self._indexed = len(self.lots)
+        return by_id

@@ -1,0 +1,278 @@
+"""Encodes and decodes a chunk: jobs with nearby ids, stored as one column per `FinishedJob` field.
+
+A column that holds only its field's default is omitted, so an unused field costs one byte per
+chunk.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
+from itertools import chain, pairwise
+from operator import lt
+from typing import Any, Self
+
+import msgspec
+
+from cluster.fast_zlib import compress, decompress
+from cluster.history.chunks import column_encodings
+from cluster.history.chunks.column_encodings import Column, ConstantColumn, PlainColumn
+from cluster.history.record_types import FinishedJob, Query
+
+FIELDS = FinishedJob.__struct_fields__
+COLUMNS, COLUMNS_COMPRESSED = 2, 3  # format codes of a stored blob
+COMPRESSION_LEVEL = 1
+CHUNK_BYTES = 2_000  # approximate memory overhead of a decoded chunk
+SINGLE_ROWS_MAX = 8  # rows decoded singly before all columns are unpacked
+COMPRESSED_FROM_BYTES = 512  # below it there is nothing to gain
+COMPRESSION_SAMPLE_BYTES = 4096
+COMPRESSION_GAIN_MIN = 0.3  # of the sample's bytes
+
+Values = dict[str, Sequence[Any]]  # by field; a single value stands for every row
+
+
+class _Packed(msgspec.Struct, array_like=True, gc=False):
+    count: int
+    columns: list[Column | None]
+
+
+NESTED = ("tags", "attempts", "uses")
+_PLACES = {name: place for place, name in enumerate(FIELDS)}
+_DEFAULTS: dict[str, Any] = {
+    field.name: field.default for field in msgspec.structs.fields(FinishedJob)
+}
+
+REQUIRED = [name for name in FIELDS if _DEFAULTS[name] is msgspec.NODEFAULT]
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(_Packed).decode
+
+
+def encode(values: Values, count: int) -> bytes:
+    """Encodes `count` rows with ascending ids. `values` may omit columns that hold defaults."""
+    return encode_packed(pack(values), count)
+
+
+def encode_packed(packed: list[Column | None], count: int) -> bytes:
+    return _encode(_Packed(count, packed))
+
+
+def pack(values: Values) -> list[Column | None]:
+    """Packs each column, using None for a column of defaults and dropping trailing Nones."""
+    packed: list[Column | None] = []
+    for name in FIELDS:
+        column = None
+        if name in values:
+            pack_one = column_encodings.pack_rising if name == "job_id" else column_encodings.pack
+            column = pack_one(values[name])
+            if isinstance(column, ConstantColumn) and column.value == _DEFAULTS[name]:
+                column = None
+        packed.append(column)
+    while packed and packed[-1] is None:
+        packed.pop()
+    return packed
+
+
+def compressed(encoded: bytes) -> tuple[int, bytes]:
+    """Returns the format code and the blob to store. Usually only payloads compress well, so a
+    sample decides whether to compress."""
+    if len(encoded) < COMPRESSED_FROM_BYTES:
+        return COLUMNS, encoded
+    middle = max(0, (len(encoded) - COMPRESSION_SAMPLE_BYTES) // 2)
+    sample = encoded[middle : middle + COMPRESSION_SAMPLE_BYTES]
+    smaller = len(compress(sample, COMPRESSION_LEVEL))
+    if smaller > len(sample) * (1 - COMPRESSION_GAIN_MIN):
+        return COLUMNS, encoded
+    return COLUMNS_COMPRESSED, compress(encoded, COMPRESSION_LEVEL)
+
+
+class Chunk:
+    """A decoded chunk. Columns are unpacked, and rows are built and type-checked, on demand."""
+
+    def __init__(self, count: int, packed: list[Column | None], data_bytes: int = 0) -> None:
+        self._count = count
+        self._packed = packed
+        self._columns: dict[str, list[Any]] = {}
+        self._rows_made = 0
+        self._whole: list[Sequence[Any]] = []  # all columns, once many rows are made
+        self.is_whole = True  # False: a later release wrote fields that are left out here
+        self.data_bytes = data_bytes
+        # called with the growth of `memory_bytes`
+        self.on_growth: Callable[[int], None] | None = None
+
+    @cached_property
+    def ids(self) -> Sequence[int]:
+        return self.column("job_id")
+
+    @cached_property
+    def indexes(self) -> Sequence[int]:
+        return self.column("index")
+
+    @classmethod
+    def empty(cls) -> Self:
+        return cls(0, [PlainColumn([]) for _ in FIELDS])
+
+    @classmethod
+    def decode(cls, form: int, blob: bytes) -> Self:
+        """Decodes a stored blob. Raises zlib.error, MsgspecError or ValueError if it is damaged.
+        Damage inside a column may show only in `check`."""
+        if form not in (COLUMNS, COLUMNS_COMPRESSED):
+            raise ValueError(f"a chunk of the job history has the unknown chunk format {form}")
+        data = decompress(blob) if form == COLUMNS_COMPRESSED else blob
+        packed = _decode(data)
+        # A later release may have more fields, an earlier one fewer.
+        given = [*packed.columns, *[None] * len(FIELDS)][: len(FIELDS)]
+        for name in REQUIRED:
+            if given[_PLACES[name]] is None:
+                raise ValueError(f"the column {name} is missing from a chunk of the job history")
+        chunk = cls(packed.count, given, len(data))
+        chunk.is_whole = len(packed.columns) <= len(FIELDS)
+        chunk.column("job_id"), chunk.column("index")  # every reader needs these two
+        return chunk
+
+    def check(self) -> None:
+        """Unpacks every column. Raises ValueError if one is malformed."""
+        for name in FIELDS:
+            self.column(name)
+
+    def column(self, name: str) -> Sequence[Any]:
+        """Returns one field of all rows, and caches it."""
+        found = self._columns.get(name)
+        if found is None:
+            found = self._columns[name] = self.taken_apart(name)
+            if self.on_growth is not None:
+                self.on_growth(column_encodings.unpacked_bytes(self._packed[_PLACES[name]], found))
+        return found
+
+    def taken_apart(self, name: str) -> list[Any]:
+        """Returns one field of all rows without caching it."""
+        packed = self._packed[_PLACES[name]]
+        if packed is None:
+            return [_DEFAULTS[name]] * self._count
+        return column_encodings.unpack(packed, self._count)
+
+    def stretches(self, names: Iterable[str]) -> Sequence[int]:
+        """Returns the end position of each run of rows in which these fields are constant."""
+        return column_encodings.stretches(
+            [self._packed[_PLACES[name]] for name in names], self._count
+        )
+
+    def of_each(self, ends: Sequence[int], name: str) -> Sequence[Any]:
+        """Returns a field's value in the last row of each run, given the runs' end positions."""
+        packed = self._packed[_PLACES[name]]
+        if packed is None or isinstance(packed, ConstantColumn):
+            return [_DEFAULTS[name] if packed is None else packed.value] * len(ends)
+        found = self.taken_apart(name)
+        return found if len(ends) == self._count else [found[end - 1] for end in ends]
+
+    def memory_bytes(self) -> int:
+        """Estimates the chunk's current memory use."""
+        size = CHUNK_BYTES + self.data_bytes
+        size += sum(
+            column_encodings.packed_bytes(each) for each in self._packed if each is not None
+        )
+        for name, values in self._columns.items():
+            size += column_encodings.unpacked_bytes(self._packed[_PLACES[name]], values)
+        return size
+
+    def has(self, name: str) -> bool:
+        """Whether any row has a non-default value in this field."""
+        return self._packed[_PLACES[name]] is not None
+
+    def row(self, position: int) -> FinishedJob:
+        """Builds the row at `position`. Raises MsgspecError if it is damaged."""
+        self._rows_made += 1
+        if self._rows_made > SINGLE_ROWS_MAX:
+            self._whole = self._whole or [self.column(name) for name in FIELDS]
+            return msgspec.convert([column[position] for column in self._whole], FinishedJob)
+        values = [
+            self._columns[name][position]
+            if name in self._columns
+            else _DEFAULTS[name]
+            if packed is None
+            else packed.at(position, self._count)
+            for name, packed in zip(FIELDS, self._packed, strict=True)
+        ]
+        return msgspec.convert(values, FinishedJob)
+
+    def find(self, job_id: int) -> int | None:
+        """The position of a job's row."""
+        position = bisect.bisect_left(self.ids, job_id)
+        if position < len(self.ids) and self.ids[position] == job_id:
+            return position
+        return None
+
+    def matching(self, query: Query, before_id: int) -> Sequence[int]:
+        """Returns the positions of matching rows with ids below `before_id`."""
+        positions: Sequence[int] = range(bisect.bisect_left(self.ids, before_id))
+        for name in ("status", "queue", "name"):
+            wanted = getattr(query, name)
+            if wanted is not None:
+                values = self.column(name)
+                positions = [each for each in positions if values[each] == wanted]
+        if query.queues is not None:
+            queues = self.column("queue")
+            seen = {queue for queue in {*queues} if query.queues.have(queue)}
+            positions = [each for each in positions if queues[each] in seen]
+        if query.tag is not None:
+            tags = self.column("tags")
+            positions = [each for each in positions if query.tag in tags[each]]
+        if query.notes is not None:
+            notes, fits = self.column("notes"), query.notes.fits
+            positions = [each for each in positions if fits(notes[each])]
+        return positions
+
+
+def gathered(rows: Sequence[tuple[Chunk, int]]) -> Values:
+    """Collects (chunk, position) rows from several chunks into columns for `encode`."""
+    values: Values = {}
+    for name in FIELDS:
+        found = [each.column(name)[position] for each, position in rows]
+        # Nested values decode as lists. Packing needs hashable tuples.
+        values[name] = list(map(_frozen, found)) if name in NESTED else found
+    return values
+
+
+def thinned(rows: Chunk, positions: Sequence[int]) -> Values:
+    """Returns the columns of the rows at `positions`, for `encode`."""
+    values: Values = {}
+    for name in filter(rows.has, FIELDS):
+        column = rows.taken_apart(name)
+        found = [column[each] for each in positions]
+        values[name] = list(map(_frozen, found)) if name in NESTED else found
+    return values
+
+
+def merged(chunks: Sequence[Chunk]) -> Iterator[tuple[Values, int]]:
+    """Merges chunks, yielding (columns, row count). It yields more than once only if a job id
+    occurs twice, because ids are unique within a chunk."""
+    ids = list(chain.from_iterable(each.ids for each in chunks))
+    present = [name for name in FIELDS if any(each.has(name) for each in chunks)]
+    whole: Values = {}
+    for name in present:
+        found = list(chain.from_iterable(each.taken_apart(name) for each in chunks))
+        whole[name] = list(map(_frozen, found)) if name in NESTED else found
+    for positions in _split_duplicates(ids):
+        if len(positions) == len(ids) and all(map(lt, ids, ids[1:])):
+            yield whole, len(ids)
+        else:
+            yield (
+                {name: [whole[name][each] for each in positions] for name in present},
+                len(positions),
+            )
+
+
+def _split_duplicates(ids: Sequence[int]) -> Iterator[list[int]]:
+    """Splits the positions into as few lists as possible, each sorted by id and free of
+    duplicates."""
+    left = sorted(range(len(ids)), key=ids.__getitem__)
+    while left:
+        later = [after for before, after in pairwise(left) if ids[before] == ids[after]]
+        again = set(later)
+        yield [each for each in left if each not in again]
+        left = later
+
+
+def _frozen(value: Any) -> Any:
+    return tuple(map(_frozen, value)) if isinstance(value, list | tuple) else value

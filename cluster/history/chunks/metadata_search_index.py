@@ -1,0 +1,46 @@
+"""A hash index of the job notes in each chunk, which lets a search by notes skip other chunks.
+
+Each name-value pair and each word of a description is hashed to three bytes. Hashes can collide, so
+false positives are possible. A chunk without notes has no index row.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import zlib
+from collections.abc import Iterable
+
+from cluster.machine.jobs.description_and_metadata import Search, terms_of
+
+SIZE = 3
+BYTES_MAX = 64 << 10  # a chunk with more terms stores NULL and is always read
+
+# The trigger deletes the index row, so code that deletes chunks need not know this table.
+SCHEMA = """
+CREATE TABLE IF NOT EXISTS noted (id INTEGER PRIMARY KEY, said BLOB);
+CREATE TRIGGER IF NOT EXISTS noted_gone AFTER DELETE ON chunk
+BEGIN DELETE FROM noted WHERE id = old.id; END;
+"""
+
+
+def write(db: sqlite3.Connection, chunk_id: int, notes: Iterable[bytes]) -> None:
+    """Indexes the notes of a chunk's jobs in the open transaction."""
+    texts = {*notes} - {b""}
+    if texts:
+        terms = sorted({*map(_bytes_of, terms_of(texts))})
+        hashes = b"".join(terms) if len(terms) * SIZE <= BYTES_MAX else None
+        db.execute("INSERT INTO noted VALUES (?, ?)", (chunk_id, hashes))
+
+
+def condition(wanted: Search) -> tuple[str, list[bytes]]:
+    """Returns a SQL condition, with its arguments, for chunks that may have matching notes."""
+    terms = [_bytes_of(term) for term in wanted.terms]
+    fits = " AND ".join(["1", *["instr(noted.said, ?) > 0"] * len(terms)])
+    return (
+        "EXISTS (SELECT 1 FROM noted WHERE noted.id = chunk.id"
+        f" AND (noted.said IS NULL OR ({fits})))"
+    ), terms
+
+
+def _bytes_of(term: str) -> bytes:
+    return zlib.crc32(term.encode()).to_bytes(4, "big")[:SIZE]

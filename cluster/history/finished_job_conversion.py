@@ -1,0 +1,432 @@
+"""Converts the state machine's rows of finished jobs into the history's columns and records.
+
+The state machine releases a job's row when the job finishes, and a revived job gets a new row. The
+writer thread can therefore read these rows without copying. It makes one pass per field instead of
+creating one object per job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from functools import lru_cache
+from itertools import chain, repeat
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster.history.chunks.chunk_codec import Values
+from cluster.history.chunks.column_encodings import Blobs, Repeated
+from cluster.history.record_types import FinishedJob, PastAttempt
+from cluster.machine.effects import Ended, EndedRun, Finished
+from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SetRow
+from cluster.machine.jobs.lifecycle import STATUS
+from cluster.machine.jobs.links.commands import Needs
+from cluster.machine.shared_value_types import Attempt, JobSpec
+from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
+from cluster.machine.workers.attempt_cost import Spent
+
+NO_EXTRA = JobExtra()
+UNKNOWN = Spent(-1)
+
+_STATES = {status: state for state, status in STATUS.items()}
+_encode = msgspec.msgpack.Encoder().encode
+_specs = msgspec.msgpack.Decoder(JobSpec)
+_needs = msgspec.msgpack.Decoder(Needs)
+
+
+class FinishedBatch:
+    """A batch of finished jobs, sorted by id, with only the latest outcome of each job. `before`
+    holds earlier outcomes of revived jobs, which lookups never return but totals count."""
+
+    before: FinishedBatch | None = None
+
+    def __init__(self, finished: list[Finished], indexes: list[int]) -> None:
+        self.finished = finished
+        self._indexes = indexes
+        self.jobs = [each.job for each in finished]
+        self.ids: Sequence[int] = [job.id for job in self.jobs]
+        self.extras = [job.extra for job in self.jobs]
+
+    @classmethod
+    def of(cls, entries: Collection[tuple[int, Sequence[Finished]]]) -> FinishedBatch:
+        """Builds a batch from pairs of a log index and the jobs that the entry finished."""
+        if (parts := _parts_of(entries)) is not None:
+            return PartitionedBatch(parts)
+        finished: list[Finished] = []
+        indexes: list[int] = []
+        for index, entry_jobs in entries:
+            finished += entry_jobs
+            indexes += [index] * len(entry_jobs)
+        return cls(finished, indexes)._in_order()
+
+    def _in_order(self) -> FinishedBatch:
+        ids = self.ids
+        if ids and ids == [*range(ids[0], ids[0] + len(ids))]:  # the common case
+            return self
+        if len(set(ids)) < len(ids):
+            return self._deduplicated()
+        if sorted(ids) != ids:
+            return self.only(sorted(range(len(ids)), key=ids.__getitem__))
+        return self
+
+    def in_turn(self) -> Iterator[FinishedBatch]:
+        """Yields the batches of earlier outcomes, then this batch."""
+        if self.before is not None:
+            yield from self.before.in_turn()
+        yield self
+
+    def __len__(self) -> int:
+        return len(self.ids)
+
+    def indexes(self) -> list[int]:
+        """Returns the log index at which each job finished."""
+        return self._indexes
+
+    def only(self, positions: Sequence[int]) -> FinishedBatch:
+        return FinishedBatch(
+            [self.finished[position] for position in positions],
+            [self._indexes[position] for position in positions],
+        )
+
+    def _deduplicated(self) -> FinishedBatch:
+        latest: dict[int, int] = {}
+        for position, job_id in enumerate(self.ids):
+            other = latest.get(job_id)
+            if other is None or self._indexes[other] <= self._indexes[position]:
+                latest[job_id] = position
+        once = self.only([latest[job_id] for job_id in sorted(latest)])
+        last = {*latest.values()}
+        earlier = [position for position in range(len(self.ids)) if position not in last]
+        once.before = self.only(earlier)._in_order()
+        return once
+
+    def runs(self) -> list[tuple[int, str, int, int]]:
+        """Returns (id, schedule, nominal ms, finished ms) for each job that a schedule launched."""
+        if _has_none(self.extras):
+            return []
+        return [
+            (job_id, extra.schedule_id, extra.nominal_ms, finished.finished_ms)
+            for job_id, extra, finished in zip(self.ids, self.extras, self.finished, strict=True)
+            if extra is not None and extra.schedule_id
+        ]
+
+    def values(self, start: int, stop: int) -> Values:
+        """Returns the rows from `start` to `stop` as one column per `FinishedJob` field."""
+        finished, jobs = self.finished[start:stop], self.jobs[start:stop]
+        specs = _collapse([job.kind.spec for job in jobs])
+        values: Values = {
+            "job_id": self.ids[start:stop],
+            "index": self._indexes[start:stop],
+            "status": [STATUS[state] for state in _collapse([job.state for job in jobs])],
+            "name": [spec.name for spec in specs],
+            "queue": [spec.queue for spec in specs],
+            "tags": [spec.tags for spec in specs],
+            "spec": [spec_bytes(spec) for spec in specs],
+            "finished_ms": [each.finished_ms for each in finished],
+            "created_ms": [job.created_ms for job in jobs],
+            "run_at_ms": [job.run_at_ms for job in jobs],
+            "started_ms": [job.started_ms for job in jobs],
+            "attempt": [job.attempt for job in jobs],
+            "failures": [job.failures for job in jobs],
+            "worker_id": [job.worker_id for job in jobs],
+            "payload": [job.payload for job in jobs],
+            "output": [each.output for each in finished],
+        }
+        if _have_rare_fields(finished):
+            values |= _rare_columns(finished)
+        extras = self.extras[start:stop]
+        if not _has_none(extras):
+            values |= _values_of_extras([extra or NO_EXTRA for extra in extras])
+        return values
+
+
+class BatchPart(msgspec.Struct, gc=False):
+    """Jobs that one log entry finished, in ascending id order. They are in `rows`, or in `together`
+    if they finished as a slice without individual rows."""
+
+    index: int
+    ids: Sequence[int]
+    rows: Sequence[Finished]
+    together: EndedRun | None
+
+    def between(self, start: int, stop: int) -> BatchPart:
+        ids, rows, together = self.ids[start:stop], self.rows[start:stop], self.together
+        if together is not None:
+            outputs, needs = together.outputs[start:stop], together.needs[start:stop]
+            together = replace(together, ids=ids, outputs=outputs, needs=needs)
+        return BatchPart(self.index, ids, rows, together)
+
+    def some(self) -> tuple[Sequence[Finished], list[int]]:
+        """Returns representative rows and the number of jobs that each stands for. Those jobs
+        differ only in id, payload and output."""
+        if self.together is None:
+            return self.rows, [1] * len(self.rows)
+        return [self.together.first()], [len(self.ids)]
+
+    def payloads(self) -> tuple[bytes, Sequence[int]]:
+        if self.together is not None:
+            return self.together.payloads()
+        payloads = [each.job.payload for each in self.rows]
+        return b"".join(payloads), [*map(len, payloads)]
+
+    def outputs(self) -> Sequence[bytes | None]:
+        if self.together is None:
+            return [each.output for each in self.rows]
+        return self.together.outputs or [None] * len(self.ids)
+
+    def needs(self) -> Sequence[Needs | KeyRow | None]:
+        if self.together is None:
+            return [each.needs for each in self.rows]
+        return self.together.needs or [None] * len(self.ids)
+
+
+class PartitionedBatch(FinishedBatch):
+    """A batch in which jobs finished as slices without rows. It builds whole columns from a few
+    representative rows."""
+
+    def __init__(self, parts: list[BatchPart]) -> None:
+        self._parts = parts
+        first, last = parts[0].ids[0], parts[-1].ids[-1]
+        self.ids = range(first, last + 1)
+        if len(self.ids) > sum(len(part.ids) for part in parts):
+            self.ids = [*chain.from_iterable(part.ids for part in parts)]
+
+    def indexes(self) -> list[int]:
+        return [*chain.from_iterable(repeat(part.index, len(part.ids)) for part in self._parts)]
+
+    def only(self, positions: Sequence[int]) -> FinishedBatch:
+        parts = [part.together.each() if part.together else part.rows for part in self._parts]
+        return FinishedBatch([*chain.from_iterable(parts)], self.indexes()).only(positions)
+
+    def runs(self) -> list[tuple[int, str, int, int]]:
+        return FinishedBatch([each for part in self._parts for each in part.rows], []).runs()
+
+    def values(self, start: int, stop: int) -> Values:
+        parts = [*self._between(start, stop)]
+        some, indexes, times = list[Finished](), list[int](), list[int]()
+        # the slices may all be outside this range
+        have_rows = not any(part.together for part in parts)
+        for part in parts:
+            rows, each_times = part.some()
+            some += rows
+            times += each_times
+            indexes += [part.index] * len(rows)
+        values = FinishedBatch(some, indexes).values(0, len(some))
+        if have_rows:
+            return values
+        for name, column in values.items():
+            if len(column) > 1:
+                values[name] = Repeated(column, times)
+        blobs, lengths = zip(*[part.payloads() for part in parts], strict=True)
+        values["payload"] = Blobs(b"".join(blobs), [*chain.from_iterable(lengths)])
+        if any(part.together and part.together.outputs for part in parts):
+            values["output"] = [*chain.from_iterable(part.outputs() for part in parts)]
+        if any(part.together and part.together.needs for part in parts):
+            values["needs"] = [needs_bytes(each) for part in parts for each in part.needs()]
+        return values | {"job_id": self.ids[start:stop]}
+
+    def _between(self, start: int, stop: int) -> Iterator[BatchPart]:
+        for part in self._parts:
+            count = len(part.ids)
+            if start < count and stop > 0:
+                whole = start <= 0 and stop >= count
+                yield part if whole else part.between(max(start, 0), stop)
+            start, stop = start - count, stop - count
+
+
+def _parts_of(entries: Collection[tuple[int, Sequence[Finished]]]) -> list[BatchPart] | None:
+    """Splits the jobs into parts in id order. Returns None if every job has a row, or if the ids
+    are out of order or interleaved."""
+    if not any(isinstance(entry_jobs, Ended) and entry_jobs.unmade for _, entry_jobs in entries):
+        return None
+    parts = [part for index, entry_jobs in entries for part in _parts_of_entry(index, entry_jobs)]
+    parts.sort(key=lambda part: part.ids[0])
+    last = 0
+    for part in parts:
+        ids = part.ids
+        if ids[0] <= last or [*ids] != sorted(ids):
+            return None
+        last = ids[-1]
+        if last - ids[0] == len(ids) - 1:  # common case: contiguous ids fit in a range
+            part.ids = range(ids[0], last + 1)
+    return parts
+
+
+def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[BatchPart]:
+    for rows, together in (
+        entry_jobs.pieces() if isinstance(entry_jobs, Ended) else [(entry_jobs, None)]
+    ):
+        if isinstance(together, EndedRun):
+            yield BatchPart(index, together.ids, (), together)
+        elif rows:
+            if rows[0].job.id > rows[-1].job.id:  # a purge lists the newest job first
+                rows = sorted(rows, key=lambda each: each.job.id)  # noqa: PLW2901
+            yield BatchPart(index, [each.job.id for each in rows], rows, None)
+
+
+def record_of(finished: Finished, index: int) -> FinishedJob:
+    """Converts one finished job of the state machine into a history record."""
+    job = finished.job
+    spec, extra = job.kind.spec, job.extra or NO_EXTRA
+    return FinishedJob(
+        job_id=job.id,
+        index=index,
+        status=STATUS[job.state],
+        name=spec.name,
+        queue=spec.queue,
+        tags=spec.tags,
+        finished_ms=finished.finished_ms,
+        created_ms=job.created_ms,
+        run_at_ms=job.run_at_ms,
+        started_ms=job.started_ms,
+        attempt=job.attempt,
+        failures=job.failures,
+        worker_id=job.worker_id,
+        payload=job.payload,
+        output=finished.output,
+        error_type=finished.error_type,
+        error_message=finished.error_message,
+        log=finished.log,
+        schedule_id=extra.schedule_id,
+        nominal_ms=extra.nominal_ms,
+        unique_key=extra.unique_key,
+        expires_at_ms=extra.expires_at_ms,
+        deadline_ms=extra.deadline_ms,
+        attempts=_past(extra),
+        spec=spec_bytes(spec),
+        needs=needs_bytes(finished.needs),
+        notes=finished.notes,
+        **msgspec.structs.asdict(finished.spent or UNKNOWN),
+        uses=finished.uses,
+        repeats=int(finished.is_repeat),
+    )
+
+
+def finished_of(row: FinishedJob) -> Finished:
+    """Converts a history record back into the state machine's form; the inverse of `record_of`."""
+    spec = _specs.decode(row.spec) if row.spec else JobSpec(row.name, row.queue, tags=row.tags)
+    kind = SpecRow(spec, QueueRow(spec.queue), (spec.queue, spec.name))
+    extra = JobExtra(
+        unique_key=row.unique_key,
+        schedule_id=row.schedule_id,
+        nominal_ms=row.nominal_ms,
+        expires_at_ms=row.expires_at_ms,
+        deadline_ms=row.deadline_ms,
+        attempts=[_attempt(past) for past in row.attempts] or None,
+    )
+    job = Job(
+        row.job_id, kind, row.payload, _STATES[row.status], row.created_ms, row.run_at_ms,
+        row.attempt, row.failures, row.worker_id, row.started_ms,
+        extra=None if extra == NO_EXTRA else extra,
+    )  # fmt: skip
+    return Finished(
+        job, row.finished_ms, row.output, row.error_type, row.error_message, row.log,
+        read_needs(row.needs), row.notes, spent_of(row), row.uses, bool(row.repeats),
+    )  # fmt: skip
+
+
+def spent_of(row: FinishedJob) -> Spent | None:
+    """Returns the job's cost, or None if no price was reported."""
+    if row.paid < 0:
+        return None
+    return Spent(row.paid, row.wasted, row.off_peak, row.preemptible)
+
+
+def needs_bytes(needs: Needs | KeyRow | None) -> bytes:
+    if type(needs) is KeyUsage:  # fast path for the common case; same bytes as below
+        before, after = _around_value(needs.name)
+        return before + _encode(needs.value) + after
+    if isinstance(needs, SetRow):
+        needs = Needs((), needs.keys)
+    return _encode((needs.locks, needs.keys)) if isinstance(needs, Needs) else b""
+
+
+@lru_cache(maxsize=1024)
+def _around_value(key: str) -> tuple[bytes, bytes]:
+    """Returns the encoded bytes before and after the value, for a job with this single key."""
+    whole, value = _encode(((), (((key, "", 1),), None))), _encode("")
+    at = whole.rindex(value)
+    return whole[:at], whole[at + len(value) :]
+
+
+def read_needs(needs: bytes) -> Needs | None:
+    return _needs.decode(needs) if needs else None
+
+
+def _attempt(past: PastAttempt) -> Attempt:
+    return Attempt(
+        past.attempt, past.worker_id, past.started_ms, past.ended_ms,
+        past.outcome, past.error_type, past.error_message, past.log,
+    )  # fmt: skip
+
+
+def size_bytes(finished: Sequence[Finished]) -> int:
+    """Estimates the memory that these jobs use."""
+    return sum(
+        len(each.job.payload) + len(each.output or b"") + len(each.log) + 500 for each in finished
+    )
+
+
+@lru_cache(maxsize=1024)
+def spec_bytes(spec: JobSpec) -> bytes:
+    """Encodes a spec. The result is cached because many jobs share one spec."""
+    return _encode(spec)
+
+
+def _collapse(values: list[Any]) -> list[Any]:
+    """Collapses a list of equal values to one element."""
+    return values[:1] if values.count(values[0]) == len(values) else values
+
+
+def _has_none(extras: list[Any]) -> bool:
+    return extras.count(None) == len(extras)
+
+
+def _have_rare_fields(finished: list[Finished]) -> bool:
+    """Whether any job has a rarely used field. This check takes a quarter of the time of building
+    those columns."""
+    having = [
+        each for each in finished
+        if each.error_type or each.error_message or each.log or each.needs is not None
+        or each.notes or each.spent is not None or each.uses or each.is_repeat
+    ]  # fmt: skip
+    return bool(having)
+
+
+def _rare_columns(finished: list[Finished]) -> Values:
+    values: Values = {
+        "error_type": [each.error_type for each in finished],
+        "error_message": [each.error_message for each in finished],
+        "log": [each.log for each in finished],
+        "needs": [b"" if each.needs is None else needs_bytes(each.needs) for each in finished],
+        "notes": [each.notes for each in finished],
+        "uses": [each.uses for each in finished],
+        "repeats": [int(each.is_repeat) for each in finished],
+    }
+    spent = [each.spent for each in finished]
+    if any(each is not None for each in spent):
+        for name in Spent.__struct_fields__:
+            values[name] = [getattr(each or UNKNOWN, name) for each in spent]
+    return values
+
+
+def _values_of_extras(extras: list[JobExtra]) -> Values:
+    return {
+        "schedule_id": [extra.schedule_id for extra in extras],
+        "nominal_ms": [extra.nominal_ms for extra in extras],
+        "unique_key": [extra.unique_key for extra in extras],
+        "expires_at_ms": [extra.expires_at_ms for extra in extras],
+        "deadline_ms": [extra.deadline_ms for extra in extras],
+        "attempts": [_past(extra) for extra in extras],
+    }
+
+
+def _past(extra: JobExtra) -> tuple[PastAttempt, ...]:
+    return tuple(
+        PastAttempt(
+            each.number, each.worker_id, each.started_ms, each.ended_ms,
+            each.outcome, each.error_type, each.error_message, each.log,
+        )
+        for each in extra.attempts or ()
+    )  # fmt: skip

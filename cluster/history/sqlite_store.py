@@ -1,0 +1,545 @@
+"""`Store`, a SQLite connection that reads and writes finished jobs in chunks (many jobs per row).
+
+sqlite3 releases the GIL at every step, so next to a busy event loop one row per job is slow
+(measured: 2,500 jobs/s, against 100,000 in chunks). See `chunk` and `columns` for the encoding.
+
+A chunk holds ids of one band (4096 consecutive ids), so a lookup reads only that band's chunks: a
+few under high load, many tiny ones under low load. Each chunk has a summary of its statuses,
+queues, names and tags, so a filtered listing skips most chunks. A job that finished twice, such as
+a retried dead letter, has two rows; readers take the one with the higher Raft index.
+
+Each reading `Store` belongs to one thread. Threads share a single writing `Store`, because SQLite
+before 3.51.3 can corrupt a file when two connections write or checkpoint at once. Callers must hold
+a store's `lock`. Buffering and retention are handled elsewhere.
+"""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import heapq
+import logging
+import sqlite3
+import threading
+import time
+import zlib
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+
+import msgspec
+
+from cluster.history import hourly_and_daily_totals, schedule_runs, step_journals
+from cluster.history.chunks import inverted_index, metadata_search_index, search_skip_hashes
+from cluster.history.chunks.cache import ChunkCache
+from cluster.history.chunks.chunk_codec import Chunk
+from cluster.history.chunks.inserts import BAND_BITS, OTHER_STATUS_BIT, STATUS_BITS, Inserts
+from cluster.history.chunks.recent_chunks import RecentChunks
+from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.record_types import (
+    FinishedJob,
+    HistoryDamagedError,
+    HistoryError,
+    PastEvent,
+    Query,
+)
+from cluster.history.schema import check, connect, failure, set_aside, transaction
+from cluster.history.transfer import gaps
+from cluster.history.transfer.gaps import Gap
+from cluster.machine.durable.step_journal import Function
+from cluster.machine.queues import SomeQueues
+
+CACHE_BYTES = 32 << 20
+# Limits for one slice of a listing, so that other searches get a turn.
+CHUNKS_PER_PAGE = 8192
+PAGE_SECONDS = 0.05
+QUEUES_MAX = 20  # with more queues in a filter, chunks are not skipped by queue
+SIGNED = "chunk LEFT JOIN signature ON signature.id = chunk.id"
+
+log = logging.getLogger("quorate.history")
+
+
+class WriteProgress(NamedTuple):
+    """The file's progress. `index_last` is the highest log index written. All jobs finished up to
+    entry `complete_to` are present, except for `gaps`. Jobs that finished before `pruned_ms` may
+    have been deleted."""
+
+    index_last: int
+    complete_to: int
+    pruned_ms: int
+    gaps: list[Gap]
+
+
+class _SearchPlan(NamedTuple):
+    """A compiled search: a SQL condition for candidate chunks with its arguments, the terms for the
+    inverted index, and the chunk id up to which no chunk can match."""
+
+    fits: str
+    arguments: list[Any]
+    terms: list[inverted_index.Terms]
+    none_to: int
+
+
+class Store:
+    """One connection to the history file, with a chunk cache. Every method may raise
+    HistoryError."""
+
+    def __init__(self, path: Path, cache_bytes: int = CACHE_BYTES) -> None:
+        self._path = path
+        self._db = connect(path)
+        self.lock = threading.RLock()
+        self._chunks = ChunkCache(cache_bytes)
+        self.fresh = RecentChunks()
+
+    @classmethod
+    def repaired(cls, path: Path, now_ms: int) -> Self:
+        """Opens the file, replacing it with an empty one if it is corrupt. The log and the peers
+        restore the content, and anything that they cannot restore remains a gap."""
+        try:
+            store = cls(path)
+            try:
+                check(store._db, path)
+            except HistoryError:
+                store.close()
+                raise
+            return store
+        except HistoryDamagedError as error:
+            aside = set_aside(path, now_ms)
+            log.error(
+                "%s; it is set aside as %s, and this node starts a new history file",
+                error,
+                aside.name,
+            )
+            return cls(path)
+
+    @property
+    def db(self) -> sqlite3.Connection:
+        """The underlying connection, for other queries from the same thread."""
+        return self._db
+
+    @contextmanager
+    def moment(self) -> Iterator[None]:
+        """Runs the block in a read transaction, so a chunk that a query found stays readable even
+        if it is pruned or merged meanwhile."""
+        if self._db.in_transaction:
+            yield
+            return
+        try:
+            self._db.execute("BEGIN")
+            yield
+        except sqlite3.Error as error:
+            raise failure(self._path, "read", error) from error
+        finally:
+            if self._db.in_transaction:
+                self._db.execute("ROLLBACK")
+
+    def index_last(self) -> int:
+        """The highest Raft index whose rows are in the file."""
+        return self.standing().index_last
+
+    def standing(self) -> WriteProgress:
+        sql = "SELECT index_last, complete_to, pruned_ms FROM progress"
+        try:
+            index_last, complete_to, pruned_ms = self._read(sql)[0]
+            return WriteProgress(index_last, complete_to, pruned_ms, gaps.read(self._db))
+        except sqlite3.Error as error:
+            raise failure(self._path, "read", error) from error
+
+    def write(
+        self,
+        ended: FinishedBatch,
+        index_last: int,
+        *,
+        durable: bool,
+        events: Sequence[PastEvent] = (),
+        complete_to: int = 0,
+        new_gaps: Sequence[Gap] = (),
+        also: Iterable[Callable[[sqlite3.Connection], None]] = (),
+    ) -> None:
+        """Writes jobs and the file's new progress in one transaction.
+
+        With `durable`, this and all earlier transactions are on disk when it returns.
+        """
+        try:
+            with self.lock, transaction(self._db, durable=durable):
+                inserts = Inserts(self._db)
+                for each in ended.in_turn():
+                    for start, stop in _bands(each.ids):
+                        inserts.ended(each, start, stop)
+                    schedule_runs.write(self._db, each.runs(), ())
+                schedule_runs.write(self._db, (), events)
+                if new_gaps:
+                    gaps.add(self._db, new_gaps)
+                for add in also:
+                    add(self._db)
+                inserts.done(index_last, complete_to)
+            self.fresh.add(inserts.fresh)
+        except sqlite3.Error as error:
+            raise failure(self._path, "written", error) from error
+
+    def without_known(self, ended: FinishedBatch) -> FinishedBatch:
+        """Returns the batch without jobs that the file already holds at the same or a later
+        index."""
+        fresh: list[int] = []
+        indexes = ended.indexes()
+        for start, stop in _bands(ended.ids):
+            known: dict[int, int] = {}
+            with self.lock:
+                found = list(self._readable(ended.ids[start] >> BAND_BITS))
+            for rows in found:
+                for job_id, index in zip(rows.ids, rows.indexes, strict=True):
+                    known[job_id] = max(index, known.get(job_id, 0))
+            fresh += [
+                position
+                for position in range(start, stop)
+                if known.get(ended.ids[position], -1) < indexes[position]
+            ]
+        left = ended.only(fresh)
+        left.before = None if ended.before is None else self.without_known(ended.before)
+        return left
+
+    def find(self, job_id: int) -> FinishedJob | None:
+        """The latest row of one job."""
+        sql = "SELECT id FROM chunk WHERE band = ? AND first_id <= ? AND last_id >= ?"
+        with self.moment():
+            chunk_ids = self._read(sql, (job_id >> BAND_BITS, job_id, job_id))
+            latest = _latest([self.chunk(chunk_id) for (chunk_id,) in chunk_ids], job_id)
+        return None if latest is None else self._row(*latest)
+
+    def page(
+        self, query: Query, before_id: int, limit: int
+    ) -> tuple[list[FinishedJob], int | None]:
+        """Returns up to `limit` rows with ids below `before_id`, newest first, and the next
+        `before_id` (None at the end).
+
+        The search is limited in chunks and time, so a page before the end may be short or empty.
+        """
+        found: list[FinishedJob] = []
+        end_s = time.monotonic() + PAGE_SECONDS
+        with self.moment(), contextlib.ExitStack() as stack:
+            wanted = self._wanted(query)
+            bottom, bands = self._bands(wanted, (before_id - 1) >> BAND_BITS)
+            for band in stack.enter_context(contextlib.closing(bands)):
+                outlines = self._read(
+                    f"SELECT chunk.id, first_id, last_id, last_index, {wanted.fits} FROM {SIGNED}"
+                    " WHERE band = ? AND first_id < ? ORDER BY last_id DESC",
+                    (*wanted.arguments, band, before_id),
+                )
+                outlined = [ChunkOutline(*outline) for outline in outlines]
+                for rows, position in newest(outlined, self.chunk, query, before_id):
+                    found.append(self._row(rows, position))
+                    if len(found) == limit:
+                        return found, found[-1].job_id
+                if time.monotonic() > end_s:
+                    return found, band << BAND_BITS
+        return found, (bottom << BAND_BITS if bottom else None)
+
+    def _wanted(self, query: Query) -> _SearchPlan:
+        fits, arguments = _condition(query)
+        none_to = 0
+        if query.queue is not None and query.name is not None:
+            none_to = hourly_and_daily_totals.none_to(self._db, query.queue, query.name)
+            fits += f" AND chunk.id > {none_to}"
+        return _SearchPlan(fits, arguments, inverted_index.wanted(query), none_to)
+
+    def _bands(self, wanted: _SearchPlan, top: int) -> tuple[int, Generator[int]]:
+        """Returns the lowest band covered (0 if all are), and the bands from `top` downwards that
+        may have matching rows."""
+        ((posted_to, beyond),) = self._read(
+            "SELECT posted_to, (SELECT id FROM chunk WHERE id > posted_to LIMIT 1 OFFSET ?)"
+            " FROM progress",
+            (CHUNKS_PER_PAGE,),
+        )
+        if wanted.terms and beyond is None:
+            posted = (
+                inverted_index.bands(self._db, wanted.terms, top)
+                if wanted.none_to < posted_to
+                else ()
+            )
+            others = self._read(
+                f"SELECT DISTINCT band FROM {SIGNED} WHERE chunk.id > ? AND +band <= ?"
+                f" AND {wanted.fits} ORDER BY +band DESC",
+                (posted_to, top, *wanted.arguments),
+            )
+            return 0, _merge_bands(posted, others)
+        below = self._read(
+            "SELECT band FROM chunk WHERE band <= ? ORDER BY band DESC LIMIT 1 OFFSET ?",
+            (top, CHUNKS_PER_PAGE),
+        )
+        bottom = below[0][0] if below else 0
+        # Iterate lazily, because rare matches can be thousands of chunks apart.
+        bands = self._db.execute(
+            f"SELECT DISTINCT band FROM {SIGNED} WHERE band BETWEEN ? AND ? AND {wanted.fits}"
+            " ORDER BY band DESC",
+            (bottom, top, *wanted.arguments),
+        )
+        return bottom, _merge_bands((), bands)
+
+    def runs(
+        self, schedule_id: str, nominal_ms: int | None, before_id: int, limit: int
+    ) -> list[FinishedJob]:
+        """Returns a schedule's finished jobs below `before_id`, newest first, optionally only for
+        one occurrence."""
+        try:
+            ids = schedule_runs.run_ids(self._db, schedule_id, nominal_ms, before_id, limit)
+        except sqlite3.Error as error:
+            raise failure(self._path, "read", error) from error
+        found = [self.find(job_id) for job_id in ids]
+        return [row for row in found if row is not None]
+
+    def runs_by_date(
+        self, schedule_id: str, from_ms: int, until_ms: int, limit: int
+    ) -> list[FinishedJob]:
+        """Returns a schedule's finished jobs with nominal times in [from_ms, until_ms)."""
+        try:
+            ids = schedule_runs.run_ids_by_date(self._db, schedule_id, from_ms, until_ms, limit)
+        except sqlite3.Error as error:
+            raise failure(self._path, "read", error) from error
+        return [row for row in map(self.find, ids) if row is not None]
+
+    def events(self, schedule_id: str, before_seq: int, limit: int) -> list[PastEvent]:
+        """Returns a schedule's events before `before_seq`, newest first."""
+        try:
+            return schedule_runs.events(self._db, schedule_id, before_seq, limit)
+        except (sqlite3.Error, msgspec.MsgspecError) as error:
+            raise failure(self._path, "read", error) from error
+
+    def function(self, job_id: int) -> Function | None:
+        """Returns the step journal of a finished durable function, if it is stored."""
+        try:
+            return step_journals.read(self._db, job_id)
+        except (sqlite3.Error, msgspec.MsgspecError, zlib.error) as error:
+            raise failure(self._path, "read", error) from error
+
+    def steps_after(self, job_id: int) -> list[step_journals.StoredSteps]:
+        """The stored steps of the next jobs with higher ids. Empty at the end."""
+        try:
+            return step_journals.page(self._db, job_id)
+        except sqlite3.Error as error:
+            raise failure(self._path, "read", error) from error
+
+    def prune(
+        self, finished_before_ms: int, chunks_max: int, functions_before_ms: int = 0
+    ) -> tuple[int, int]:
+        """Deletes up to `chunks_max` chunks whose jobs all finished before the cutoff, and as
+        many expired schedule events and step journals. Returns the number of chunks and of other
+        rows."""
+        try:
+            with self.lock, transaction(self._db):
+                hourly_and_daily_totals.prune(self._db, finished_before_ms)
+                schedule_runs.prune_runs(self._db, finished_before_ms, chunks_max)
+                chunks = self._db.execute(
+                    "DELETE FROM chunk WHERE id IN (SELECT id FROM chunk WHERE finished_ms < ?"
+                    " ORDER BY finished_ms, id LIMIT ?)",
+                    (finished_before_ms, chunks_max),
+                ).rowcount
+                events = schedule_runs.prune_events(self._db, finished_before_ms, chunks_max)
+                functions_before_ms = max(functions_before_ms, finished_before_ms)
+                events += step_journals.prune(self._db, functions_before_ms, chunks_max - events)
+                if chunks:
+                    self._db.execute(
+                        "UPDATE progress SET pruned_ms = max(pruned_ms, ?)", (finished_before_ms,)
+                    )
+        except sqlite3.Error as error:
+            raise failure(self._path, "pruned", error) from error
+        return chunks, events
+
+    @property
+    def cached_bytes(self) -> int:
+        return self._chunks.size_bytes
+
+    def forget(self) -> None:
+        """Clears the chunk cache, which may hold chunks of a transaction that was rolled back."""
+        self._chunks.clear()
+
+    def close(self) -> None:
+        self._db.close()
+
+    def open_again(self) -> None:
+        """Reconnects after `close`, to the file that is now at the path."""
+        self._chunks.clear()
+        self.fresh.clear()
+        self._db = connect(self._path)
+
+    def _readable(self, band: int) -> Iterator[Chunk]:
+        """Yields the chunks of a band, skipping damaged ones. A later lookup reports the damage."""
+        for (chunk_id,) in self._read("SELECT id FROM chunk WHERE band = ?", (band,)):
+            with contextlib.suppress(HistoryDamagedError):
+                yield self.chunk(chunk_id)
+
+    def _row(self, rows: Chunk, position: int) -> FinishedJob:
+        try:
+            return rows.row(position)
+        except msgspec.MsgspecError as error:
+            raise failure(self._path, "decoded", error) from error
+
+    def chunk(self, chunk_id: int) -> Chunk:
+        """Returns a decoded chunk, or an empty one if it was pruned meanwhile."""
+        cached = self._chunks.get(chunk_id)
+        if cached is not None:
+            return cached
+        blobs = self._read("SELECT form, rows, sum FROM chunk WHERE id = ?", (chunk_id,))
+        if not blobs:
+            return Chunk.empty()
+        form, blob, expected = blobs[0]
+        try:
+            if zlib.crc32(blob) != expected:
+                raise ValueError(f"chunk {chunk_id} has a wrong checksum")
+            rows = Chunk.decode(form, blob)
+        except (zlib.error, msgspec.MsgspecError, ValueError) as error:
+            damage = failure(self._path, "decoded", error)
+            if isinstance(damage, HistoryDamagedError):
+                damage.chunk_id = chunk_id
+            raise damage from error
+        self._chunks.put(chunk_id, rows)
+        return rows
+
+    def _read(self, sql: str, arguments: Sequence[Any] = ()) -> list[Any]:
+        try:
+            return self._db.execute(sql, arguments).fetchall()
+        except sqlite3.Error as error:
+            raise failure(self._path, "read", error) from error
+
+
+def _bands(ids: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Splits sorted ids at band boundaries, yielding (start, stop) positions."""
+    start = 0
+    while start < len(ids):
+        band_end_id = ((ids[start] >> BAND_BITS) + 1) << BAND_BITS
+        stop = bisect.bisect_left(ids, band_end_id, start)
+        yield start, stop
+        start = stop
+
+
+def _merge_bands(posted: Iterable[int], rows: Iterable[tuple[int]]) -> Generator[int]:
+    """Merges two descending sequences of bands and drops duplicates."""
+    last = -1
+    for band in heapq.merge(posted, (band for (band,) in rows), reverse=True):
+        if band != last:
+            yield band
+        last = band
+
+
+def _latest(chunks: Sequence[Chunk], job_id: int) -> tuple[Chunk, int] | None:
+    """Returns the chunk and position of a job's latest row."""
+    latest: tuple[Chunk, int] | None = None
+    index = -1
+    for rows in chunks:
+        position = rows.find(job_id)
+        if position is not None and rows.indexes[position] > index:
+            latest, index = (rows, position), rows.indexes[position]
+    return latest
+
+
+def _condition(query: Query) -> tuple[str, list[Any]]:
+    """Returns a SQL condition, with its arguments, for chunks that may have matching rows."""
+    signature_terms = search_skip_hashes.wanted(query)
+    labels, arguments = ["1"], list[Any]()
+    if query.status is not None:
+        labels.append("statuses & ? != 0")
+        arguments.append(STATUS_BITS.get(query.status, OTHER_STATUS_BIT))
+    for kind, value in (("q", query.queue), ("n", query.name), ("t", query.tag)):
+        if value is not None:
+            labels.append("(labels IS NULL OR instr(labels, ?) > 0)")
+            arguments.append(f"\n{kind}={value}\n")
+    signed = " AND ".join(["1", *["instr(said, ?) > 0"] * len(signature_terms)])
+    fits, arguments = (
+        f"iif(said IS NULL, {' AND '.join(labels)}, {signed})",
+        arguments + signature_terms,
+    )
+    if query.notes is not None:
+        has_them, terms = metadata_search_index.condition(query.notes)
+        fits, arguments = f"({has_them} AND {fits})", [*terms, *arguments]
+    if query.queues is None or len(named := _labels_of(query.queues)) > QUEUES_MAX:
+        return fits, arguments
+    some = " OR ".join(["labels IS NULL", *["instr(labels, ?) > 0"] * len(named)])
+    return f"({fits} AND ({some}))", arguments + named
+
+
+def _labels_of(queues: SomeQueues) -> list[str]:
+    """Returns label substrings, of which every chunk with a job in these queues has at least
+    one."""
+    named = [f"\nq={queue}\n" for queue in sorted(queues.names)]
+    return named + [f"\nq={beginning}" for beginning in queues.beginnings]
+
+
+class ChunkOutline(NamedTuple):
+    """A chunk's metadata, available without decoding it. `fits` means that it may match the
+    query."""
+
+    chunk_id: int
+    first_id: int
+    last_id: int
+    last_index: int
+    fits: bool
+
+
+def newest(
+    outlines: Sequence[ChunkOutline], read: Callable[[int], Chunk], query: Query, before_id: int
+) -> Iterator[tuple[Chunk, int]]:
+    """Lazily merges the chunks of one band (4096 job ids) into a listing. Yields (chunk, position)
+    for matching rows with ids below `before_id`, highest id first. `outlines` must list all chunks
+    of the band by descending last id.
+
+    A band can have thousands of overlapping chunks. A job that finished twice has a row in two of
+    them, and only the later row counts. A chunk is read when the merge reaches its highest id. A
+    chunk that cannot match the query is read only if it might supersede a matching row.
+    """
+    reaching: list[ChunkOutline] = []  # chunks that may hold the current job
+    # heap of each candidate chunk's next row
+    heads: list[tuple[int, int, int, Chunk, Iterator[int]]] = []
+    # Pin decoded chunks while their id range covers the current job. Each is checked for every job,
+    # and together they may exceed the cache.
+    held: dict[int, Chunk] = {}
+
+    def once(chunk_id: int) -> Chunk:
+        if chunk_id not in held:
+            held[chunk_id] = read(chunk_id)
+        return held[chunk_id]
+
+    place = 0
+    while True:
+        while place < len(outlines) and not (heads and outlines[place].last_id < -heads[0][0]):
+            outline = outlines[place]
+            place += 1
+            reaching.append(outline)
+            if outline.fits:
+                rows = once(outline.chunk_id)
+                _push(heads, place, rows, iter(reversed(rows.matching(query, before_id))))
+        if not heads:
+            return
+        job_id, index, number, rows, left = heapq.heappop(heads)
+        position = rows.find(-job_id)
+        _push(heads, number, rows, left)
+        if passed := [each for each in reaching if each.first_id > -job_id]:
+            reaching = [each for each in reaching if each.first_id <= -job_id]
+            for each in passed:
+                held.pop(each.chunk_id, None)
+        if position is not None and not _is_replaced(-job_id, -index, reaching, once):
+            yield rows, position
+
+
+def _push(
+    heads: list[tuple[int, int, int, Chunk, Iterator[int]]],
+    number: int,
+    rows: Chunk,
+    positions: Iterator[int],
+) -> None:
+    position = next(positions, None)
+    if position is not None:
+        row = (-rows.ids[position], -rows.indexes[position], number, rows, positions)
+        heapq.heappush(heads, row)
+
+
+def _is_replaced(
+    job_id: int, index: int, reaching: Sequence[ChunkOutline], read: Callable[[int], Chunk]
+) -> bool:
+    """Whether the job finished again after log entry `index`."""
+    for outline in reaching:
+        if outline.last_index > index:
+            rows = read(outline.chunk_id)
+            position = rows.find(job_id)
+            if position is not None and rows.indexes[position] > index:
+                return True
+    return False

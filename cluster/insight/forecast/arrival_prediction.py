@@ -1,0 +1,95 @@
+"""Predicts job arrivals per queue and task from the same time of day on the last two days."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+
+from cluster.history.hourly_and_daily_totals import DAY_MS
+from cluster.history.retry_and_arrival_totals import DUE_STEP_MS
+
+Lane = tuple[str, str]  # queue and task
+
+STEP_MS = DUE_STEP_MS
+DAY, HOUR = DAY_MS // STEP_MS, 6  # in steps
+NEAR = 3  # steps of tolerance when comparing times of day
+SIMILAR_RATIO = 2.0  # two days whose counts differ by more than this factor show no pattern
+NOISE_JOBS = 10  # differences of up to this many jobs are noise
+
+
+class Arrivals:
+    """Job arrivals per lane, in 10-minute steps since the epoch. The data begins at `since_ms`."""
+
+    def __init__(self, now_ms: int) -> None:
+        self._now_ms = self.since_ms = now_ms
+        self.now = now_ms // STEP_MS
+        self._came: defaultdict[Lane, Counter[int]] = defaultdict(Counter)
+
+    def add(self, lane: Lane, due: Mapping[int, int]) -> None:
+        """Adds the number of jobs, finished or not, that became due in each step. Ignores negative
+        counts, which occur when an undo is known before the outcome that it reverses."""
+        self._came[lane].update(+Counter(due))
+
+    @property
+    def knows_day(self) -> bool:
+        """Whether the data covers at least 24 hours."""
+        return self.since_ms <= self._now_ms - DAY_MS
+
+    def lanes(self) -> Iterator[Lane]:
+        """Yields the lanes that had arrivals."""
+        yield from self._came
+
+    def came(self, lane: Lane, first: int, last: int | None = None) -> int:
+        """Returns the number of arrivals in the steps from `first` through `last`."""
+        steps = self._came[lane]
+        return sum(
+            steps.get(step, 0) for step in range(first, (first if last is None else last) + 1)
+        )
+
+    def expected(self, lane: Lane, step: int) -> float:
+        """Returns the expected arrivals in a step, discounting a peak seen on only one day."""
+        first = step - DAY * (max(step - self.now, 0) // DAY + 1)
+        jobs = self._came[lane].get(first, 0)
+        if not jobs or (first - DAY) * STEP_MS < self.since_ms:
+            return jobs
+        one, other = (self.came(lane, day - NEAR, day + NEAR) for day in (first, first - DAY))
+        low, high = sorted((one, other))
+        return jobs * (low if high > SIMILAR_RATIO * low else (one + other) / 2) / one
+
+    def is_burst(self, lane: Lane, step: int) -> bool:
+        """Whether this step's jobs arrive in one burst instead of evenly."""
+        first = step - DAY * (max(step - self.now, 0) // DAY + 1)
+        return 2 * self.came(lane, first) > self.came(lane, first - NEAR, first + NEAR)
+
+    def early(self, lane: Lane) -> float:
+        """Returns the last hour's excess arrivals, which are taken to be a burst that came earlier
+        than usual."""
+        steps = range(self.now - HOUR, self.now)
+        more = (
+            self.came(lane, step) - SIMILAR_RATIO * self.expected(lane, step) - NOISE_JOBS
+            for step in steps
+        )
+        return sum(each for each in more if each > 0)
+
+    def is_steady(self, lane: Lane) -> bool:
+        """Whether jobs arrived repeatedly during the last hour and are still arriving."""
+        steps = [step for step in range(self.now - HOUR, self.now + 1) if self.came(lane, step)]
+        return len(steps) >= NEAR and steps[-1] >= self.now - 1
+
+    def unlike(self) -> Iterator[tuple[str, tuple[int, int]]]:
+        """Yields (queue, (actual, expected)) for queues whose arrivals in the last hour differ
+        greatly from the day before."""
+        now, days = Counter[str](), [Counter[str]() for _ in range(3)]
+        for lane in self._came:
+            now[lane[0]] += self.came(lane, self.now - HOUR + 1, self.now)
+            for shift, day in zip((0, -NEAR, NEAR), days, strict=True):
+                last = self.now - DAY + shift
+                day[lane[0]] += self.came(lane, last - HOUR + 1, last)
+        for queue, jobs in now.items():
+            before = [day[queue] for day in days]
+            low, high = min(before), max(before)
+            if (
+                jobs > SIMILAR_RATIO * high + 2 * NOISE_JOBS
+                or jobs * SIMILAR_RATIO + 2 * NOISE_JOBS < low
+            ):
+                yield queue, (jobs, before[0])

@@ -1,0 +1,205 @@
+"""Finds in the history the child jobs of each schedule's recent runs.
+
+Jobs do not record their parent. A job counts as a child if the run called it or if its key starts
+with the run's id. Ids increase over time, so children are in the chunks just after the run.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from itertools import islice, pairwise
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from cluster.history import schedule_runs
+from cluster.history.chunks.chunk_codec import Chunk
+from cluster.history.chunks.inserts import BAND_BITS
+from cluster.history.record_types import FinishedJob
+from cluster.history.sqlite_store import Store
+from cluster.insight.forecast.arrival_prediction import Lane
+from cluster.machine.jobs.creator_tag import MARK
+from cluster.machine.state import State
+
+READ_S = 0.3  # CPU time for all schedules together; this thread competes with the event loop
+RUNS = 2  # completed runs read per schedule
+LOOKED_AT_MAX = 50  # recent runs searched to find them
+LIVE_MAX = 1_000  # runs that are under way
+AFTER_MS = 10_000  # minimum time scanned after a run, to recognise unrelated jobs
+NEAR = 1 << BAND_BITS  # id distance within which other runs count as concurrent
+NO_END = 1 << 62
+CALLED, OF_WORKFLOW = f"{MARK}job ", "workflow:"
+
+# A key from a caller that is restricted to some queues is stored with a prefix.
+_KEY = re.compile(r"(?:[^\x1f]*\x1f)?([0-9]{1,18})(?![^\W_])")
+_STEP = re.compile(rf"{OF_WORKFLOW}([0-9]{{1,18}})/(.*)")
+
+
+class Origin(NamedTuple):
+    """Where a group of jobs came from. `is_own`: their key or caller ties them to the run.
+    `workflow`: their workflow's id, whose parent only the state knows. `is_deeper`: their parent is
+    a later job, which may itself be a child of the run."""
+
+    lane: Lane
+    is_own: bool = False
+    is_called: bool = False
+    workflow: int = 0
+    step: str = ""
+    is_deeper: bool = False
+
+
+class ChildJobStats(Struct):
+    """Statistics for jobs of one origin. `busy_ms` is their total run time, and `open_ms` their
+    total time from due to finished."""
+
+    jobs: int = 0
+    first_due_ms: int = NO_END
+    last_due_ms: int = 0
+    first_end_ms: int = NO_END
+    last_end_ms: int = 0
+    busy_ms: int = 0
+    open_ms: int = 0
+
+    def add(self, other: ChildJobStats) -> None:
+        self.jobs += other.jobs
+        self.first_due_ms = min(self.first_due_ms, other.first_due_ms)
+        self.last_due_ms = max(self.last_due_ms, other.last_due_ms)
+        self.first_end_ms = min(self.first_end_ms, other.first_end_ms)
+        self.last_end_ms = max(self.last_end_ms, other.last_end_ms)
+        self.busy_ms += other.busy_ms
+        self.open_ms += other.open_ms
+
+
+class RunTrace(NamedTuple):
+    """A run of a schedule and the finished jobs submitted after it. `others` are the ids of
+    concurrent runs."""
+
+    job_id: int
+    start_ms: int
+    end_ms: int
+    broods: dict[Origin, ChildJobStats]
+    others: frozenset[int]
+
+
+class RunTraces(NamedTuple):
+    """By schedule, the traces of its last completed runs (newest first) and of its current run.
+    Time ran out for the schedules in `unread` and for all from `unread_from` on."""
+
+    ended: Mapping[str, Sequence[RunTrace]] = {}
+    live: Mapping[str, RunTrace] = {}
+    unread: frozenset[str] = frozenset()
+    unread_from: str | None = None
+
+    def lacks(self, name: str) -> bool:
+        return name in self.unread or (self.unread_from is not None and name >= self.unread_from)
+
+
+def maker_of(key: str) -> int:
+    """Returns the job id that a stored key starts with, or 0. Workers use the same rule."""
+    found = _KEY.match(key)
+    return int(found[1]) if found else 0
+
+
+def live_runs(state: State) -> dict[str, int]:
+    """Returns the latest job id of each schedule with live runs. Fast enough for the event loop."""
+    schedules, names = state.tables.schedules, islice(state.tables.runs, LIVE_MAX)
+    return {name: schedules[name].last_job_id for name in names if name in schedules}
+
+
+def read_traces(store: Store, live: Mapping[str, int]) -> RunTraces:
+    """Reads the schedules' traces in a history thread. Each schedule gets at most half of the
+    remaining time."""
+    end_s, ended, going = (
+        time.thread_time() + READ_S,
+        dict[str, list[RunTrace]](),
+        dict[str, RunTrace](),
+    )
+    unread, name = set[str](), ""
+    with store.moment():
+        while name := schedule_runs.next_schedule(store.db, name):
+            if (now_s := time.thread_time()) > end_s:
+                break
+            until_s, traces = (now_s + end_s) / 2, list[RunTrace]()
+            try:
+                for run in islice(_completed(store, name), RUNS):
+                    start_ms = run.attempts[0].started_ms if run.attempts else run.started_ms
+                    times = start_ms or run.started_ms, run.finished_ms
+                    traces.append(_trace(store, run.job_id, *times, until_s))
+            except TimeoutError:
+                if not traces:
+                    unread.add(name)
+            ended[name] = traces
+            if traces and traces[0].broods and name in live:
+                with suppress(TimeoutError):  # without it, live jobs show the run's progress
+                    going[name] = _trace(store, live[name], 0, NO_END, until_s)
+    return RunTraces(ended, going, frozenset(unread), name or None)
+
+
+def _completed(store: Store, name: str) -> Iterator[FinishedJob]:
+    for job_id in schedule_runs.run_ids(store.db, name, None, NO_END, LOOKED_AT_MAX):
+        run = store.find(job_id)
+        if run is not None and run.status == "completed":
+            yield run
+
+
+def _trace(store: Store, job_id: int, start_ms: int, end_ms: int, until_s: float) -> RunTrace:
+    """Collects the jobs submitted after a run. Raises TimeoutError at thread CPU time `until_s`."""
+    others = frozenset(schedule_runs.run_ids_between(store.db, job_id - NEAR, job_id + NEAR))
+    trace = RunTrace(job_id, start_ms, end_ms, {}, others - {job_id})
+    last_ms = end_ms + max(AFTER_MS, (end_ms - start_ms) // 2)
+    sql = "SELECT id FROM chunk WHERE band >= ? AND last_id > ? ORDER BY band, first_id"
+    with closing(store.db.execute(sql, (job_id >> BAND_BITS, job_id))) as chunks:
+        for (chunk_id,) in chunks:
+            if time.thread_time() > until_s:
+                raise TimeoutError
+            rows = store.chunk(chunk_id)
+            if rows.ids and rows.column("created_ms")[0] > last_ms:
+                break
+            _count(trace, rows, last_ms)
+    return trace
+
+
+def _count(trace: RunTrace, rows: Chunk, last_ms: int) -> None:
+    """Adds a chunk's jobs to the trace, handling consecutive similar jobs together for speed."""
+    fields = ("queue", "name", "tags", "schedule_id", "status")
+    queues, tasks, tags, schedules, statuses = map(rows.column, fields)
+    first, end = (
+        bisect_right(rows.ids, trace.job_id),
+        bisect_right(rows.column("created_ms"), last_ms),
+    )
+    if first >= end:
+        return
+    keys, due, started, ended = map(
+        rows.column, ("unique_key", "run_at_ms", "started_ms", "finished_ms")
+    )
+    edges = [first, *(each for each in rows.stretches(fields) if first < each < end), end]
+    for start, stop in pairwise(edges):
+        if schedules[start] or statuses[start] in ("cancelled", "skipped"):
+            continue
+        is_one = maker_of(keys[start]) == maker_of(keys[stop - 1])
+        for low, high in [(start, stop)] if is_one else pairwise(range(start, stop + 1)):
+            origin = _origin(trace, (queues[low], tasks[low]), tags[low], keys[low])
+            if origin is not None:
+                dues, ends = due[low:high], ended[low:high]
+                child_stats = ChildJobStats(
+                    high - low, min(dues), max(dues), min(ends), max(ends),
+                    sum(ends) - sum(started[low:high]), sum(ends) - sum(dues),
+                )  # fmt: skip
+                trace.broods.setdefault(origin, ChildJobStats()).add(child_stats)
+
+
+def _origin(trace: RunTrace, lane: Lane, tags: Sequence[str], key: str) -> Origin | None:
+    """Classifies jobs by their key and tags. Returns None if they belong to another run."""
+    maker, is_called = maker_of(key), False
+    for tag in tags:
+        if step := _STEP.match(tag):
+            return Origin(lane, workflow=int(step[1]), step=step[2])
+        if tag.startswith(CALLED):
+            maker, is_called = maker_of(tag.removeprefix(CALLED)), True
+    if maker == trace.job_id:
+        return Origin(lane, True, is_called)
+    return None if maker in trace.others else Origin(lane, is_deeper=maker > trace.job_id)

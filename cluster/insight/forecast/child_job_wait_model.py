@@ -1,0 +1,261 @@
+"""Extends each forecast run of a schedule by the child jobs and workflows that it waits for.
+
+Existing children count as they are, and future ones are modelled on the last run. The run itself
+holds a slot only until it submits its first child, because a suspended job holds no slot.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from functools import cached_property
+
+from cluster.insight.forecast.arrival_prediction import STEP_MS, Lane
+from cluster.insight.forecast.child_job_discovery import RunTraces, maker_of
+from cluster.insight.forecast.child_job_stages import (
+    RunPattern,
+    Source,
+    Stage,
+    TracedJobs,
+    maker_of_workflow,
+    routine_of,
+    source_of,
+)
+from cluster.insight.forecast.dependency_graph import PARTS_MAX, Parts, TrackedRun
+from cluster.insight.forecast.exclusions import LeftOut, leaves_out
+from cluster.insight.forecast.job_classification import JobKinds
+from cluster.machine.jobs import lifecycle
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.policy.forecast import Part
+
+RUNS_MAX = 50  # future runs per schedule whose stages are modelled
+
+IF_IT_WAITS = "if it waits for the jobs that it submits, which its last runs do not show"
+STRANGERS = (
+    "it seems to wait for jobs that are not counted, as their keys do not begin with its id, so it "
+    "may take longer"
+)
+NEVER = "none of its last runs has completed, so it may take longer than they did"
+UNREAD = "there was no time to look up whether its last runs waited for other jobs"
+
+
+class ChildWaits:
+    """Adds child jobs to `parts`, which must otherwise be complete. Jobs in `waiting` count only
+    through their parts. `usual` has the predicted arrivals of the jobs in `stages`, so that the
+    daily pattern does not count them again."""
+
+    def __init__(
+        self,
+        state: State,
+        kinds: JobKinds,
+        parts: Parts,
+        now_ms: int,
+        without: AbstractSet[LeftOut],
+    ) -> None:
+        self._state, self._kinds, self._parts = state, kinds, parts
+        self._now_ms, self._without = now_ms, without
+        self.waiting: set[int] = set()
+        self.stages: set[int] = set()
+        self.usual: list[tuple[Lane, float, int]] = []
+
+    def read(self, traces: RunTraces) -> None:
+        runs, omitted = defaultdict[str, list[TrackedRun]](list), set[int]()
+        for each in self._parts.named:
+            if each.what == "schedule":
+                runs[each.name].append(each)
+        for name, named in runs.items():
+            routine = self._routine(named[0], traces)
+            for place, run in enumerate(named):
+                if routine.has_strangers:
+                    run.guesses += (STRANGERS,)
+                if traces.lacks(name):
+                    run.guesses += (UNREAD,)
+                elif not traces.ended.get(name, True):
+                    run.guesses += (NEVER,)
+                if run.job_id:
+                    self._read_live(run, routine, traces)
+                elif not routine.stages:
+                    continue
+                elif place < RUNS_MAX and (not place or len(self._parts.all) < PARTS_MAX // 2):
+                    self._read_coming(run, routine)
+                else:  # omit the run: without its stages, its end is unknown
+                    omitted.add(id(run))
+        self._parts.named = [each for each in self._parts.named if id(each) not in omitted]
+
+    def _routine(self, run: TrackedRun, traces: RunTraces) -> RunPattern:
+        ended = traces.ended.get(run.name, ())
+        if not ended:
+            return RunPattern()
+        alive = {source for trace in ended for source in self._live_children(run, trace.job_id)}
+        return routine_of(self._state, ended, lambda lane: self._counts(run, lane), alive)
+
+    def _counts(self, run: TrackedRun, lane: Lane) -> bool:
+        """Whether a lane can hold the run's children: it is not excluded and has the same tenant.
+        Another tenant's key could start with the same id."""
+        tenants = map(self._kinds.tenant_of, (run.queues[0], lane[0]))
+        return len({*tenants}) == 1 and not leaves_out(self._without, lane)
+
+    # -- what is there ---------------------------------------------------------------------------
+
+    @cached_property
+    def _by_parent(self) -> Mapping[int, list[int]]:
+        """Live jobs and workflows, by the parent job id that their keys start with."""
+        tables, found = self._state.tables, defaultdict[int, list[int]](list)
+        flows = tables.workflows.by_id
+        for key, record in tables.uniques.items():
+            if not record.expires_ms and record.job_id not in flows and (maker := maker_of(key)):
+                found[maker].append(record.job_id)
+        for flow_id in self._parts.workflows:
+            found[maker_of_workflow(flows[flow_id])].append(flow_id)
+        return found
+
+    def _live_children(self, run: TrackedRun, job_id: int) -> dict[Source, list[int]]:
+        """Returns the live descendants of a job, grouped by source."""
+        tables, found = self._state.tables, defaultdict[Source, list[int]](list)
+        makers, known, counts = [job_id], {job_id}, dict[Lane, bool]()
+        for maker in makers:
+            for each in (*self._by_parent.get(maker, ()), *tables.callers.open_of(maker)):
+                if each <= maker or each in known:  # an older job cannot be its child
+                    continue
+                known.add(each)
+                if (flow := self._parts.workflows.get(each)) is not None:
+                    if all(self._counts(run, (queue, "")) for queue in flow.queues):
+                        found[source_of(tables.workflows.by_id[each])].append(each)
+                elif (job := tables.jobs.find(each)) is not None:
+                    lane = job.kind.lane
+                    if lane not in counts:
+                        counts[lane] = self._counts(run, lane)
+                    if counts[lane]:
+                        found[lane].append(each)
+                        makers.append(each)
+        return found
+
+    def _read_live(self, run: TrackedRun, routine: RunPattern, traces: RunTraces) -> None:
+        tables, parts = self._state.tables, self._parts
+        job = tables.jobs[run.job_id]
+        living = self._live_children(run, job.id)
+        for source in routine.left_alone:
+            living.pop(source, None)
+        if not living and not routine.stages:
+            return
+        own, after = parts.all[run.part], list[int]()
+        if not job.attempt:
+            self.waiting.add(job.id)
+            after = [parts.add(Part(due_ms=max(job.run_at_ms - self._now_ms, 0), is_prompt=True))]
+            self._read_head(run, routine, after[0])
+            own.after, own.lasts_ms = self._stages(run, routine, after), routine.tail_ms
+            return
+        there = {source: [*self._watch(run, source, ids)] for source, ids in living.items()}
+        after = [part for some in there.values() for part in some]
+        called = {*tables.callers.open_of(job.id)}
+        is_sure = routine.is_sure or all(map(called.issuperset, living.values()))
+        if routine.stages:
+            self.waiting.add(job.id)
+            made, idle_ms = self._progress(run, job, living, traces)
+            after += self._stages(run, routine, (), there, made, idle_ms)
+            own.lasts_ms = routine.tail_ms if after else max(routine.tail_ms - idle_ms, 0)
+            own.after = tuple(after)
+        else:
+            run.part = parts.add(Part((run.part, *after)))
+            run.guesses += () if is_sure else (IF_IT_WAITS,)
+
+    def _watch(self, run: TrackedRun, source: Source, ids: list[int]) -> Iterator[int]:
+        """Tracks these jobs or workflows as children of the run, and yields their parts."""
+        parts = self._parts
+        if source[0]:
+            run.needs = tuple({*run.needs, source[0]})
+            found = parts.watch_all(ids)
+        else:
+            found = set()
+            for flow in map(parts.workflows.__getitem__, ids):
+                run.needs = tuple({*run.needs, *flow.queues})
+                run.waits_for = run.waits_for or (flow.waits_for and "its workflow is held up")
+                found.add(flow.part)
+                for step in parts.all[flow.part].after:
+                    parts.all[step].is_prompt = True
+        for number in found - {run.part}:
+            # A job that depends on the run begins only when that has ended.
+            if run.part not in parts.all[number].after:
+                parts.all[number].is_prompt = True
+                yield number
+
+    def _progress(
+        self, run: TrackedRun, job: Job, living: Mapping[Source, list[int]], traces: RunTraces
+    ) -> tuple[Counter[Source], float]:
+        """Returns how many children the run has submitted, and how long it has had no live
+        child."""
+        made = Counter({source: len(ids) for source, ids in living.items()})
+        trace, last_ms = traces.live.get(run.name), job.started_ms
+        if trace is not None and trace.job_id == job.id:
+            work = TracedJobs(self._state, trace, lambda lane: self._counts(run, lane))
+            made.update(work.jobs)
+            for source, ids in work.flows.items():
+                made[source] += len(ids.difference(living.get(source, ())))
+            last_ms = max([each.last_end_ms for each in work.own.values()], default=last_ms)
+        is_idle = not living and (job.state == lifecycle.RUNNING or bool(made))
+        return made, self._now_ms - last_ms if is_idle else 0.0
+
+    # -- what is to come -------------------------------------------------------------------------
+
+    def _read_coming(self, run: TrackedRun, routine: RunPattern) -> None:
+        self._read_head(run, routine, run.part)
+        after = self._stages(run, routine, [run.part])
+        run.part = self._parts.add(Part(after, lasts_ms=routine.tail_ms))
+
+    def _read_head(self, run: TrackedRun, routine: RunPattern, number: int) -> None:
+        """Models the first phase of a run, before it submits a child."""
+        spec, part = self._state.tables.schedules[run.name].spec, self._parts.all[number]
+        kind = self._kinds.of(spec.queue, spec.name, spec.priority)
+        part.lots, part.is_prompt = ((self._kinds.lasting(kind, _head_ms(routine)), 1),), True
+
+    def _stages(
+        self, run: TrackedRun, routine: RunPattern, head: Sequence[int],
+        there: Mapping[Source, list[int]] = {}, made: Mapping[Source, int] = {},
+        idle_ms: float = 0.0,
+    ) -> tuple[int, ...]:  # fmt: skip
+        """Adds parts for the stages that have not begun and for the rest of those that have.
+        Returns the parts that the run waits for."""
+        add, ends = self._parts.add, list[tuple[int, ...]]()
+        begun = [stage for stage in routine.stages if made.get(stage.source)]
+        over = max((max(stage.after, default=-1) for stage in begun), default=-1)
+        for place, stage in enumerate(routine.stages):
+            count, own = made.get(stage.source, 0), tuple(there.get(stage.source, ()))
+            left = 1 - count / stage.made if not count or _submits_gradually(stage) else 0.0
+            jobs = round(stage.brood.jobs * left)
+            if jobs <= 0 or (place <= over and stage.source[0]):
+                ends.append(own)
+                continue
+            after = tuple({part for each in stage.after for part in ends[each]})
+            gap_ms = 0.0 if count else stage.gap_ms
+            if not after:
+                after, gap_ms = tuple(head), gap_ms - (_head_ms(routine) if head else idle_ms)
+            begin = (add(Part(after, lasts_ms=max(gap_ms, 0.0), is_prompt=True)),)
+            lots = ((self._kinds.usual(*stage.lane), jobs),)
+            work = add(Part(begin, lots, max(run.start_ms, 0.0), is_prompt=True))
+            least = add(Part(begin, lasts_ms=stage.least_ms * left, is_prompt=True))
+            ends.append((*own, work, least))
+            self.stages.add(work)
+            self._expect(run, routine, stage)
+            run.needs = tuple({*run.needs, stage.lane[0]})
+        run.guesses += () if routine.is_sure else (IF_IT_WAITS,)
+        return tuple({*head, *(part for some in ends for part in some)})
+
+    def _expect(self, run: TrackedRun, routine: RunPattern, stage: Stage) -> None:
+        child_stats = stage.brood
+        first_ms = run.start_ms + child_stats.first_due_ms - routine.start_ms
+        count = (child_stats.last_due_ms - child_stats.first_due_ms) // STEP_MS + 1
+        for step in range(count):
+            self.usual.append(
+                (stage.lane, first_ms + step * STEP_MS, -(-child_stats.jobs // count))
+            )
+
+
+def _head_ms(routine: RunPattern) -> float:
+    return min((stage.gap_ms for stage in routine.stages if not stage.after), default=0.0)
+
+
+def _submits_gradually(stage: Stage) -> bool:
+    """Whether a stage submits its jobs gradually, so that more follow after the first ones."""
+    return stage.is_gradual and stage.made > 1

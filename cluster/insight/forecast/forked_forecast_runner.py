@@ -1,0 +1,295 @@
+"""Computes forecasts in a forked child process, which sees the state as it was at the fork.
+
+The event loop pays only for the fork. One child runs at a time: identical requests share its
+result, and other requests are rejected at once. The child also filters the forecast to what the
+caller may see, and is killed when no caller is waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import resource
+import signal
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import partial
+from operator import add
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster.consensus.snapshots.forked_child import ERROR_BYTES, run_child
+from cluster.history import worker_counts
+from cluster.history.finished_job_conversion import finished_of
+from cluster.history.hourly_and_daily_totals import (
+    DAY_MS,
+    HOUR_MS,
+    HOURS_KEPT,
+    EncodedTotals,
+    stored,
+)
+from cluster.history.record_types import Query
+from cluster.history.worker_counts import WorkerCount
+from cluster.insight.forecast.arrival_prediction import Lane
+from cluster.insight.forecast.child_job_discovery import RunTraces, live_runs, read_traces
+from cluster.insight.forecast.exclusions import UnknownNameError, require_known
+from cluster.insight.forecast.run_statistics import DAYS, RunStatistics
+from cluster.insight.forecast.simulation_input import build_input
+from cluster.insight.forecast.simulation_results import ForecastResult, QueueResult, run_forecast
+from cluster.insight.forecast.worker_count_prediction import PoolSizePredictor
+from cluster.insight.forecast.worker_pools import (
+    ANYBODY,
+    RequestedSize,
+    UnknownPoolError,
+    Viewer,
+    Workforce,
+)
+from cluster.machine.state import State
+
+if TYPE_CHECKING:
+    from cluster.history import History
+    from cluster.history.sqlite_store import Store
+    from cluster.raft_state import RaftState
+
+TIME_S = 20.0  # for one forecast; a million jobs take about two seconds
+MORE_BYTES_MAX = 512 << 20  # memory that the child may use beyond the node's
+KEPT_S = 30.0  # longest cache time; the history's totals lag as much
+KEPT_TIMES = 10  # a result is cached for this multiple of its computation time
+KEPT_MAX = 10
+LANES_MAX = 50  # whose last job is looked up for its priority
+PAGES_MAX = 3
+GOOD = b"+"
+REFUSALS = {"-": UnknownPoolError, "?": UnknownNameError}
+
+
+LISTED_MAX = 1_000  # The most queues, and the most runs, that a forecast lists.
+HIDDEN_UNCERTAINTY = "too little is known of the jobs that it waits for"
+
+
+class ForecastError(Exception):
+    """A valid forecast request could not be answered now."""
+
+
+class ForecastParameters(NamedTuple):
+    """The parameters of a forecast. `without` holds (kind, name) pairs to exclude, where the kind
+    is queue, task or schedule."""
+
+    horizon_ms: int
+    wanted: tuple[RequestedSize, ...] = ()
+    without: frozenset[tuple[str, str]] = frozenset()
+    viewer: Viewer = ANYBODY
+
+
+class HistoryInput(NamedTuple):
+    """The forecast's input from the history. Totals stay encoded until the child reads them."""
+
+    hours: list[EncodedTotals]
+    days: list[EncodedTotals]
+    priorities: Mapping[Lane, int]
+    crews: Sequence[WorkerCount] = ()
+    traces: RunTraces = RunTraces()
+
+
+def forecast(
+    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters
+) -> ForecastResult:
+    """Computes a forecast. It is slow and read-only. Raises UnknownPoolError and
+    UnknownNameError."""
+    shifts = PoolSizePredictor(past.crews, now_ms)
+    force = Workforce(state, shifts, question.horizon_ms, question.wanted, question.viewer)
+    usual = RunStatistics(past.hours, past.days, now_ms)
+    require_known(state, usual, question.without, question.viewer)
+    horizon_ms, without = question.horizon_ms, question.without
+    forecast_input = build_input(
+        state, usual, force, now_ms, horizon_ms, without, past.priorities, past.traces
+    )
+    return seen(run_forecast(forecast_input, now_ms), question.viewer)
+
+
+def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> HistoryInput:
+    """Reads the forecast's input in a history thread. `live` maps schedules to their current
+    job."""
+    hours = stored(store.db, HOUR_MS, now_ms - HOURS_KEPT * HOUR_MS, "task")
+    days = stored(store.db, DAY_MS, now_ms - DAYS * DAY_MS, "task")
+    traces = read_traces(store, live)
+    return HistoryInput(
+        hours, days, _priorities(store, hours), worker_counts.read(store.db), traces
+    )
+
+
+def _priorities(store: Store, hours: list[EncodedTotals]) -> dict[Lane, int]:
+    """Returns the priority of the busiest lanes. Totals have no priorities, so it is taken from
+    each lane's latest job."""
+    counted: Counter[Lane] = Counter()
+    for step in hours:
+        for (queue, task, _), total in step.sums():
+            if task:
+                counted[queue, task] += total.busy_ms
+    found = {}
+    for lane, _ in counted.most_common(LANES_MAX):
+        next_id: int | None = (1 << 63) - 1
+        for _ in range(PAGES_MAX):
+            if next_id is None:
+                break
+            rows, next_id = store.page(Query(queue=lane[0], name=lane[1]), next_id, 1)
+            if rows:
+                found[lane] = finished_of(rows[0]).job.kind.spec.priority
+                break
+    return found
+
+
+class _Pending:
+    """A forecast in progress and the number of callers that wait for it."""
+
+    def __init__(self, task: asyncio.Task[ForecastResult]) -> None:
+        self.task = task
+        self.waiters = 0
+
+
+class Forecasts:
+    """A node's forecast service, which caches results and runs one computation at a time."""
+
+    def __init__(self) -> None:
+        self._made: dict[
+            ForecastParameters, tuple[float, ForecastResult]
+        ] = {}  # with its expiry in loop time
+        self._pending: dict[ForecastParameters, _Pending] = {}  # at most one
+
+    async def ask(
+        self, question: ForecastParameters, raft: RaftState, history: History
+    ) -> ForecastResult:
+        """Returns a forecast. Raises ForecastError and the errors of `forecast`. Cancelling the
+        last waiting caller kills the child process."""
+        until_s, result = self._made.get(question, (0.0, None))
+        if result is not None and asyncio.get_running_loop().time() < until_s:
+            return result
+        pending = self._pending.get(question)
+        if pending is None:
+            if self._pending:
+                raise ForecastError("this node is making another forecast")
+            task = asyncio.create_task(self._make(question, raft, history))
+            pending = self._pending[question] = _Pending(task)
+        pending.waiters += 1
+        try:
+            # `shield` would log errors that other callers receive
+            await asyncio.wait((pending.task,))
+            return pending.task.result()
+        finally:
+            pending.waiters -= 1
+            if not pending.waiters:  # finished, failed or no longer wanted
+                del self._pending[question]
+                pending.task.cancel()
+
+    async def _make(
+        self, question: ForecastParameters, raft: RaftState, history: History
+    ) -> ForecastResult:
+        clock = asyncio.get_running_loop().time
+        begun_s = clock()
+        live = live_runs(raft.state)
+        past = await history.search(partial(read_past, now_ms=raft.now_ms, live=live))
+        await raft.before_fork()
+        result = await _in_child(raft.state, past, raft.now_ms, question)
+        while len(self._made) >= KEPT_MAX:
+            del self._made[next(iter(self._made))]
+        self._made.pop(question, None)
+        made_s = clock()
+        self._made[question] = made_s + min(KEPT_TIMES * (made_s - begun_s), KEPT_S), result
+        return result
+
+
+async def _in_child(
+    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters
+) -> ForecastResult:
+    reader, writer = os.pipe()
+    try:
+        child = os.fork()
+        if not child:
+            run_child(lambda: _work(state, past, now_ms, question, writer), writer)
+    except OSError as error:
+        os.close(reader)
+        raise ForecastError(f"the forecast process could not be started: {error}") from None
+    finally:
+        os.close(writer)
+    heard = asyncio.ensure_future(asyncio.to_thread(_read_answer, reader, child))
+    try:
+        async with asyncio.timeout(TIME_S):
+            answer = await asyncio.shield(heard)
+    except TimeoutError:
+        raise ForecastError(f"the forecast would take longer than {TIME_S:.0f} seconds") from None
+    finally:
+        if not heard.done():  # once the child is reaped, its pid may be reused
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(child, signal.SIGKILL)
+    if answer.startswith(GOOD):
+        return msgspec.msgpack.decode(answer[len(GOOD) :], type=ForecastResult)
+    text = answer[:ERROR_BYTES].decode(errors="replace")
+    for mark, kind in REFUSALS.items():
+        if text.startswith(mark):
+            raise kind(text[1:])
+    raise ForecastError(f"the forecast failed: {text or 'its process was ended'}")
+
+
+def _work(
+    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters, pipe: int
+) -> None:
+    """Runs in the child. CPU and memory limits end it if it is orphaned or would starve the
+    node."""
+    resource.setrlimit(resource.RLIMIT_CPU, (round(TIME_S), round(TIME_S)))
+    with contextlib.suppress(OSError):  # /proc exists only on Linux
+        pages = int(Path("/proc/self/statm").read_text().split()[0])
+        most = pages * resource.getpagesize() + MORE_BYTES_MAX
+        resource.setrlimit(resource.RLIMIT_AS, (most, most))
+    _write(_encoded_result(state, past, now_ms, question), pipe)
+
+
+def _encoded_result(
+    state: State, past: HistoryInput, now_ms: int, question: ForecastParameters
+) -> bytes:
+    try:
+        return GOOD + msgspec.msgpack.encode(forecast(state, past, now_ms, question))
+    except tuple(REFUSALS.values()) as error:
+        mark = next(mark for mark, kind in REFUSALS.items() if isinstance(error, kind))
+        return f"{mark}{error}".encode()
+
+
+def _write(answer: bytes, pipe: int) -> None:
+    left = memoryview(answer)
+    while left:
+        left = left[os.write(pipe, left) :]
+
+
+def _read_answer(reader: int, child: int) -> bytes:
+    with os.fdopen(reader, "rb") as answer:
+        result = answer.read()
+    os.waitpid(child, 0)
+    return result
+
+
+def seen(result: ForecastResult, viewer: Viewer) -> ForecastResult:
+    """Returns the queues and runs that the viewer may see, most urgent first and truncated, with
+    their total backlog. This runs in the child process, so the event loop never handles tens of
+    thousands of queues."""
+    sees = viewer.sees
+    queues = [each for each in result.queues if sees is None or sees.have(each.queue)]
+    runs = [each for each in result.runs if sees is None or all(map(sees.have, each.queues))]
+    for run in runs:
+        # the texts would reveal hidden task names
+        if sees is not None and not all(map(sees.have, run.needs)):
+            run.unknown, run.few = [HIDDEN_UNCERTAINTY] if run.unknown else [], []
+    waits = [0] * max((len(each.waits) for each in queues), default=0)
+    for each in queues:
+        waits = [*map(add, waits, map(add, each.waits, each.delayed))]
+    queues = [each for each in queues if each.most]
+    queues.sort(key=_urgency)
+    runs.sort(key=lambda each: (each.in_time is not False, each.start_ms))
+    for each in queues[:LISTED_MAX]:
+        each.left, each.waits, each.delayed = each.waits[-1], [], []
+    return replace(result, queues=queues[:LISTED_MAX], runs=runs[:LISTED_MAX], waiting=waits)
+
+
+def _urgency(each: QueueResult) -> tuple[bool, int, int]:
+    return each.empty_ms is not None, -each.waits[-1], -each.waiting

@@ -1,0 +1,163 @@
+"""Classifies jobs for the simulation by their eligible workers, limits and fair-share weights.
+
+It uses the same gates and limits as the dispatcher to decide what may start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart, KeyGroups, lock
+from cluster.insight.forecast.run_statistics import SAMPLES, RunStatistics, TaskStatistics
+from cluster.insight.forecast.worker_pools import Workforce
+from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
+from cluster.machine.jobs.keys.limit_key_table import Asks
+from cluster.machine.limits.table import MS_NS, Subject
+from cluster.machine.shared_value_types import PRIORITY_DEFAULT
+from cluster.machine.state import State
+from cluster.policy.dispatch import Facts, shut
+from cluster.policy.forecast import ENDLESS, Kind, Limit, Share
+
+ASSUMED_MS = 10_000.0  # run time assumed for a task that has never finished
+
+
+class JobKinds:
+    """A registry of job kinds. It creates them on demand and identifies them by their index in
+    `all`."""
+
+    def __init__(self, state: State, force: Workforce, usual: RunStatistics, now_ms: int) -> None:
+        self._state, self._force, self._usual, self._now_ms = state, force, usual, now_ms
+        self._room = Headroom(lambda: state, lambda: now_ms)
+        self._room.has_new_tenants()
+        self._takes_turns = self._room.has_weights or bool(self._room.tenants)
+        self._known: dict[tuple[str, str, float, Apart], int] = {}
+        self._lasting: dict[tuple[int, float], int] = {}
+        self._subjects: dict[Subject, int] = {}
+        self._crowds = KeyGroups(state, {})
+        self._turns: dict[tuple[str, str], int] = {}
+        self._priorities: dict[tuple[str, str], int] = {}
+        self.all: list[Kind] = []
+        self.limits: list[Limit] = []
+        self.shares: list[Share] = []
+        self.unknown: dict[str, set[str]] = {}  # tasks that have never ended, by queue
+        self.few: dict[tuple[str, str], int] = {}  # runs of a queue and task, where they are few
+
+    # -- priorities ------------------------------------------------------------------------------
+
+    def learn_priority(self, queue: str, task: str, priority: int) -> None:
+        self._priorities.setdefault((queue, task), priority)
+
+    def usual(self, queue: str, task: str) -> int:
+        """Returns the kind for future jobs of this queue and task."""
+        return self.of(queue, task, self._priorities.get((queue, task), PRIORITY_DEFAULT))
+
+    # -- kinds -----------------------------------------------------------------------------------
+
+    def of(self, queue: str, task: str, priority: float, apart: Apart = PLAIN) -> int:
+        key = queue, task, priority, apart
+        if key not in self._known:
+            self._known[key] = len(self.all)
+            self.all.append(self._new(*key))
+        return self._known[key]
+
+    def lasting(self, kind: int, run_ms: float) -> int:
+        """Returns a variant of `kind` with a fixed run time and no retries."""
+        if (kind, run_ms) not in self._lasting:
+            self._lasting[kind, run_ms] = len(self.all)
+            self.all.append(replace(self.all[kind], runs_ms=(max(run_ms, 1.0),), again=0.0))
+        return self._lasting[kind, run_ms]
+
+    def tenant_of(self, queue: str) -> str:
+        return self._room.tenant_of(queue)
+
+    def _new(self, queue: str, task: str, priority: float, apart: Apart) -> Kind:
+        tables, force = self._state.tables, self._force
+        asks, wants, locks = apart
+        statistics = self._usual.habit(queue, task)
+        if not statistics.runs_ms:
+            self.unknown.setdefault(queue, set()).add(task)
+            statistics = TaskStatistics((ASSUMED_MS,) * SAMPLES)
+        elif statistics.is_vague:
+            self.few[queue, task] = statistics.ran
+        pools = force.takers(queue, task, wants)
+        is_paused = tables.controls.pauses(queue, task)
+        gate = next(shut(Facts(*is_paused, is_offered=bool(pools))), "")
+        own = [each for each in asks if each[0] not in self._crowds.rooms]
+        limits = [
+            (self._limit(each), each.cost)
+            for each in (*demands(tables, (queue, task)), *key_demands(tables, tuple(own)))
+        ]
+        for subject, cost in asks:
+            if subject in self._crowds.rooms:
+                limits.append((self._shared_limit(subject, "key_limit"), cost))
+        if wants is not None and wants.resources:
+            places = sum(force.crews[pool].places(wants) for pool in pools)
+            limits.append((self._add(Limit("resources", places)), 0))
+        for name in dict.fromkeys(locks):
+            limits.append((self._shared_limit(lock(name), "lock"), 0))
+        tenant, share = self._fair_shares(queue)
+        return Kind(
+            queue, task, priority, statistics.runs_ms, tuple(pools), tuple(limits), gate, tenant,
+            share, statistics.again, statistics.pause_ms,
+        )  # fmt: skip
+
+    def _add(self, limit: Limit) -> int:
+        self.limits.append(limit)
+        return len(self.limits) - 1
+
+    def _limit(self, demand: Demand) -> int:
+        limit, subject = demand.limit, demand.subject
+        if subject not in self._subjects:
+            is_breaker = subject.kind == "breaker"
+            rate = limit.rate
+            free_ns = self._state.tables.starts.free_ns(subject, rate) if rate.count else 0
+            self._subjects[subject] = self._add(
+                Limit(
+                    "breaker_open" if is_breaker else f"{subject.kind}_limit",
+                    0 if limit.paused_ms else limit.concurrency or ENDLESS,
+                    rate.interval_ns / MS_NS if rate.count else 0.0,
+                    rate.tolerance_ns / MS_NS,
+                    free_ns / MS_NS - self._now_ms,
+                )
+            )
+        return self._subjects[subject]
+
+    def _fair_shares(self, queue: str) -> tuple[int, int]:
+        if not self._takes_turns:
+            return -1, -1
+        room, tenant = self._room, self._room.tenant_of(queue)
+        found = self._turn("tenant", tenant, room.tenant_weight(tenant)) if room.tenants else -1
+        own = self._turn("queue", queue, room.queue_weight(queue)) if room.has_weights else -1
+        return found, own
+
+    def _turn(self, kind: str, name: str, weight: int) -> int:
+        if (kind, name) not in self._turns:
+            self._turns[kind, name] = len(self.shares)
+            self.shares.append(Share(weight))
+        return self._turns[kind, name]
+
+    # -- many keys -------------------------------------------------------------------------------
+
+    def relevant(self, asks: Asks) -> Asks:
+        """Keeps only the keys that a limit or an open circuit breaker may affect."""
+        tables = self._state.tables
+        if tables.breakers.open:
+            return asks
+        return tuple(each for each in asks if tables.limits.of_key(each[0]) is not None)
+
+    def join(self, jobs: Mapping[Apart, int]) -> Mapping[Apart, Apart]:
+        """Groups rare keys and locks, given job counts, and returns each job class's grouped form.
+        Call it before creating their kinds."""
+        self._crowds = KeyGroups(self._state, jobs)
+        return self._crowds.joined
+
+    def _shared_limit(self, subject: Subject, gate: str) -> int:
+        """Returns the index of the shared limit for a group of key values or a lock."""
+        if subject not in self._subjects:
+            places, starts, at_once = self._crowds.room_of(subject)
+            tolerance_ms = at_once / starts if starts < ENDLESS else 0.0
+            self._subjects[subject] = self._add(Limit(gate, places, 1 / starts, tolerance_ms))
+        return self._subjects[subject]

@@ -1,0 +1,261 @@
+"""Parses conditions such as `oldest(mail) > 5m` and evaluates them against a state.
+
+A condition is evaluated after each of possibly millions of log entries, so a scan of jobs is
+repeated only when its result can have changed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from difflib import get_close_matches
+from typing import NamedTuple, Protocol, get_args
+
+from cluster.machine import views
+from cluster.machine.jobs import lifecycle
+from cluster.machine.limits.table import Subject
+from cluster.machine.queues import Kind
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from quorate.wire.parsing.durations import parse_duration
+
+EXAMPLES = (
+    "oldest(mail) > 5m, waiting(mail) > 1000, running(mail) < 5, failed(send) > 50, "
+    "workers(mail) < 3, concurrency(mail) < 50, paused(mail), schedule(nightly) is deleted"
+)
+WHOLE = re.compile(r"\s*(\w+)\s*\(\s*(.*?)\s*\)\s*(?:(>=|<=|>|<|=|\bis\b)\s*(.+?)\s*)?")
+COMPARED: dict[str, Callable[[float, float], bool]] = {
+    ">": lambda found, limit: found > limit,
+    "<": lambda found, limit: found < limit,
+    ">=": lambda found, limit: found >= limit,
+    "<=": lambda found, limit: found <= limit,
+    "=": lambda found, limit: found == limit,
+}
+# the others take a queue or a task
+KNOWN_OF = {"waiting": "queue", "oldest": "queue", "failed": "task"}
+UNLIMITED = float("inf")
+ALIKE_MAX = 5
+
+
+class ConditionError(ValueError):
+    """A condition is invalid. The message is one line and shows the correct form."""
+
+
+class Thing(NamedTuple):
+    """The resource that a condition or action concerns, such as a queue, task or schedule."""
+
+    kind: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}"
+
+    def has(self, spec: JobSpec) -> bool:
+        """Whether jobs with this spec belong to this queue or task."""
+        return self.name == (spec.queue if self.kind == "queue" else spec.name)
+
+
+def similar_names(state: State, thing: Thing) -> list[str]:
+    """Suggests existing names, most similar first. Returns none if `thing` exists."""
+    tables = state.tables
+    names = set({"queue": tables.queues, "schedule": tables.schedules}.get(thing.kind, ()))
+    if thing.kind == "task":
+        workers = tables.workers.values()
+        names.update(tables.task_names, *(worker.spec.tasks for worker in workers))
+    if thing.name in names:
+        return []
+    close = get_close_matches(thing.name, names, ALIKE_MAX)
+    return [*close, *sorted(names - set(close))][:ALIKE_MAX]
+
+
+class Condition(Protocol):
+    """A predicate on one state, evaluated repeatedly as the replay advances."""
+
+    @property
+    def about(self) -> Thing: ...
+
+    def holds(self, state: State) -> bool: ...
+
+
+def parse_condition(text: str) -> Condition:
+    """Parses a condition. Raises ConditionError if it is invalid."""
+    found = WHOLE.fullmatch(text)
+    if found is None or not found[2]:
+        raise ConditionError(f"{text!r} is not a valid condition; write one like {EXAMPLES}")
+    word, name, comparison, value = found.groups()
+    if word in ("paused", "schedule"):
+        return _switch(text, word, name, comparison, value)
+    if word not in (*COUNTS, "oldest", "failed"):
+        raise ConditionError(f"{text!r}: {word!r} is not known; write one like {EXAMPLES}")
+    if comparison not in COMPARED:
+        raise ConditionError(f"{text!r} needs a limit; write one like {EXAMPLES}")
+    limit = _limit(text, value, is_time=word == "oldest")
+    about = _thing(name, KNOWN_OF.get(word, "queue"))
+    if about.kind != KNOWN_OF.get(word, about.kind):
+        raise ConditionError(f"{text!r}: {word} applies only to a {KNOWN_OF[word]}")
+    if word in COUNTS:
+        return CountCondition(about, COUNTS[word], COMPARED[comparison], limit)
+    if comparison not in (">", ">="):
+        raise ConditionError(
+            f"{text!r}: {word} supports only > and >=, e.g. {word}({name}) > {value}"
+        )
+    if word == "oldest":
+        return OldestJobCondition(about, round(limit * 1000))
+    return DeadLetterCondition(about, limit if comparison == ">" else limit - 1)
+
+
+def _limit(text: str, value: str, *, is_time: bool) -> float:
+    try:
+        found = parse_duration(value) if is_time else float(value.replace(",", "").replace("_", ""))
+        if 0 <= found < UNLIMITED:
+            return found
+    except ValueError:
+        pass
+    wanted = "a duration such as 5m" if is_time else "a number"
+    raise ConditionError(f"{text!r}: {value!r} is not {wanted}")
+
+
+def _thing(name: str, kind: str) -> Thing:
+    """Parses a name. A prefix, as in `task send` or `queue mail`, overrides the default kind."""
+    first, _, rest = name.partition(" ")
+    return Thing(first, rest.strip()) if first in get_args(Kind) and rest else Thing(kind, name)
+
+
+def _switch(
+    text: str, word: str, name: str, comparison: str | None, value: str | None
+) -> BooleanCondition:
+    if word == "paused" and comparison is None:
+        return BooleanCondition(_thing(name, "queue"), _is_paused)
+    if word == "schedule" and comparison == "is" and value in SCHEDULE_STATES:
+        return BooleanCondition(Thing("schedule", name), SCHEDULE_STATES[value])
+    raise ConditionError(
+        f"{text!r}: write paused({name}), schedule({name}) is deleted or schedule({name}) is paused"
+    )
+
+
+class BooleanCondition(NamedTuple):
+    """A boolean condition, such as a paused queue or a deleted schedule."""
+
+    about: Thing
+    is_so: Callable[[State, Thing], bool]
+
+    def holds(self, state: State) -> bool:
+        return self.is_so(state, self.about)
+
+
+def _is_paused(state: State, about: Thing) -> bool:
+    controls = state.tables.controls
+    if about.kind == "task":
+        return about.name in controls.paused_tasks
+    return any(controls.pauses(about.name, ""))
+
+
+SCHEDULE_STATES: dict[str, Callable[[State, Thing], bool]] = {
+    "deleted": lambda state, about: about.name not in state.tables.schedules,
+    "paused": lambda state, about: (
+        (row := state.tables.schedules.get(about.name)) is not None and row.paused
+    ),
+}
+
+
+class CountCondition(NamedTuple):
+    """A condition that compares a count from the state with a limit."""
+
+    about: Thing
+    read: Callable[[State, Thing], float]
+    compare: Callable[[float, float], bool]
+    limit: float
+
+    def holds(self, state: State) -> bool:
+        return self.compare(self.read(state, self.about), self.limit)
+
+
+def _waiting(state: State, about: Thing) -> float:
+    return views.queue(state, about.name).ready
+
+
+def _running(state: State, about: Thing) -> float:
+    if about.kind == "task":
+        row = state.tables.task_names.get(about.name)
+        return 0 if row is None else row.running
+    return views.queue(state, about.name).running
+
+
+def _workers(state: State, about: Thing) -> float:
+    force = state.tables.workers.force
+    return force.takers("", about.name) if about.kind == "task" else force.takers(about.name, "")
+
+
+def _concurrency(state: State, about: Thing) -> float:
+    kind: Kind = "task" if about.kind == "task" else "queue"
+    return state.tables.limits.find(Subject(kind, about.name)).concurrency or UNLIMITED
+
+
+COUNTS: dict[str, Callable[[State, Thing], float]] = {
+    "waiting": _waiting,
+    "running": _running,
+    "workers": _workers,
+    "concurrency": _concurrency,
+}
+
+
+class OldestJobCondition:
+    """The condition that a ready job in a queue has been due for longer than `limit_ms`."""
+
+    def __init__(self, about: Thing, limit_ms: int) -> None:
+        self.about = about
+        self._limit_ms = limit_ms
+        self._job_id = 0
+        self._not_before_ms = 0  # the condition cannot hold before this time
+
+    def holds(self, state: State) -> bool:
+        return self.since_ms(state, state.now_ms) is not None
+
+    def since_ms(self, state: State, now_ms: int) -> int | None:
+        """Returns when a job's wait exceeded the limit, or None if no wait exceeds it at `now_ms`.
+        Assumes that the state does not change until then."""
+        if now_ms < self._not_before_ms or not views.queue(state, self.about.name).ready:
+            return None
+        if self._job_id:  # usually the same job as last time
+            job = state.tables.jobs.get(self._job_id)
+            if job is not None and self._waits(job, now_ms):
+                return job.run_at_ms + self._limit_ms
+        job_id, due_ms = min(_due(state, self.about.name), key=lambda each: each[1])
+        if now_ms - due_ms > self._limit_ms:
+            self._job_id = job_id
+            return due_ms + self._limit_ms
+        self._job_id, self._not_before_ms = 0, due_ms + self._limit_ms + 1
+        return None
+
+    def _waits(self, job: Job, now_ms: int) -> bool:
+        return job.state == lifecycle.READY and now_ms - job.run_at_ms > self._limit_ms
+
+
+def _due(state: State, queue: str) -> Iterator[tuple[int, int]]:
+    """Yields (job id, due time) for each ready entry in a queue."""
+    jobs, row = state.tables.jobs, state.tables.queues.get(queue)
+    for each in [*jobs.entries()]:
+        if each.state == lifecycle.READY and each.kind.queue is row:
+            yield next(each.ids()), each.run_at_ms
+
+
+class DeadLetterCondition:
+    """The condition that a task has more than `limit` dead letters."""
+
+    def __init__(self, about: Thing, limit: float) -> None:
+        self.about = about
+        self._limit = limit
+        self._mark: tuple[int, ...] = ()
+        self._not_before = 0.0  # total failures needed before the condition can hold
+        self._holds = False
+
+    def holds(self, state: State) -> bool:
+        mark = views.dead_mark(state)
+        if mark == self._mark or (not self._holds and state.totals.failed < self._not_before):
+            return self._holds
+        dead = state.tables.dead.values()
+        count = sum(letter.job.kind.spec.name == self.about.name for letter in dead)
+        self._mark, self._holds = mark, count > self._limit
+        self._not_before = state.totals.failed + self._limit - count + 1
+        return self._holds

@@ -1,0 +1,271 @@
+"""Writes and reads incident files: a starting state, the log after it, and the problem's
+condition.
+
+The file is an archive of a backup, its log and a note, so the code that reads backups can read
+it.
+"""
+
+from __future__ import annotations
+
+import io
+import tarfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from cluster.backup import BackupError, Manifest
+from cluster.backup.log_archive import KeptLog, stamp_ms, utc
+from cluster.backup.manifest import STATE
+from cluster.backup.tar_format import PIECE_BYTES, measure, stream
+from cluster.consensus import write_copy
+from cluster.consensus_settings import release
+from cluster.machine import snapshot
+from cluster.machine.access.views import tenants
+from cluster.machine.apply import apply
+from cluster.machine.commands import Batch, decode_batch, encode_batch
+from cluster.machine.jobs.job_changes import version_of
+from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+
+from .anonymize_log import Masks
+from .bisect import Range
+from .condition_language import parse_condition
+from .recorded_log import RecordedLog, StartingState, Step, replay
+
+NOTE = "incident.json"
+FOLDER = "log"
+NOBODY = bytes(16)  # an anonymous cluster id
+ENTRIES_AT_ONCE = 1_000
+COMPRESSION = 6  # the highest level takes five times as long for no gain
+
+
+class Incident(Struct, frozen=True, kw_only=True):
+    """An incident file's metadata. `until` is the condition, as for `quorate bisect`. Times are RFC
+    3339. `release` wrote the file, and a reader must support feature level `level`."""
+
+    until: str
+    since: str
+    to: str
+    entries: int
+    masked: bool
+    release: str = ""
+    level: int = 0
+
+
+def export(
+    record: RecordedLog, until: str, wanted: Range, into: Path, scratch: Path, masks: Masks | None
+) -> Incident:
+    """Writes an incident file for a time range, unmasked if `masks` is None. Raises BackupError and
+    OSError."""
+    start = [each for each in record.starts if each.at_ms <= wanted.from_ms] or record.starts[:1]
+    folder = scratch / FOLDER
+    folder.mkdir()
+    try:
+        incident = _write(record, start[-1], until, wanted, folder, masks)
+    except ValueError as error:
+        raise BackupError(f"{error}; --open exports the data without masking") from error
+    with tarfile.open(into, "w:gz", compresslevel=COMPRESSION) as tar:
+        into.chmod(0o600)  # Before any data is written.
+        note = msgspec.json.format(msgspec.json.encode(incident)) + b"\n"
+        head = tarfile.TarInfo(NOTE)
+        head.size = len(note)
+        tar.addfile(head, io.BytesIO(note))
+        for path in sorted(folder.iterdir()):
+            tar.add(path, f"{FOLDER}/{path.name}", filter=_anonymised)
+    return incident
+
+
+def _anonymised(info: tarfile.TarInfo) -> tarfile.TarInfo:
+    info.uid = info.gid = info.mtime = 0
+    info.uname = info.gname = ""
+    return info
+
+
+def masked_condition(until: str, masks: Masks) -> str:
+    """Returns the condition with its name masked as in the file."""
+    name = parse_condition(until).about.name
+    return until.replace(name, masks.name(name))
+
+
+class MaskedState:
+    """A masked copy of a state, kept in step with the original."""
+
+    def __init__(self, source: State, masks: Masks) -> None:
+        """Masks a snapshot of `source`. Raises ValueError if it cannot be masked."""
+        self._source = source
+        self._masks = masks
+        self.chunks = [*snapshot.changed(snapshot.dump(source), masks.of)]
+        self.state = snapshot.load(self.chunks)
+        masks.version_of = self._version
+
+    def masked(self, batch: Batch) -> Batch:
+        """Returns the masked form of a batch that is about to be applied to the original."""
+        return self._masks.batch(batch)
+
+    def _version(self, job_id: int, version: int) -> int:
+        """Translates a job version that a command expects, so that the check passes in the masked
+        state too."""
+        before, after = (_job(state, job_id) for state in (self._source, self.state))
+        if before is None or after is None or version_of(self._source, before) != version:
+            return version
+        return version_of(self.state, after)
+
+
+class _Copy:
+    """Writes the incident's state and log. With masking, it replays the masked log on a
+    `MaskedState`, so that the digests match the file's content."""
+
+    def __init__(self, folder: Path, state: State, masks: Masks | None) -> None:
+        self._folder = folder
+        self._source = state
+        self._masks = masks
+        self._log = KeptLog(folder)
+        self._some: list[tuple[int, int, bytes]] = []
+        self._shadow: MaskedState | None = None
+        self._batch: Batch | None = None
+        self.begun = False
+        self.entries = 0
+
+    def begin(self, index: int, at_ms: int) -> None:
+        """Writes the starting state. Call it before the first entry of the range."""
+        self.begun = True
+        if self._masks is not None:
+            self._shadow = MaskedState(self._source, self._masks)
+        chunks = snapshot.dump(self._source) if self._shadow is None else self._shadow.chunks
+        _write_state(self._folder, self._source, chunks, index, at_ms)
+
+    def observe(self, batch: Batch) -> None:
+        """Prepares a batch for the file. Call it before applying the batch to the original
+        state."""
+        self._batch = batch if self._shadow is None else self._shadow.masked(batch)
+
+    def take(self, index: int) -> None:
+        """Appends the prepared batch and its digest. Call it after applying the batch."""
+        assert self._batch is not None
+        state = self._source
+        if self._shadow is not None:
+            state = self._shadow.state
+            apply(state, self._batch)
+        self._some.append((index, state.digest, encode_batch(self._batch)))
+        self.entries += 1
+        if len(self._some) >= ENTRIES_AT_ONCE:
+            self._flush()
+
+    def _flush(self) -> None:
+        self._log.append(self._some)
+        self._some = []
+
+    def close(self) -> None:
+        if self._some:
+            self._flush()
+        self._log.close()
+
+
+def _job(state: State, job_id: int) -> Job | None:
+    dead = state.tables.dead.get(job_id)
+    return state.tables.jobs.get(job_id) or (dead.job if dead is not None else None)
+
+
+def _write(
+    record: RecordedLog,
+    start: StartingState,
+    until: str,
+    wanted: Range,
+    folder: Path,
+    masks: Masks | None,
+) -> Incident:
+    state = start.load()
+    copy = _Copy(folder, state, masks)
+    if masks is not None:
+        masks.tenants |= tenants(state)
+        for _, _, entry in record.entries(start.index):
+            if stamp_ms(entry) > wanted.to_ms:
+                break
+            masks.meet(decode_batch(entry))
+    since_ms = max(state.now_ms, start.at_ms)
+    last = start.index
+
+    def look(step: Step) -> None:
+        nonlocal since_ms
+        if not copy.begun and step.batch.now_ms >= wanted.from_ms:
+            since_ms = state.now_ms or step.batch.now_ms
+            copy.begin(last, since_ms)
+        if copy.begun:
+            copy.observe(step.batch)
+
+    for step in replay(record, start, state, look):
+        if step.batch.now_ms > wanted.to_ms:
+            break
+        last = step.index
+        if copy.begun:
+            copy.take(step.index)
+    if not copy.entries:
+        raise BackupError(
+            f"the log in {record.where} has nothing of that time: choose another time range"
+        )
+    copy.close()
+    return Incident(
+        until=until if masks is None else masked_condition(until, masks), since=utc(since_ms),
+        to=utc(state.now_ms), entries=copy.entries, masked=masks is not None,
+        release=release(), level=state.level,
+    )  # fmt: skip
+
+
+def _write_state(
+    folder: Path, state: State, chunks: Iterable[bytes], index: int, at_ms: int
+) -> None:
+    path = folder / STATE
+    with path.open("wb") as file:
+        write_copy(file, NOBODY, index, state.epoch, chunks)
+    with path.open("rb") as file:
+        manifest = Manifest(
+            cluster_id=NOBODY.hex(), node_id="", release="", index=index, term=state.epoch,
+            created_ms=at_ms, jobs=len(state.tables.jobs), dead_letters=len(state.tables.dead),
+            schedules=len(state.tables.schedules), has_history=False, parts={STATE: measure(file)},
+        )  # fmt: skip
+        with (folder / f"full-{index:020d}-{at_ms:014d}.tar").open("wb") as whole:
+            whole.writelines(stream(manifest, {STATE: file}))
+    path.unlink()
+
+
+def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
+    """Extracts an incident file. Returns its metadata and the folder with its backup and log.
+    Raises BackupError."""
+    folder = scratch / FOLDER
+    folder.mkdir()
+    try:
+        with tarfile.open(path, "r:gz") as tar:
+            first = tar.next()
+            if first is None or first.name != NOTE:
+                raise BackupError(
+                    f"{path} is not an incident file: create one with `quorate incident export`"
+                )
+            incident = msgspec.json.decode(_content(tar, first).read(), type=Incident)
+            for member in tar:
+                if member.name == NOTE:
+                    continue
+                with (folder / Path(member.name).name).open("wb") as file:
+                    part = _content(tar, member)
+                    while piece := part.read(PIECE_BYTES):
+                        file.write(piece)
+    except (tarfile.TarError, EOFError, OSError, msgspec.MsgspecError) as error:
+        raise BackupError(f"{path} is not an incident file, or is damaged: {error}") from error
+    if incident.level > HIGHEST_LEVEL:
+        raise BackupError(
+            f"{path} was made by release {incident.release}, and has what this one "
+            f"({release()}) does not know: install that release or a later one"
+        )
+    return incident, folder
+
+
+def _content(tar: tarfile.TarFile, member: tarfile.TarInfo) -> Any:
+    part = tar.extractfile(member)
+    if part is None:
+        raise BackupError(
+            f"the incident file contains {member.name!r}, which is not a regular file"
+        )
+    return part

@@ -1,0 +1,111 @@
+"""Predicts job arrivals from the same time of day on earlier days and in earlier weeks.
+
+A peak counts only if it was seen twice, so a single import or outage does not start workers on the
+next day. The input is the history's hourly totals, which every node has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, EncodedTotals, stored
+from cluster.history.record_types import HistoryError
+from cluster.history.retry_and_arrival_totals import DUE_STEP_MS as STEP_MS
+from cluster.machine.queues import MESSAGES
+
+if TYPE_CHECKING:
+    from cluster.history.background_writer import History
+    from cluster.history.sqlite_store import Store
+
+log = logging.getLogger("quorate.scaling")
+
+Lane = tuple[str, str]  # queue and task
+Expected = dict[Lane, dict[int, float]]  # jobs by lane and by 10-minute step since the epoch
+
+DAY = DAY_MS // STEP_MS
+DAYS_AGO = (1, 2, 7, 8, 9, 14)
+STEPS_AHEAD = 3  # The longest lead time is one step, and a reload may take into the next.
+# Totals are filed under the hour in which the jobs finished, which is later than they arrived.
+FINISHED_WITHIN_MS = 6 * HOUR_MS
+QUIETER = 2  # A day is unlike another if it has less than 1 / QUIETER of its jobs.
+FIRST_WAIT_S = 2.0
+
+
+def expected_jobs(arrivals: Counter[int], step: int) -> float:
+    """Returns the arrivals to expect in a step, given one lane's arrivals by step."""
+
+    def at(days_ago: int) -> int:
+        return arrivals[step - days_ago * DAY]
+
+    def around(days_ago: int) -> int:
+        """A peak may be ten minutes early or late and still be the same peak."""
+        return max(arrivals[step - days_ago * DAY + shift] for shift in (-1, 0, 1))
+
+    daily: float = min(at(1), around(2))
+    weekly: float = min(at(7), around(14))
+    if around(7) * QUIETER < min(around(8), around(9)):
+        daily = min(daily, around(7))  # A week ago this weekday was quiet too, like a Saturday.
+    lately, week_before = around(1) + around(2), around(8) + around(9)
+    if lately * QUIETER < week_before:
+        weekly *= lately / week_before  # The workload has shrunk or ended since last week.
+    return max(daily, weekly)
+
+
+def read_buckets(store: Store, now_ms: int) -> list[EncodedTotals]:
+    """Reads the hourly totals that contain the arrivals at this time of day on earlier days."""
+    return [
+        bucket
+        for then_ms in (now_ms - days * DAY_MS for days in DAYS_AGO)
+        for bucket in stored(
+            store.db, HOUR_MS, then_ms - STEP_MS, "task", before_ms=then_ms + FINISHED_WITHIN_MS
+        )
+    ]
+
+
+def predict(buckets: Iterable[EncodedTotals], now_ms: int) -> Expected:
+    """Returns the expected arrivals of the current step and of the next ones."""
+    arrivals = defaultdict[Lane, Counter[int]](Counter)
+    for bucket in buckets:
+        for (queue, task, status), total in bucket.sums():
+            needed_worker = status != "cancelled" and (queue, task) != MESSAGES
+            if task and total.due and needed_worker:
+                arrivals[queue, task].update(total.due)
+    steps, found = range(now_ms // STEP_MS, now_ms // STEP_MS + STEPS_AHEAD), Expected()
+    for lane, counts in arrivals.items():
+        expected = {step: jobs for step in steps if (jobs := expected_jobs(counts, step)) > 0}
+        if expected:
+            found[lane] = expected
+    return found
+
+
+class Patterns:
+    """Caches the prediction, and renews it in the background once per step."""
+
+    def __init__(self, history: History) -> None:
+        self._history = history
+        self._expected: Expected = {}
+        self._step = -1
+        self._reading: asyncio.Task[None] | None = None
+
+    async def expected(self, now_ms: int) -> Expected:
+        """Returns the latest prediction. Waits briefly if it does not cover the current time."""
+        step = now_ms // STEP_MS
+        if step != self._step and (self._reading is None or self._reading.done()):
+            is_usable, self._step = step == self._step + 1, step
+            self._reading = asyncio.create_task(self._read(now_ms))
+            if not is_usable:
+                await asyncio.wait([self._reading], timeout=FIRST_WAIT_S)
+        return self._expected
+
+    async def _read(self, now_ms: int) -> None:
+        try:
+            buckets = await self._history.search(partial(read_buckets, now_ms=now_ms))
+        except HistoryError as error:
+            log.warning("scaling cannot read the pattern of past arrivals: %s", error)
+        else:
+            self._expected = await asyncio.to_thread(predict, buckets, now_ms) if buckets else {}

@@ -1,0 +1,111 @@
+"""The data keys of tenants whose payloads are encrypted.
+
+The state machine stores them wrapped. The key that unwraps them exists only in the nodes'
+settings.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Any
+
+from msgspec import Meta, Struct
+
+from cluster.machine.access.role_types import TenantName
+from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
+from cluster.machine.base.levels import ISOLATION, SHARING
+from cluster.machine.base.noun import Noun
+from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_plan import Ms
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+
+BOX_BYTES_MAX = 1_000
+
+Box = Annotated[bytes, Meta(max_length=BOX_BYTES_MAX)]
+
+
+class PayloadKey(Struct, array_like=True, frozen=True, gc=False):
+    """A tenant's data key. `box` is the wrapped key, and is empty once the tenant is deleted. If
+    `is_used` is false, the key only decrypts existing data."""
+
+    tenant: TenantName
+    box: Box
+    is_used: bool = True
+    made_ms: Ms = 0
+
+
+class SetPayloadKey(Struct, array_like=True, frozen=True, gc=False, tag=90):
+    """Store a tenant's wrapped data key if the stored one equals `expected` (empty: no key). This
+    compare-and-set keeps a key that has just come into use from being replaced."""
+
+    tenant: TenantName
+    box: Annotated[bytes, Meta(min_length=1, max_length=BOX_BYTES_MAX)]
+    is_used: bool = True
+    expected: Box = b""
+
+
+class PayloadKeys(Rows[str, PayloadKey]):
+    """The table of data keys, by tenant."""
+
+    section = "payload_keys"
+    row = PayloadKey
+    moments = ("made_ms",)
+
+    def find(self, tenant: str) -> PayloadKey | None:
+        return self._rows.get(tenant)
+
+    def put(self, row: PayloadKey) -> None:
+        self._rows[row.tenant] = row
+
+    def forget(self, tenant: str) -> None:
+        """Delete a tenant's key. An empty row stays, so that a reader of the remaining encrypted
+        data learns why it cannot be decrypted."""
+        if tenant in self._rows:
+            self.put(PayloadKey(tenant, b"", is_used=False))
+
+    def check(self) -> None:
+        assert all(row.box or not row.is_used for row in self._rows.values()), "a used key is empty"
+
+
+@reduces(SetPayloadKey)
+def set_payload_key(state: State, command: SetPayloadKey, effects: Effects) -> Result:
+    table = state.tables[PayloadKeys]
+    row = table.find(command.tenant)
+    if command.expected != (row.box if row is not None else b""):
+        return Rejected.CONFLICT
+    if row is None and len(table) >= tenants_max(state):
+        # The empty rows of deleted tenants do not count against the limit.
+        living = sum([bool(each.box) for each in table.rows()])
+        if state.level < ISOLATION or living >= tenants_max(state):
+            return Rejected.FULL
+    made_ms = state.now_ms if row is None else row.made_ms
+    table.put(PayloadKey(command.tenant, command.box, command.is_used, made_ms))
+    return DONE
+
+
+def _audit_view(state: State, command: SetPayloadKey) -> tuple[str, Any]:
+    row = state.tables[PayloadKeys].find(command.tenant)
+    shown = row and {"used": row.is_used, "made_ms": row.made_ms, "box_crc32": zlib.crc32(row.box)}
+    return f"payload key of {command.tenant}", shown
+
+
+def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    state.tables[PayloadKeys].forget(tenant)
+    yield
+
+
+NOUN = Noun(
+    name="payload key",
+    level=SHARING,
+    tables=(PayloadKeys,),
+    audited={SetPayloadKey: "encrypt"},
+    look=_audit_view,
+    tenants=("payload key of",),
+    forget=_forget,
+    refusals={Rejected.FULL: ("conflict", TOO_MANY_TENANTS)},
+)

@@ -1,0 +1,86 @@
+"""Applies `Signed` commands, and writes audit entries with the state before and after."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Generator
+from typing import Any
+
+import msgspec
+
+from cluster.machine import commands as c
+from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
+from cluster.machine.audit.tenant_retention import AuditShares
+from cluster.machine.audit.trail import NULL, NoteAct, Signed
+from cluster.machine.base.noun import Look
+from cluster.machine.base.reducer_registry import REDUCERS, reduces
+from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.command_results import DONE, PerJob, Rejected, Result, Scheduled
+from cluster.machine.effects import Effects
+from cluster.machine.jobs.noun import jobs_named
+from cluster.machine.levels import HOLDS, is_known
+from cluster.machine.nouns import NOUNS
+from cluster.machine.state import State
+
+SHOWN_BYTES_MAX = 4_096
+
+_encode = msgspec.json.Encoder(order="deterministic").encode
+
+
+# For each audited command type: the name of its action, and the function that describes its target.
+AUDITED: dict[type, tuple[str, Look]] = {
+    each: (does, noun.look_at) for noun in NOUNS for each, does in noun.audited.items()
+}
+
+
+@reduces(Signed)
+def apply_signed(state: State, command: Signed, effects: Effects) -> Result:
+    inner: Any = c.decode_command(msgspec.Raw(command.command))
+    if type(inner) not in AUDITED or not is_known(type(inner), state.level):
+        return Rejected.UNDECODABLE
+    action, describe = AUDITED[type(inner)]
+    after: Any
+    target, before = describe(state, inner)
+    before_json = _bounded_json(before)
+    outcome = REDUCERS[type(inner)](state, inner, effects)
+    result: Result = at_once(outcome) if isinstance(outcome, Generator) else outcome
+    if isinstance(result, Rejected):
+        return result
+    if isinstance(result, PerJob):
+        changed = [i for i, code in zip(inner.job_ids, result.codes, strict=True) if not code]
+        if not changed:
+            return result
+        target, after = jobs_named(changed), {"jobs": len(changed)}
+        if command.jobs:
+            after["asked"] = command.jobs
+    elif isinstance(result, Scheduled) and not inner.schedule_id:
+        named = msgspec.structs.replace(inner, schedule_id=result.schedule_id)
+        target, after = describe(state, named)
+    else:
+        after = describe(state, inner)[1]
+    number = _write(state, command.by, action, target, before_json, _bounded_json(after))
+    if command.definition:
+        state.tables[AuditDefinitions].keep(Definition(number, command.definition))
+    return result
+
+
+@reduces(NoteAct)
+def note_act(state: State, command: NoteAct, effects: Effects) -> Result:
+    _write(state, command.by, command.action, command.target, NULL, NULL)
+    return DONE
+
+
+def _write(state: State, by: str, action: str, target: str, before: bytes, after: bytes) -> int:
+    """Append an audit entry and return its number."""
+    evicted = state.tables.audit.add(state.now_ms, by, action, target, before, after)
+    if evicted is not None and state.level >= HOLDS:
+        state.tables[AuditShares].keep(evicted)
+    return state.tables.audit.last_number
+
+
+def _bounded_json(value: Any) -> bytes:
+    """Encode a value as JSON. A large value is replaced by its size and checksum."""
+    text = _encode(value)
+    if len(text) <= SHOWN_BYTES_MAX:
+        return text
+    return _encode({"bytes": len(text), "crc32": zlib.crc32(text)})

@@ -1,0 +1,91 @@
+"""Decodes very large log entries incrementally, so that the event loop stays responsive.
+
+Only submissions with many groups (jobs with differing options) are split. Any other command is
+decoded in one piece.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+from msgspec import Raw, Struct
+
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.commands import (
+    Batch,
+    Command,
+    JobGroup,
+    MixedGroup,
+    SubmitJobs,
+    SubmitMixed,
+    Unreadable,
+    decode_batch,
+    decode_command,
+    decode_raw_batch,
+)
+from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup, SubmitDated, SubmitLinked
+from cluster.schedule_plan import Ms
+
+LARGE_BYTES = 256 << 10
+GROUPS_AT_ONCE = 500
+
+Submission = SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated
+
+
+class _RawSubmission(Struct, array_like=True, frozen=True, gc=False):
+    """Any command in SUBMISSIONS, with its groups still encoded."""
+
+    tag: int
+    groups: list[Raw]
+    request_key: str = ""
+    fingerprint: int = 0
+    request_ttl_ms: Ms = 0
+
+
+# Maps the tag of each submission command to its class and the decoder of its groups.
+SUBMISSIONS: dict[object, tuple[type[Submission], Callable[[Raw], JobGroup]]] = {
+    1: (SubmitJobs, msgspec.msgpack.Decoder(JobGroup).decode),
+    61: (SubmitMixed, msgspec.msgpack.Decoder(MixedGroup).decode),
+    75: (SubmitLinked, msgspec.msgpack.Decoder(LinkedGroup).decode),
+    266: (SubmitDated, msgspec.msgpack.Decoder(DatedGroup).decode),
+}
+_decode_submission = msgspec.msgpack.Decoder(_RawSubmission).decode
+
+
+def decode_in_steps(data: bytes) -> Steps[Batch]:
+    """Decode a batch like `decode_batch`, but yield between the parts of a large entry."""
+    if len(data) <= LARGE_BYTES:
+        return decode_batch(data)
+    try:
+        batch = decode_raw_batch(data)
+    except (msgspec.MsgspecError, RecursionError):
+        return decode_batch(data)  # raises the proper error
+    if all(len(raw) <= LARGE_BYTES for raw in batch.commands):
+        return decode_batch(data)
+    commands: list[Command | Unreadable] = []
+    for raw in batch.commands:
+        commands.append((yield from _decode_large(raw)) or decode_command(raw))
+        if len(raw) > LARGE_BYTES:
+            yield
+    return Batch(batch.epoch, batch.now_ms, commands, batch.setbacks)
+
+
+def _decode_large(raw: Raw) -> Steps[Submission | None]:
+    """Decode a large submission in chunks. Returns None for a command that should be decoded
+    whole."""
+    if len(raw) <= LARGE_BYTES:
+        return None
+    try:
+        found = _decode_submission(raw)
+        if len(found.groups) <= GROUPS_AT_ONCE or found.tag not in SUBMISSIONS:
+            return None
+        command, decode_group = SUBMISSIONS[found.tag]
+        groups: list[Any] = []
+        for start in range(0, len(found.groups), GROUPS_AT_ONCE):
+            yield
+            groups += map(decode_group, found.groups[start : start + GROUPS_AT_ONCE])
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return None
+    return command(groups, found.request_key, found.fingerprint, found.request_ttl_ms)

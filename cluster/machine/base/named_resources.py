@@ -1,0 +1,159 @@
+"""Support for simple named resources: a table of immutable rows with a put and a delete command.
+
+`tests/machine/a_new_noun.py` is a complete example.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, TypeVar
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+from sortedcontainers import SortedDict
+
+from cluster.machine.base.noun import Forget, Noun
+from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_plan import Count
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+
+# Longer than the API allows, because the stored name starts with the tenant's name.
+Name = Annotated[str, Meta(min_length=1, max_length=250)]
+Row = TypeVar("Row", bound=Struct)
+
+
+class NamedRows(Rows[str, Row]):
+    """A table sorted by name. It holds `rows_max` rows, and beyond that limit each tenant still has
+    room for `rows_share` rows of its own: see `tenant_table_shares`."""
+
+    rows_max: ClassVar[int]
+    rows_share: ClassVar[int] = 500
+    moments: ClassVar[tuple[str, ...]] = ("changed_ms",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._rows = self.by_name = SortedDict()
+        self.usage = Usage()
+
+    def find(self, name: str) -> Row | None:
+        return self._rows.get(name)
+
+    def has_room(self, state: State, name: str) -> bool:
+        return name in self._rows or self.usage.has_room(
+            state, prefix_owner(name), 1, limit=self.rows_max, share=self.rows_share
+        )
+
+    def put(self, row: Any) -> None:
+        if row.name not in self._rows:
+            self.usage.add(prefix_owner(row.name))
+        self._rows[row.name] = row
+
+    def drop(self, name: str) -> None:
+        del self._rows[name]
+        self.usage.add(prefix_owner(name), -1)
+
+    def skip_versions(self, count: int) -> None:
+        """Advance all versions after a restore, because clients of the old cluster may hold the
+        next ones."""
+        rows: list[Any] = [*self.rows()] if "version" in self.row.__struct_fields__ else []
+        for row in rows:
+            self.put(replace(row, version=row.version + count))
+
+    def page(self, prefix: str, after: str, limit: int) -> list[Row]:
+        """Return up to `limit` rows whose names start with `prefix` and sort after `after`."""
+        names = self.by_name.irange(max(prefix, after), inclusive=(after < prefix, True))
+        found = islice(takewhile(lambda name: name.startswith(prefix), names), limit)
+        return [self._rows[name] for name in found]
+
+
+class Put(Struct, Generic[Row], array_like=True, frozen=True, gc=False):
+    """Create or replace a row. A nonzero `expected_version` must equal the current version. The
+    state machine sets the new row's `version` and `changed_ms`."""
+
+    row: Row
+    expected_version: Count = 0
+
+    @property
+    def name(self) -> str:
+        row: Any = self.row
+        return str(row.name)
+
+
+class Delete(Struct, array_like=True, frozen=True, gc=False):
+    name: Name
+    expected_version: Count = 0
+
+
+def named_noun(
+    name: str,
+    level: int,
+    table: type[NamedRows[Any]],
+    put: type[Put[Any]],
+    delete: type[Delete],
+    **more: Any,
+) -> Noun:
+    """Declare a resource type that only a put and a delete command change, and register their
+    reducers. Its rows need `name`, `version` and `changed_ms`. `more` is passed on to `Noun`."""
+
+    @reduces(put)
+    def put_row(state: State, command: Put[Any], effects: Effects) -> Result:
+        rows, new = state.tables[table], command.row
+        old: Any = rows.find(new.name)
+        if command.expected_version not in (0, old.version if old is not None else -1):
+            return Rejected.STALE_VERSION
+        if not rows.has_room(state, new.name):
+            return Rejected.FULL
+        version = old.version + 1 if old is not None else state.first_version
+        rows.put(replace(new, version=version, changed_ms=state.now_ms))
+        return DONE
+
+    @reduces(delete)
+    def delete_row(state: State, command: Delete, effects: Effects) -> Result:
+        rows = state.tables[table]
+        old: Any = rows.find(command.name)
+        if old is None:
+            return Rejected.UNKNOWN
+        if command.expected_version not in (0, old.version):
+            return Rejected.STALE_VERSION
+        rows.drop(command.name)
+        state.forget_version(old.version)
+        return DONE
+
+    return Noun(
+        name=name,
+        level=level,
+        tables=(table,),
+        audited={put: "store", delete: "delete"},
+        of_tenants=(name,),
+        forget=forget_named(table),
+        refusals=named_refusals(name, f"unknown_{name}", table),
+        **more,
+    )
+
+
+def named_refusals(
+    name: str, unknown: str, table: type[NamedRows[Any]]
+) -> dict[Rejected, tuple[str, str]]:
+    return {
+        Rejected.UNKNOWN: (unknown, f"no {name} has this name"),
+        Rejected.FULL: ("conflict", full_text(f"{name}s", table.rows_max, table.rows_share)),
+    }
+
+
+def forget_named(table: type[Any]) -> Forget:
+    """Return a function that deletes a tenant's rows, which are those with the tenant's name
+    prefix."""
+
+    def forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+        rows = state.tables[table]
+        for name in [row.name for row in rows.rows() if row.name.startswith(f"{tenant}.")]:
+            rows.drop(name)
+            yield
+
+    return forget

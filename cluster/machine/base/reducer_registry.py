@@ -1,0 +1,142 @@
+"""The registry that maps each command to its reducer, and the protocols that tables implement.
+
+docs/understand/contribute.md explains how to add a replicated resource type.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sized
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Generic,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    runtime_checkable,
+)
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+if TYPE_CHECKING:
+    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.command_results import Result
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+    from cluster.machine.time.timestamp_shift import Shift
+
+C = TypeVar("C")
+K = TypeVar("K")
+Row = TypeVar("Row", bound=Struct)
+R = TypeVar("R", bound="Result | Steps[Result]")
+Reducer: TypeAlias = "Callable[[State, Any, Effects], Result | Steps[Result]]"
+REDUCERS: dict[type, Reducer] = {}
+
+
+def reduces(
+    command: type[C],
+) -> Callable[[Callable[[State, C, Effects], R]], Callable[[State, C, Effects], R]]:
+    """Return a decorator that registers a command's reducer. A slow reducer should be a
+    generator."""
+
+    def register(
+        function: Callable[[State, C, Effects], R],
+    ) -> Callable[[State, C, Effects], R]:
+        assert command not in REDUCERS, f"two reducers for {command.__name__}"
+        REDUCERS[command] = function
+        return function
+
+    return register
+
+
+class Table(Protocol):
+    """The protocol of a table in `Tables.standalone`. Snapshots, digests, restores and clock
+    corrections handle all such tables generically. The order of the rows must be the same on every
+    node."""
+
+    @property
+    def section(self) -> str:
+        """The name of the table in snapshots."""
+
+    @property
+    def row(self) -> type[Struct]: ...
+    def __len__(self) -> int: ...
+    def rows(self) -> Iterable[Struct]: ...
+    def load(self, rows: Iterable[Any]) -> None:
+        """Add rows from a snapshot, in their order."""
+
+    def set_back(self, shift: Shift) -> None:
+        """Correct the table's timestamps when replicated time is set back: see
+        `time.state_timestamp_correction`."""
+
+    def check(self) -> None:
+        """Raise AssertionError if an invariant of the table is broken."""
+
+
+@runtime_checkable
+class RecordTable(Protocol):
+    """Like `Table`, but the table defines its own snapshot records and their size."""
+
+    @property
+    def section(self) -> str: ...
+    @property
+    def record(self) -> Any:
+        """The type of a record."""
+
+    def __len__(self) -> int: ...
+    def records(self) -> Iterable[object]: ...
+    def load(self, record: Any) -> None:
+        """Add the rows of the next snapshot record."""
+
+    def set_back(self, shift: Shift) -> None: ...
+    def check(self) -> None: ...
+
+
+AnyTable: TypeAlias = Table | RecordTable
+
+
+class Rows(ABC, Generic[K, Row]):
+    """A base class for tables with one row per key, in insertion order. `moments` names the fields
+    with timestamps of past events, which `set_back` corrects."""
+
+    section: ClassVar[str]
+    row: ClassVar[type[Struct]]
+    moments: ClassVar[tuple[str, ...]] = ()
+
+    def __init__(self) -> None:
+        self._rows: dict[K, Row] = {}
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def rows(self) -> Iterator[Row]:
+        return iter(self._rows.values())
+
+    def load(self, rows: Iterable[Any]) -> None:
+        for row in rows:
+            self.put(row)
+
+    @abstractmethod
+    def put(self, row: Row) -> None:
+        """Insert or replace a row."""
+
+    def set_back(self, shift: Shift) -> None:
+        for row in [*self._rows.values()]:
+            times = {each: at_ms for each in self.moments if (at_ms := getattr(row, each))}
+            if times:
+                self.put(replace(row, **{each: shift.past(at_ms) for each, at_ms in times.items()}))
+
+    def check(self) -> None:
+        """Check nothing by default, because independent rows have no invariants."""
+
+
+def counted(table: AnyTable) -> Sized:
+    """Return an object whose `len` is the table's row count. It is the underlying dict where
+    possible, because the digest counts all tables often and a Python `__len__` is slow."""
+    if type(table).__len__ is Rows.__len__:
+        rows: Sized = table._rows  # type: ignore[union-attr]
+        return rows
+    return table

@@ -1,0 +1,41 @@
+"""Helpers for `Steps`: generators that split long work and yield so that the event loop can run."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from cluster.machine.command_results import Result
+
+T = TypeVar("T")
+Steps = Generator[None, None, T]
+
+
+def at_once(work: Steps[T]) -> T:
+    """Run the generator to its end and return its result."""
+    while True:
+        try:
+            next(work)
+        except StopIteration as done:
+            answer: T = done.value
+            return answer
+
+
+def at_once_if_short(work: Steps[T]) -> T | None:
+    """Return the generator's result if it finishes without yielding. Otherwise close it and return
+    None."""
+    try:
+        next(work)
+    except StopIteration as done:
+        answer: T = done.value
+        return answer
+    work.close()
+    return None
+
+
+def in_steps(result: Result | Steps[Result]) -> Steps[Result]:
+    """Return a reducer's result, running the reducer's generator if it returned one."""
+    if isinstance(result, Generator):
+        return (yield from result)
+    return result

@@ -1,0 +1,151 @@
+"""The table of child jobs that durable functions have called.
+
+A call stays in the table for as long as it may have to be cancelled or undone (compensated).
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.durable.step_journal import Wait
+from cluster.machine.jobs.links.commands import Callback
+from cluster.machine.jobs.links.job_end_watchers import Watched, Watcher
+
+# Watcher kinds. CALLS fires when a called job ends. CALLERS fires when a caller ends, and cancels
+# its open calls. UNDOS fires once the caller's attempt has really stopped, and undoes its completed
+# calls.
+CALLS, CALLERS, UNDOS = "calls", "callers", "undos"
+
+
+class Called(Struct, array_like=True, frozen=True, gc=False):
+    """One call of a child job by a durable function.
+
+    `wait` is the caller's wait for the job. `is_own` is true if the call created the job. `outcome`
+    is set when the job completes, and is passed to `undo`. `has_failed` is true if the job is or
+    was a dead letter.
+    """
+
+    wait: Wait
+    is_own: bool
+    undo: Callback | None = None
+    outcome: bytes = b""
+    has_failed: bool = False
+
+    @property
+    def is_open(self) -> bool:
+        return not (self.outcome or self.has_failed)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the caller has given the call up, so that it is undone if it has completed or
+        still completes. This happens from feature level 12 on, and is stored as a wait that names
+        no job."""
+        return not self.wait.awaited_job
+
+
+class Caller(Struct, array_like=True, gc=False):
+    """The calls of one function, by job id. Completed calls are moved to the end of `calls`, so
+    they are in order of completion."""
+
+    job_id: int
+    calls: dict[int, Called]
+
+
+class Callers(Rows[int, Caller]):
+    section = "callers"
+    row = Caller
+
+    def __init__(self, watched: Watched) -> None:
+        super().__init__()
+        self._watched = watched
+
+    def find(self, job_id: int) -> Caller | None:
+        return self._rows.get(job_id)
+
+    def get(self, job_id: int) -> Caller:
+        return self._rows[job_id]
+
+    def open_of(self, job_id: int) -> list[int]:
+        """Return the ids of the function's calls that have neither ended nor been abandoned."""
+        row = self._rows.get(job_id)
+        calls = row.calls.items() if row is not None else ()
+        return [i for i, each in calls if each.is_open and not each.is_abandoned]
+
+    def stopping_of(self, job_id: int) -> list[int]:
+        """Return the ids of the function's abandoned calls that may still complete."""
+        row = self._rows.get(job_id)
+        calls = row.calls.items() if row is not None else ()
+        return [i for i, each in calls if each.is_open and each.is_abandoned]
+
+    def callers_of(self, job_id: int) -> list[Caller]:
+        """Return the functions that watch for the end of this job, ordered by id."""
+        return [self._rows[each.id] for each in self._watched.of(job_id) if each.kind == CALLS]
+
+    def abandon(self, row: Caller, job_id: int) -> None:
+        called = row.calls[job_id]
+        row.calls[job_id] = replace(called, wait=replace(called.wait, awaited_job=0))
+
+    def let_go(self, job_id: int) -> None:
+        """Forgets the calls of this function, except those that are still to be undone."""
+        row = self._rows.get(job_id)
+        if row is None or not any(each.is_abandoned for each in row.calls.values()):
+            self.drop(job_id)
+            return
+        for called_id in [i for i, each in row.calls.items() if not each.is_abandoned]:
+            self.remove(row, called_id)
+
+    def put(self, row: Caller) -> None:
+        self._rows[row.job_id] = row
+        for kind in (CALLERS, UNDOS):
+            self._watched.add(row.job_id, Watcher(kind, row.job_id))
+        for job_id in row.calls:
+            self._watched.add(job_id, Watcher(CALLS, row.job_id))
+
+    def add(self, caller: int, job_id: int, called: Called) -> None:
+        if caller not in self._rows:
+            self.put(Caller(caller, {}))
+        calls = self._rows[caller].calls
+        known = calls.setdefault(job_id, called)  # A unique key may name a known job.
+        if known.is_abandoned:
+            calls[job_id] = replace(called, is_own=known.is_own)
+        self._watched.add(job_id, Watcher(CALLS, caller))
+
+    def complete(self, row: Caller, job_id: int, outcome: bytes) -> None:
+        """Record that a call has completed. The call is kept only if it has an undo."""
+        called = row.calls[job_id]
+        self.remove(row, job_id)
+        if called.undo is not None:
+            row.calls[job_id] = replace(called, outcome=outcome)
+
+    def fail(self, row: Caller, job_id: int) -> None:
+        """Mark a call as failed. The job stays watched, because a dead letter can be retried."""
+        row.calls[job_id] = replace(row.calls[job_id], has_failed=True)
+
+    def forget_failed(self, caller: int) -> None:
+        row = self._rows.get(caller)
+        for job_id, called in [*row.calls.items()] if row is not None else ():
+            if called.has_failed and not called.outcome:
+                self.remove(self._rows[caller], job_id)
+
+    def remove(self, row: Caller, job_id: int) -> None:
+        del row.calls[job_id]
+        self._watched.drop(job_id, Watcher(CALLS, row.job_id))
+
+    def drop(self, job_id: int) -> None:
+        row = self._rows.pop(job_id, None)
+        if row is None:
+            return
+        for kind in (CALLERS, UNDOS):
+            self._watched.drop(job_id, Watcher(kind, job_id))
+        for each in row.calls:
+            self._watched.drop(each, Watcher(CALLS, job_id))
+
+    def check(self) -> None:
+        for row in self._rows.values():
+            for job_id, called in row.calls.items():
+                is_watched = Watcher(CALLS, row.job_id) in self._watched.of(job_id)
+                assert is_watched or called.outcome, (
+                    f"job {row.job_id} does not watch its call, job {job_id}"
+                )

@@ -1,0 +1,286 @@
+"""Applies the moves of durable functions, such as saving a step, opening a wait, suspending or
+restarting (continue-as-new). Also applies the commands that notify and answer questions."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from msgspec import json
+from msgspec.structs import replace
+
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.command_results import DONE, PerJob, Rejected, Result
+from cluster.machine.durable import event_retention as retention
+from cluster.machine.durable.child_calls import call, cancel_calls, close
+from cluster.machine.durable.questions import (
+    ANSWERED,
+    AnswerQuestion,
+    Question,
+    TellQuestion,
+    questions,
+)
+from cluster.machine.durable.step_journal import (
+    ANSWER,
+    HEARD,
+    OWN,
+    AdvanceFunctions,
+    Await,
+    Begin,
+    Call,
+    Close,
+    Function,
+    GiveBack,
+    Leave,
+    MailboxMove,
+    Record,
+    Renew,
+    Save,
+    Says,
+    Wait,
+)
+from cluster.machine.durable.steps_kept_on_retry import begin
+from cluster.machine.durable.table import Functions
+from cluster.machine.durable.wakeups import end_wait, functions, next_event, take_event
+from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
+from cluster.machine.jobs.ending.cancel_while_running import has_stopped
+from cluster.machine.jobs.ending.failed_attempts import cancelled_for, suspend_attempt
+from cluster.machine.mailboxes import delivery
+from cluster.machine.mailboxes.table import MAILBOX
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from quorate.wire.durable import JOB_BYTES_MAX, STEPS_MAX, UNCLAIMED_EVENT
+
+# Prefix of a record number in `Function.heard`. The value is the attempt that gave the event back.
+# No event name contains this character.
+UNCLAIMED = "\t"
+
+MOVES_PER_STEP = 500
+
+
+def note_unclaimed(row: Function, attempt: int, number: int) -> Rejected | int:
+    """Note that the event in the record of this number reached only a cancelled wait."""
+    record = row.records[number - 1] if number <= len(row.records) else None
+    if record is None or record.kind != HEARD or record.event.startswith(MAILBOX):
+        return Rejected.NOT_READY
+    row.heard = {**(row.heard or {}), f"{UNCLAIMED}{number}": attempt}
+    return 0
+
+
+def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
+    """Return the events that this attempt gave back, as the first records of the next round.
+
+    The function's next wait for such an event takes it over. Events that earlier attempts gave back
+    are ignored, because a replay may have taken another path.
+    """
+    heard = row.heard or {}
+    noted = {int(key[1:]): by for key, by in heard.items() if key.startswith(UNCLAIMED)}
+    if not noted:
+        return ()
+    row.heard = {key: value for key, value in heard.items() if not key.startswith(UNCLAIMED)}
+    records = (each for n, each in enumerate(row.records, 1) if noted.get(n) == attempt)
+    return tuple(
+        replace(record, name=json.encode((UNCLAIMED_EVENT, number)), began=0)
+        for number, record in enumerate(records, 1)
+    )
+
+
+def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effects) -> None:
+    """Restart the function with a new payload and an empty journal (continue-as-new), which bounds
+    its size. Open calls are cancelled, and completed calls will never be undone, even if the
+    function fails later."""
+    table = functions(state)
+    at_once(cancel_calls(state, job.id, "began again without it", effects))
+    state.tables.callers.let_go(job.id)
+    table.by_job[job.id] = row
+    table.close_all(job.id)
+    table.put_records(row, _take_unclaimed(row, job.attempt))
+    delivery.begin_again(state, job)
+    row.restarts, row.away = row.restarts + 1, 0
+    job.payload, job.failures = payload, 0
+    suspend_attempt(state, job, state.now_ms, effects)
+
+
+def ask(state: State, job: Job, wait: Wait, question: Question) -> Wait:
+    """Store a new question, and return the wait with the id of that question set."""
+    number = state.next_job_id  # Questions take their ids from the sequence of job ids.
+    state.next_job_id += 1
+    questions(state).put(
+        replace(
+            question, id=number, job_id=job.id, wait=wait.number, queue=job.kind.spec.queue,
+            asked_ms=state.now_ms, due_ms=wait.due_ms, told=0, message=0,
+            tell_ms=max(state.now_ms, 1) if question.to else 0,
+        )
+    )  # fmt: skip
+    return replace(wait, question=number)
+
+
+@reduces(AnswerQuestion)
+def answer(state: State, command: AnswerQuestion, effects: Effects) -> Result:
+    table = questions(state)
+    row = table.find(command.question_id)
+    if row is None:
+        return Rejected.UNKNOWN
+    if row.end or (row.due_ms and row.due_ms <= state.now_ms):
+        return Rejected.ENDED
+    function = functions(state).by_job[row.job_id]
+    wait = function.wait(row.wait)
+    assert wait is not None, "an open question has no wait"
+    table.end(row.id, ANSWERED, command.by, state.now_ms)
+    end_wait(state, function, wait, ANSWER, command.value, effects, command.by)
+    return DONE
+
+
+@reduces(TellQuestion)
+def tell(state: State, command: TellQuestion, effects: Effects) -> Result:
+    table = questions(state)
+    row = table.find(command.question_id)
+    if row is None or row.end or row.told != command.told:
+        return Rejected.STALE_VERSION
+    told, message = row.told, row.message
+    if command.messages is not None:
+        message = create_group(state, command.messages, effects)[-1]
+        told += 1
+    table.put(replace(row, told=told, message=message, tell_ms=command.next_ms))
+    return DONE
+
+
+@reduces(AdvanceFunctions)
+def advance(state: State, command: AdvanceFunctions, effects: Effects) -> Steps[Result]:
+    """Apply the moves in order. After one move of a job is rejected, its later moves are rejected
+    too. Otherwise a command that is repeated after a lost response could not tell which moves were
+    applied."""
+    codes, refused = list[int](), set[int]()
+    for start in range(0, len(command.moves), MOVES_PER_STEP):
+        if start:
+            yield
+        for move in command.moves[start : start + MOVES_PER_STEP]:
+            if isinstance(move, Begin):
+                begin(state, move.records)
+            elif code := _advance(state, command.worker_id, move, refused, effects):
+                refused.add(move.job_id)
+                codes.append(int(code))
+                continue
+            codes.append(0)
+    return PerJob(codes)
+
+
+def _advance(
+    state: State,
+    worker_id: int,
+    move: Says,
+    refused: Container[int],
+    effects: Effects,
+) -> Rejected | int:
+    """Apply one move. Return 0 if it is applied now or was applied before, else the rejection."""
+    job = state.tables.jobs.row(move.job_id)
+    if job is None:
+        if state.level >= ISOLATION and move.job_id in state.tables.jobs:
+            return Rejected.STALE_ATTEMPT  # It is pending in a block.
+        return Rejected.FINISHED if 0 < move.job_id < state.next_job_id else Rejected.UNKNOWN_JOB
+    if job.state != lifecycle.RUNNING or job.attempt != move.attempt:
+        return Rejected.STALE_ATTEMPT
+    if worker_id != job.worker_id and worker_id:
+        return Rejected.STALE_ATTEMPT
+    table = state.tables.functions
+    row = table.by_job.get(job.id) or table.new(job)
+    if row.attempt == move.attempt and move.number <= row.said:
+        return 0
+    if job.id in refused:
+        return Rejected.AFTER_REFUSED
+    if isinstance(move, Save):  # the most common move
+        code = _save(state, table, job, row, move)
+    elif isinstance(move, GiveBack) and move.record and state.level >= ISOLATION:
+        code = note_unclaimed(row, job.attempt, move.record)
+    elif isinstance(move, MailboxMove):
+        code = delivery.apply_move(state, job, move, effects)
+        if not code:
+            table.by_job[job.id] = row  # The row remembers the number of this move.
+    else:
+        code = _apply_control_move(state, job, row, move, effects)
+    if not code:
+        row.attempt, row.said = move.attempt, move.number
+    return code
+
+
+def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -> Rejected | int:
+    record = replace(move.record, attempt=job.attempt)
+    size = record.size
+    if move.ends:
+        wait = row.wait(move.ends)
+        if wait is None:
+            return Rejected.NOT_READY
+        table.close(row, wait)
+    elif fault := _check_limits(table, row, size, state.level):
+        return fault
+    table.add(row, record, size)
+    return 0
+
+
+def _apply_control_move(
+    state: State, job: Job, row: Function, move: Await | Leave | Close | Call | Renew,
+    effects: Effects,
+) -> Rejected | int:  # fmt: skip
+    table = functions(state)
+    if isinstance(move, Leave):
+        if sum(record.kind not in OWN for record in row.records) != move.known:
+            return Rejected.NOT_READY
+        if row.job_id in table.by_job:
+            row.away, row.left_ms = job.attempt, state.now_ms
+            row.times_away += 1
+        suspend_attempt(state, job, move.run_at_ms, effects)
+        return 0
+    if isinstance(move, Await):
+        return _wait(state, job, row, move, effects)
+    if isinstance(move, Close):
+        if (wait := row.wait(move.wait)) is not None:
+            close(state, row, wait, effects)
+        return 0
+    if isinstance(move, Renew):
+        if (reason := cancelled_for(state, job)) is not None:  # Renewing would lose it.
+            cancel_one(state, job, reason, effects)
+            has_stopped(state, job.id, job.attempt, 0)
+            return 0
+        renew(state, job, row, move.payload, effects)
+        return 0
+    if fault := _check_limits(table, row, move.wait.size, state.level):
+        return fault
+    return call(state, job, row, move, effects)
+
+
+def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) -> Rejected | int:
+    table, asked = functions(state), move.question
+    weight = 0 if asked is None else asked.size
+    wait = replace(move.wait, opened_ms=state.now_ms, weight=weight)
+    if fault := _check_limits(table, row, wait.size, state.level):
+        return fault
+    if delivery.is_receive(wait) and state.level >= ISOLATION:
+        table.open(row, wait)
+        delivery.receive(state, row, wait, effects)
+        return 0
+    if wait.events and state.level >= ISOLATION:
+        retention.note_wait(state, wait)
+        if retention.report_loss(state, row, wait):
+            return Rejected.EVENTS_LOST
+    table.open(row, wait if asked is None else ask(state, job, wait, asked))
+    _deliver_past_event(state, row, row.waits[-1], effects)
+    return 0
+
+
+def _check_limits(table: Functions, row: Function, size: int, level: int) -> Rejected | None:
+    """Return the limit that forbids a further record or wait of this size, or None."""
+    if len(row.records) + len(row.waits) >= STEPS_MAX:
+        return Rejected.TOO_MANY
+    if row.size + size > JOB_BYTES_MAX:
+        return Rejected.TOO_LARGE
+    return None if table.has_room(row, size, level) else Rejected.FULL
+
+
+def _deliver_past_event(state: State, row: Function, wait: Wait, effects: Effects) -> None:
+    """End a new wait at once if one of its events has arrived since the job was created."""
+    found = [event for name in wait.events if (event := next_event(state, row, name)) is not None]
+    if found:
+        take_event(state, row, wait, min(found, key=lambda event: event.number), effects)

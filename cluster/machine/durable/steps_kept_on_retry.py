@@ -1,0 +1,152 @@
+"""Decides which step records a durable function keeps when a user retries its job."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from itertools import accumulate, compress
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.command_results import Rejected
+from cluster.machine.durable.step_journal import (
+    BROKEN,
+    CANCELLED,
+    COMPLETED,
+    ENDED,
+    FAILED,
+    TRIED,
+    Function,
+    Record,
+)
+from cluster.machine.mailboxes.table import MAILBOX
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+AGAIN = (TRIED, FAILED, BROKEN)
+# What a retry does with a failed step that other steps have followed. Those steps may have
+# compensated for earlier ones, and the cluster cannot tell.
+REFUSE, REPEAT, KEEP = range(3)
+# The `heard` of the record of a call that failed, was followed by steps, and has completed since.
+REPAIRED = 1
+# The `heard` of the record of a call that was undone when its caller failed for good.
+UNDONE = 2
+
+
+def has_begun(state: State, job_id: int) -> bool:
+    """Whether the job's function has begun. It then counts as running, also while it sleeps."""
+    row = state.tables.functions.find(job_id)
+    if row is None or state.level < ISOLATION:
+        return False
+    return bool(row.records or row.waits or row.attempt)
+
+
+def followed(row: Function) -> int:
+    """Return how many records had been saved when the last completed step or call began."""
+    done = (each for each in row.records if each.kind in (COMPLETED, ENDED))
+    return max((each.began for each in done if not _is_undone(each)), default=0)
+
+
+def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
+    """Mark these calls as undone. A retry makes them again, unless it continues the clean-up of a
+    cancelled job."""
+    table = state.tables.functions
+    if (row := table.find(job_id)) is not None:
+        records = tuple(
+            replace(each, heard=UNDONE) if each.kind == ENDED and each.name in names else each
+            for each in row.records
+        )
+        table.put_records(row, records)
+
+
+def why_not_retryable(state: State, job_id: int, failed_steps: int = REFUSE) -> Rejected | None:
+    """Return why this dead letter cannot be retried with its completed steps kept, or None."""
+    row = state.tables.functions.find(job_id)
+    if row is None or state.level < ISOLATION or failed_steps == REPEAT:
+        return None
+    repeats_calls = failed_steps != KEEP and row.cancellation() is None
+    for record in row.records[: followed(row)]:
+        if repeats_calls and _is_undone(record):
+            return Rejected.STEPS_FOLLOWED
+        if _is_repaired(record) or (record.kind in (FAILED, BROKEN) and failed_steps != KEEP):
+            return Rejected.STEPS_FOLLOWED
+    return None
+
+
+def _is_repaired(record: Record) -> bool:
+    return record.kind == ENDED and record.heard == REPAIRED
+
+
+def _is_undone(record: Record) -> bool:
+    return record.kind == ENDED and record.heard == UNDONE
+
+
+def repeat(
+    state: State,
+    job_id: int,
+    first: int | None = None,
+    *,
+    forgets: bool = False,
+    failed_steps: int = REPEAT,
+) -> bool:
+    """Trim a function's records for a retry. Return whether the job has a function.
+
+    With `first`, keep that many records. Otherwise keep all records except failures, or none if
+    `forgets` is true. With KEEP, failures that other steps have followed stay too. Calls that were
+    undone stay only together with a cancellation.
+    """
+    table = state.tables.functions
+    row = table.find(job_id)
+    if row is None:
+        return False
+    table.close_all(job_id)
+    if forgets:
+        state.tables.callers.forget_failed(job_id)
+    if first is not None:  # Earlier failures stay: they decided the function's path.
+        kept = [n < first and each.kind != TRIED for n, each in enumerate(row.records)]
+    else:
+        handled = followed(row) if failed_steps == KEEP else 0
+        kept = [
+            not forgets and (each.kind not in AGAIN or (n < handled and each.kind != TRIED))
+            for n, each in enumerate(row.records)
+        ]
+    if not any(each.kind == CANCELLED for each in compress(row.records, kept)):
+        kept = [kept[n] and not _is_undone(each) for n, each in enumerate(row.records)]
+    row.heard = _rewound_positions(row, kept)
+    state.tables.mailboxes.rewind(job_id, row.records, kept)
+    table.put_records(row, _filter_records(row.records, kept))
+    row.restarts, row.away = row.restarts + 1, 0
+    return True
+
+
+def begin(state: State, records: tuple[Record, ...]) -> None:
+    """Give these records to the job that was just submitted, unless that job existed before."""
+    submitted, table = state.submitted, state.tables.functions
+    if submitted is None or submitted.replayed:
+        return
+    job = state.tables.jobs.get(submitted.first)
+    if job is not None and submitted.count == 1 and job.id not in table.by_job:
+        row = table.by_job[job.id] = table.new(job)
+        table.put_records(row, records)
+        repeat(state, job.id, len(records))
+
+
+def _filter_records(records: Sequence[Record], kept: Sequence[bool]) -> tuple[Record, ...]:
+    """Return the kept records, with `began` adjusted to count only kept records."""
+    before = [*accumulate(kept, initial=0)]
+    return tuple(
+        replace(each, began=before[min(each.began, len(records))])
+        for each, is_kept in zip(records, kept, strict=True)
+        if is_kept
+    )
+
+
+def _rewound_positions(row: Function, kept: Sequence[bool]) -> dict[str, int] | None:
+    """Rewind the function's event positions, so that events in dropped records arrive again."""
+    heard = dict(row.heard or {})
+    for each, is_kept in zip(row.records, kept, strict=True):
+        if each.event and not is_kept and not each.event.startswith(MAILBOX):
+            heard[each.event] = min(heard.get(each.event, 0), each.heard - 1)
+    return heard or None

@@ -1,0 +1,101 @@
+"""Ends the waits of durable functions, delivers events, and resumes suspended functions."""
+
+from __future__ import annotations
+
+from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.durable import event_retention as retention
+from cluster.machine.durable.event_backlogs import Backlogs
+from cluster.machine.durable.step_journal import HEARD, Function, Record, Wait
+from cluster.machine.durable.table import PREFIX, Functions, PastEvent, PastEvents
+from cluster.machine.effects import Effects
+from cluster.machine.events import Event
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.failed_attempts import due_now
+from cluster.machine.state import State
+
+DELIVERED_AT_ONCE = 500
+
+
+def functions(state: State) -> Functions:
+    return state.tables.functions
+
+
+def end_wait(
+    state: State,
+    row: Function,
+    wait: Wait,
+    kind: int,
+    value: bytes,
+    effects: Effects,
+    event: str = "",
+    heard: int = 0,
+) -> None:
+    """End a wait with a record. Notify the function's worker if the job is running, or make the job
+    due if the function has suspended."""
+    table, job = functions(state), state.own(row.job_id)
+    took_ms = max(state.now_ms - wait.opened_ms, 0)
+    attempt = 0 if job is None else job.attempt
+    table.close(row, wait)
+    table.add(
+        row,
+        Record(wait.name, kind, value, wait.began, state.now_ms, took_ms, attempt, event, heard),
+    )
+    if job is None:
+        return
+    if job.state == lifecycle.RUNNING:
+        effects.functions_told.append((job.worker_id, job.id, job.attempt))
+    elif job.state == lifecycle.RETRYING and table.is_away(job.id, job.attempt):
+        due_now(state, job, effects)
+
+
+def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int]:
+    """Deliver an event to the functions that wait for it, and keep it for later waits. Return the
+    number of functions that received it."""
+    if state.level < RELAYS:
+        return 0
+    events, delivered = state.tables[PastEvents], 0
+    past = PastEvent(
+        event.name, events.next_number(), event.payload, state.next_job_id, event.expires_ms
+    )
+    if ttl_ms and state.level >= ISOLATION:
+        retention.keep(state, past)
+    elif ttl_ms:
+        events.put(past)
+        state.timers.expire_key(PREFIX + event.name, event.expires_ms)
+    for count, row in enumerate(functions(state).waiting_for(event.name), 1):
+        if count % DELIVERED_AT_ONCE == 0:
+            yield
+        wait = next(
+            (
+                wait
+                for wait in row.waits
+                if event.name in wait.events and (not wait.due_ms or state.now_ms < wait.due_ms)
+            ),
+            None,
+        )
+        if wait is not None:
+            take_event(state, row, wait, past, effects)
+            delivered += 1
+    return delivered
+
+
+def next_event(state: State, row: Function, name: str) -> PastEvent | None:
+    """The first kept event of this name that the function is entitled to and has not received."""
+    number = (row.heard or {}).get(name, 0)
+    if state.level < ISOLATION:
+        return state.tables[PastEvents].after(name, number, row.job_id)
+    backlog = state.tables[Backlogs].by_name.get(name)
+    return None if backlog is None else backlog.after(number, row.job_id)
+
+
+def take_event(state: State, row: Function, wait: Wait, event: PastEvent, effects: Effects) -> None:
+    row.heard = {**(row.heard or {}), event.name: event.number}
+    retention.note_read(state, row.job_id, event.name, event.number)
+    name = next(name for name in wait.events if name == event.name)  # Share one string object.
+    end_wait(state, row, wait, HEARD, event.payload, effects, name, event.number)
+
+
+def forget_event(state: State, name: str, due_ms: int, effects: Effects) -> None:
+    """Timer: drop the expired events of this name."""
+    state.tables[PastEvents].expire(name, due_ms)

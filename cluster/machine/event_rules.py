@@ -1,0 +1,96 @@
+"""Event rules, which start a job when a matching event is published."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from msgspec import Meta, Raw, Struct
+
+from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
+from cluster.machine.base.noun import all_but_name
+from cluster.machine.workflows.output_conditions import Condition
+from cluster.schedule_plan import Count, Ms
+from quorate.wire.parsing.nesting_depth import is_too_deep
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+
+class Rule(Struct, array_like=True, frozen=True, gc=False):
+    """An event rule. `event` is an event name, or a prefix followed by `*`. `job` is the job
+    request as JSON, without a payload. The event's payload must meet all conditions in `when`.
+    `since_ms`, unless 0, is when the rule began to match these events, if that was before
+    `changed_ms`."""
+
+    name: Name
+    event: Name
+    job: bytes
+    when: Annotated[tuple[Condition, ...], Meta(max_length=20)] = ()
+    tenant: Annotated[str, Meta(max_length=250)] = ""
+    version: Count = 0
+    changed_ms: Ms = 0
+    since_ms: Ms = 0
+
+    @property
+    def began_ms(self) -> int:
+        return self.since_ms or self.changed_ms
+
+
+class PutRule(Put[Rule], array_like=True, frozen=True, gc=False, tag=135):
+    pass
+
+
+class DeleteRule(Delete, array_like=True, frozen=True, gc=False, tag=136):
+    pass
+
+
+class Rules(NamedRows[Rule]):
+    section, row, rows_max = "rules", Rule, 1_000
+    moments = ("changed_ms", "since_ms")
+
+
+def rules(state: State) -> Rules:
+    return state.tables[Rules]
+
+
+def audited_job(job: bytes) -> str:
+    """Return the job of a rule or hook as the audit trail shows it. Follow-up jobs have payloads,
+    so only their existence is shown.
+
+    The result is JSON text and not an object, because a field `queue` in an entry decides which
+    tenant sees the entry, and the queue here lacks the tenant's prefix.
+    """
+    if job.startswith(b'"'):
+        return "(encrypted)"
+    try:
+        fields = {} if is_too_deep(job) else msgspec.json.decode(job, type=dict[str, Raw])
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        fields = {}
+    for name in fields.keys() & {"on_success", "on_failure"}:
+        fields[name] = Raw(b"true")
+    return msgspec.json.encode(fields).decode(errors="replace")
+
+
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
+    row = rules(state).find(command.name)
+    if row is None:
+        return f"rule {command.name}", None
+    shown = all_but_name(row)
+    if state.level >= ISOLATION:
+        when = [(each.pointer, each.comparison) for each in row.when]
+        shown |= {"job": audited_job(row.job), "when": when}
+    return f"rule {command.name}", shown
+
+
+NOUN = named_noun(
+    "rule",
+    RELAYS,
+    Rules,
+    PutRule,
+    DeleteRule,
+    look=_audit_view,
+    sealed={PutRule: ("job", "when")},
+    sealed_since=ISOLATION,
+)

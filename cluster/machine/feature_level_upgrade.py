@@ -1,0 +1,40 @@
+"""Raises the cluster's feature level and migrates the state to it. The level never decreases."""
+
+from __future__ import annotations
+
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.command_results import DONE, Result
+from cluster.machine.commands import RaiseLevel
+from cluster.machine.durable import event_retention as retention
+from cluster.machine.effects import Effects
+from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION, LINES, REPAIRS, SHARING
+from cluster.machine.state import State
+from cluster.machine.workflows.unique_keys import give_keys
+from cluster.machine.workflows.wait_steps import arm_pause_deadline
+
+
+@reduces(RaiseLevel)
+def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
+    """Raise the level without checking that this release supports it, because all members must
+    apply the same change. A member that does not support the level stops before its next entry."""
+    if state.level < REPAIRS <= command.level:
+        state.leaps = ((0, state.now_ms),)  # earlier jumps of time were not recorded
+        state.tables.order_idle_queues()  # nor was this order
+    if state.level < SHARING <= command.level:
+        # a new definition may have lowered `accounted_ms`
+        for row in state.tables.schedules.values():
+            row.last_nominal_ms = min(row.last_nominal_ms, row.accounted_ms)
+    if state.level < CORRECTIONS <= command.level:
+        state.tables.job_keys.recount_running(state.tables)  # corrected costs left wrong numbers
+        for flow in state.tables.workflows.by_id.values():
+            flow.unjudged = True  # older releases restored members without it
+    if state.level < LINES <= command.level:
+        state.lanes_changed = [row.job_id for row in state.tables.turns.rows()]
+    was, state.level = state.level, max(state.level, command.level)
+    if was < HOLDS <= state.level:
+        for flow in state.tables.workflows.by_id.values():
+            arm_pause_deadline(state, flow)  # pauses had no timer before
+        give_keys(state)
+    if was < ISOLATION <= state.level:
+        retention.take_over(state)
+    return DONE

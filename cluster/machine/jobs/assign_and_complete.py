@@ -1,0 +1,280 @@
+"""The reducers that assign jobs to workers and complete them. This is the hot path.
+
+A job's `attempt` is its fencing token. It grows with every assignment, and a report for any other
+attempt is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain, compress, groupby, repeat
+
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import NONE_REFUSED, PerJob, Rejected, Result, Settled
+from cluster.machine.commands import AssignJobs, AssignMany, CompleteJobs, CompleteMany
+from cluster.machine.effects import Effects, Finished
+from cluster.machine.jobs import cost_accounting, lifecycle, lock_handover
+from cluster.machine.jobs.assignment_limit_checks import admission
+from cluster.machine.jobs.ending.cancel_while_running import has_stopped
+from cluster.machine.jobs.ending.side_data_for_history import finder, take_notes
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
+from cluster.machine.jobs.side_table_checks import has_any
+from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage.bulk_fast_paths import BULK_JOBS_MIN, Runs
+from cluster.machine.limits import circuit_breakers
+from cluster.machine.state import State
+from cluster.machine.tables import Job, SpecRow
+from cluster.machine.time.replicated_timers import OVERDUE, OVERDUE_GRACE_MS
+from cluster.timerwheel import Timer
+
+AT_ONCE = 2_000  # jobs between yields
+LOCKED_AT_ONCE = 250  # jobs between yields while any job needs a lock, which is slower
+
+ASSIGN = lifecycle.transitions("assign")
+COMPLETE = lifecycle.transitions("complete")
+
+
+@reduces(AssignJobs)
+def assign_in_steps(state: State, command: AssignJobs, effects: Effects) -> Result | Steps[Result]:
+    """Assign jobs, and yield to the event loop whenever the batch has assigned many."""
+    assigned, before = effects.jobs_assigned, len(effects.jobs_assigned)
+    answer = assign_jobs(state, command, effects)
+    at_once = LOCKED_AT_ONCE if state.tables.turns.by_job else AT_ONCE
+    return answer if len(assigned) // at_once == before // at_once else _with_pause(answer)
+
+
+def _with_pause(answer: Result) -> Steps[Result]:
+    yield
+    return answer
+
+
+def assign_jobs(state: State, command: AssignJobs, effects: Effects) -> Result:
+    worker, ids = state.tables.workers.get(command.worker_id), command.job_ids
+    if worker is None or worker.draining:
+        return Rejected.UNKNOWN_WORKER
+    refused = _start_all(state, ids, [command.worker_id] * len(ids), effects)
+    return Settled(refused) if refused else NONE_REFUSED
+
+
+@reduces(AssignMany)
+def assign_many(state: State, command: AssignMany, effects: Effects) -> Result:
+    workers, ids = state.tables.workers, command.job_ids
+    holders = _by_job(command.worker_ids, command.counts)
+    away = [i for i in command.worker_ids if (row := workers.get(i)) is None or row.draining]
+    left_over: list[int] = []
+    if away:
+        takes = [holder not in away for holder in holders]
+        left_over = [job_id for job_id, is_taken in zip(ids, takes, strict=True) if not is_taken]
+        ids, holders = list(compress(ids, takes)), list(compress(holders, takes))
+    refused = _start_all(state, ids, holders, effects)
+    return Settled(left_over + refused) if left_over or refused else NONE_REFUSED
+
+
+def _by_job(worker_ids: Sequence[int], counts: Sequence[int]) -> list[int]:
+    """Expand per-worker counts into a list with the worker id of each job."""
+    return list(chain.from_iterable(map(repeat, worker_ids, counts)))
+
+
+def _start_all(
+    state: State, ids: Sequence[int], holders: Sequence[int], effects: Effects
+) -> list[int]:
+    """Start the next attempt of each job on its worker in `holders`. Returns the refused job
+    ids."""
+    table, at, watch = state.tables.jobs, 0, _OverdueTimers(state)
+    admit = admission(state)
+    refused: list[int] = []
+    while at < len(ids):
+        job = table.find(ids[at])
+        if not isinstance(job, Job) and job is not None and job.state in ASSIGN:
+            at += bulk_fast_paths.start(
+                state, job, ids, holders, at, admit, watch.timer, refused, effects
+            )
+            continue
+        if (
+            isinstance(job, Job)
+            and job.state in ASSIGN
+            and (admit is None or admit(job.kind, (job.id,), (holders[at],)))
+        ):
+            _start(state, job, holders[at], watch)
+            effects.jobs_assigned.append(job)
+            if state.tables.turns.by_job:
+                lock_handover.start(state, job, effects)
+        else:
+            refused.append(ids[at])
+        at += 1
+    return refused
+
+
+class _OverdueTimers:
+    """One overdue timer for all jobs of an assignment that share a timeout."""
+
+    __slots__ = ("_by_timeout", "_state")
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._by_timeout: dict[int, Timer] = {}
+
+    def timer(self, kind: SpecRow, job_ids: range) -> Timer:
+        timeout_ms, timers = kind.spec.timeout_ms, self._state.timers
+        timer = self._by_timeout.get(timeout_ms)
+        if timer is not None:
+            timers.join(timer, job_ids)
+            return timer
+        due_ms = self._state.now_ms + timeout_ms + OVERDUE_GRACE_MS
+        timer = self._by_timeout[timeout_ms] = timers.add(due_ms, OVERDUE, job_ids)
+        return timer
+
+
+def _start(state: State, job: Job, worker_id: int, watch: _OverdueTimers) -> None:
+    """Begin the next attempt of a job."""
+    job.state = ASSIGN[job.state]
+    if job.id < state.first_own_id and job.attempt < state.attempts_from:
+        job.attempt = state.attempts_from
+    job.attempt += 1
+    job.worker_id = worker_id
+    state.tables.workers[worker_id].running[job.id] = job.attempt
+    job.started_ms = state.now_ms
+    job.timer = watch.timer(job.kind, range(job.id, job.id + 1))
+    queue = job.kind.queue
+    queue.ready -= 1
+    queue.running += 1
+    job.kind.task.running += 1
+    if state.tables.tenants_running:
+        state.tables.count_tenant(job.kind, 1)
+    if job.extra is not None:
+        state.timers.release_expiry(job.extra)
+
+
+@reduces(CompleteJobs)
+def complete_jobs(state: State, command: CompleteJobs, effects: Effects) -> Result | Steps[Result]:
+    holders = [command.worker_id] * len(command.job_ids)
+    if len(holders) > AT_ONCE:
+        return _complete_in_steps(state, command, holders, effects)
+    return _completed(command, _complete(state, command, holders, effects))
+
+
+@reduces(CompleteMany)
+def complete_many(state: State, command: CompleteMany, effects: Effects) -> Result | Steps[Result]:
+    holders = _by_job(command.worker_ids, command.counts)
+    if len(holders) > AT_ONCE:
+        return _complete_in_steps(state, command, holders, effects)
+    return _completed(command, _complete(state, command, holders, effects))
+
+
+def _completed(command: CompleteJobs | CompleteMany, refused: list[int]) -> Result:
+    """Build the result of a completion. `refused` holds indexes into the command's lists."""
+    if not refused:
+        return NONE_REFUSED
+    if isinstance(command, CompleteJobs):
+        return Settled([command.job_ids[place] for place in refused])
+    codes = [0] * len(command.job_ids)
+    for place in refused:
+        codes[place] = Rejected.STALE_ATTEMPT
+    return PerJob(codes)
+
+
+def _complete_in_steps(
+    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+) -> Steps[Result]:
+    refused: list[int] = []
+    for start in range(0, len(holders), AT_ONCE):
+        if start:
+            yield
+        some = slice(start, start + AT_ONCE)
+        part = CompleteJobs(
+            0, command.job_ids[some], command.attempts[some],
+            command.outputs and command.outputs[some], command.logs and command.logs[some],
+        )  # fmt: skip
+        refused += [start + at for at in _complete(state, part, holders[some], effects)]
+    return _completed(command, refused)
+
+
+def _complete(
+    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+) -> list[int]:
+    """Record successful attempts, reported by the workers in `holders`. Returns the refused
+    indexes."""
+    if len(holders) >= BULK_JOBS_MIN and (
+        many := bulk_fast_paths.complete(state, command, holders, effects)
+    ):
+        _record_completions(state, *many, effects)
+        return []
+    tables, timers, now_ms = state.tables, state.timers, state.now_ms
+    live, workers = tables.jobs, tables.workers
+    outputs, logs, needs_of = command.outputs, command.logs, finder(tables)
+    finished = effects.jobs_finished
+    refused: list[int] = []
+    done: list[Job] = []
+    holder_id, holder = -1, None
+    found = live.row_of_each(command.job_ids)
+    for place, (job_id, attempt, by, job) in enumerate(
+        zip(command.job_ids, command.attempts, holders, found, strict=True)
+    ):
+        if (
+            job is None
+            or job.attempt != attempt
+            or job.state not in COMPLETE
+            or (by and job.worker_id != by)
+        ):
+            refused.append(place)
+            if tables.stopping.by_job:
+                has_stopped(state, job_id, attempt, by)
+            continue
+        # State.leave_worker and State.finish are inlined here, because this loop is the hot path.
+        job.state = lifecycle.COMPLETED
+        if job.worker_id != holder_id:  # neighbours mostly ran on the same worker
+            holder_id = job.worker_id
+            holder = workers.get(holder_id)
+        if holder is not None:
+            holder.running.pop(job_id, None)
+        extra = job.extra
+        if extra is not None:
+            timers.release_extra(extra)
+            if extra.unique_key:
+                release_unique(state, extra, job_id, has_completed=True)
+            if extra.schedule_id:
+                state.runs_ended.append(job)
+        live.remove(job_id)
+        done.append(job)
+        output = outputs[place] if outputs is not None else None
+        log = (logs[place] or "") if logs is not None else ""
+        needs = needs_of(job_id) if needs_of is not None else None
+        finished.append(Finished(job, now_ms, output, "", "", log, needs))
+    shared = groupby([(job.kind, job.timer) for job in done])
+    runs = [(kind, timer, len(list(run))) for (kind, timer), run in shared]
+    if workers.rates or tables.spending:
+        cost_accounting.complete(tables, finished, len(done))
+    _record_completions(state, done, {job.id for job in done}, runs, effects)
+    return refused
+
+
+def _record_completions(
+    state: State, jobs: list[Job], ids: set[int], runs: Runs, effects: Effects
+) -> None:
+    """Clean up the side tables of completed jobs, and update the counters once per run of similar
+    jobs."""
+    tables = state.tables
+    if has_any(tables.job_notes.by_job, ids):
+        take_notes(tables, effects.jobs_finished, len(jobs))
+    if has_any(tables.checkpoints.states, ids):
+        for job in jobs:
+            tables.checkpoints.drop(job.id)
+    if has_any(tables.functions.by_job, ids):
+        state.end_functions(jobs, effects)
+    if len(tables.breakers):
+        for job in jobs:
+            circuit_breakers.succeed(state, job)
+    if has_any(tables.job_keys.jobs, ids):
+        tables.job_keys.complete(jobs)
+    for kind, timer, count in runs:
+        if timer is not None:
+            state.timers.drop(timer, count)
+        kind.queue.running -= count
+        kind.task.running -= count
+        if tables.tenants_running:
+            tables.count_tenant(kind, -count)
+        kind.jobs -= count
+        state.totals.completed += count
+        if not kind.jobs:
+            tables.forget_spec(kind)

@@ -1,0 +1,222 @@
+"""Admission control: rechecks pauses, limits and worker resources when an assignment is applied.
+
+The state may have changed since the leader proposed the assignment. An admitted job takes
+everything that it needs at once, and a refused job takes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
+from typing import NamedTuple
+
+from cluster.machine.access.tenant_task_names import own_task
+from cluster.machine.jobs.keys.limit_key_table import Asks, KeyRow, KeyUsage
+from cluster.machine.jobs.storage.rows import SpecRow
+from cluster.machine.levels import RELAYS, SHARING
+from cluster.machine.limits.table import MS_NS, Limit, Subject
+from cluster.machine.state import State
+from cluster.machine.tables import Tables
+from cluster.machine.workers.job_requirements import Wants, suits
+from cluster.schedule_plan import COUNT_MAX
+
+_name_of, _running_of = attrgetter("name"), attrgetter("running")
+
+Admit = Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]]
+
+
+def admission(state: State) -> Admit | None:
+    """Return a function, valid for one command, that takes a spec, job ids and their workers and
+    returns the ids that may start. Returns None if there are no pauses, limits or keys, so that all
+    may."""
+    tables = state.tables
+    holds = tables.controls.holds_any or len(tables.limits) or tables.breakers.open
+    if holds or tables.job_keys.jobs:
+        return _Admission(state)
+    return None
+
+
+def consecutive(ids: Sequence[int]) -> Iterator[Sequence[int]]:
+    """Split ids into runs of consecutive numbers."""
+    first = 0
+    for at in range(1, len(ids) + 1):
+        if at == len(ids) or ids[at] != ids[at - 1] + 1:
+            yield ids[first:at]
+            first = at
+
+
+class Demand(NamedTuple):
+    """A job's claim on one limit. `running` jobs count against `subject` now, and the job counts as
+    `cost` starts."""
+
+    limit: Limit
+    subject: Subject
+    running: int
+    cost: int = 1
+
+    def unrated(self) -> Demand:
+        """Return this demand for a resumed function, which does not count against rate limits."""
+        return self if self.subject.kind == "breaker" else self._replace(cost=0)
+
+    def room(self, tables: Tables, now_ns: int) -> int:
+        """Return how many jobs with this demand may start now."""
+        if not self.limit.rate.count:
+            return self.limit.room(self.running, now_ns, now_ns, self.cost)
+        free_ns = tables.starts.free_ns(self.subject, self.limit.rate)
+        return self.limit.room(self.running, free_ns, now_ns, self.cost)
+
+
+def demands(tables: Tables, lane: tuple[str, str]) -> list[Demand]:
+    """Return the limits and open breakers that apply to a queue and task, including the
+    tenant's."""
+    limits = tables.limits
+    found: list[Demand] = []
+    if (limit := limits.queues.get(lane[0])) is not None:
+        queue = tables.queues.get(lane[0])
+        found.append(Demand(limit, limit.subject, queue.running if queue is not None else 0))
+    if (limit := limits.tasks.get(lane[1])) is not None:
+        task = tables.task_names.get(lane[1])
+        found.append(Demand(limit, limit.subject, task.running if task is not None else 0))
+    if tables.breakers.open:
+        found += _probe_demands(tables, Subject("breaker", lane[1]))
+    if limits.knows_tenants and (limits.own_tasks or tables.breakers.open):
+        own = own_task(lane)
+        if (limit := limits.own_tasks.get(own)) is not None:
+            found.append(Demand(limit, limit.subject, tables.tenants_running[own]))
+        found += _probe_demands(tables, Subject("breaker", own))
+    tenant, dot, _ = lane[0].partition(".") if limits.tenants else ("", "", "")
+    if dot and (limit := limits.tenants.get(tenant)) is not None:
+        found.append(Demand(limit, limit.subject, tables.tenants_running[tenant]))
+    return found
+
+
+def _probe_demands(tables: Tables, subject: Subject) -> list[Demand]:
+    """Return the demand of an open circuit breaker, which allows one probe job at a time."""
+    row = tables.breakers.open.get(subject)
+    return [] if row is None else [Demand(row.limit, subject, 1 if row.probe_id else 0)]
+
+
+def key_demands(tables: Tables, asks: Asks) -> list[Demand]:
+    """Return the limits and open breakers that apply to a job with these keys."""
+    limits, runs = tables.limits, tables.job_keys.runs
+    found = [
+        Demand(limit, subject, runs(subject), cost)
+        for subject, cost in (asks if limits.keys else ())
+        if (limit := limits.of_key(subject)) is not None
+    ]
+    for subject, _ in asks if tables.breakers.open else ():
+        found += _probe_demands(tables, Subject("breaker", subject.name, subject.value))
+    return found
+
+
+def has_room(tables: Tables, worker_id: int, wants: Wants) -> bool:
+    """Return whether the worker has the labels and free resources that a job requires."""
+    labels = tables.workers[worker_id].spec.labels
+    return suits(labels, wants) and tables.job_keys.bookings.room(worker_id, labels, wants) > 0
+
+
+class _Admission:
+    def __init__(self, state: State) -> None:
+        self._tables = tables = state.tables
+        self._now_ns = state.now_ms * MS_NS
+        self._can_stop_all = state.level >= SHARING
+        self._knows_free = state.level >= RELAYS
+        self._has_pauses = tables.controls.holds_any
+        self._keyed = tables.job_keys.jobs
+        self._is_limited = len(tables.limits) > 0 or len(tables.breakers.open) > 0
+        # Fast path: key limits restrict only concurrency, so comparing counters suffices.
+        self._is_counted = not tables.breakers.open and not tables.limits.odd_keys
+
+    def __call__(self, kind: SpecRow, ids: Sequence[int], holders: Sequence[int]) -> Sequence[int]:
+        tables, now_ns = self._tables, self._now_ns
+        controls = tables.controls
+        if self._has_pauses and (
+            controls.holds(kind.lane) or (self._can_stop_all and controls.stops(kind.lane))
+        ):
+            return ()
+        asked = demands(tables, kind.lane) if self._is_limited else []
+        if asked and self._is_resuming(ids):
+            asked = [demand.unrated() for demand in asked]
+        begin, most = ids, len(ids)
+        for demand in asked:
+            most = min(most, demand.room(tables, now_ns))
+        if self._keyed and not self._keyed.keys().isdisjoint(ids):
+            begin = self._take_places(ids, holders, most)
+        elif most < len(ids):
+            begin = ids[:most]
+        if begin and asked:
+            self._record_starts(asked, begin)
+        return begin
+
+    def _is_resuming(self, ids: Sequence[int]) -> bool:
+        """Return whether `ids` is a single suspended durable function that is being resumed."""
+        functions = self._tables.functions
+        if not functions.by_job or len(ids) > 1:
+            return False
+        job = self._tables.jobs.row(ids[0])
+        return job is not None and functions.is_away(job.id, job.attempt)
+
+    def _take_places(self, ids: Sequence[int], holders: Sequence[int], most: int) -> Sequence[int]:
+        """Admit up to `most` jobs under their key limits, count them as running and return their
+        ids."""
+        keyed, begin, is_counted = self._keyed, list[int](), self._is_counted
+        rows = list(map(keyed.get, ids))
+        if is_counted and len(ids) <= most and self._have_room_each(rows):
+            for row in rows:
+                row.running += 1  # type: ignore[union-attr]
+            return ids
+        take, may_take, lets = self._tables.job_keys.begin, self._may_take, self._tables.limits.lets
+        is_limited, each_may = bool(self._tables.limits.keys), self._tables.limits.most.get
+        for job_id, row, worker_id in zip(ids, rows, holders, strict=True):
+            if len(begin) >= most:
+                break
+            if row is None:
+                pass
+            elif (
+                is_counted and type(row) is KeyUsage and row.running < each_may(row.name, COUNT_MAX)
+            ):
+                row.running += 1  # the common case
+            elif is_counted and row.wants is None:
+                if is_limited and not lets(row.places):
+                    continue
+                for place in row.places:
+                    place.running += 1
+            elif may_take(row, job_id, worker_id):
+                take(row, worker_id)
+            else:
+                continue
+            begin.append(job_id)
+        return begin
+
+    def _have_room_each(self, rows: list[KeyRow | None]) -> bool:
+        """Return whether each job has one key, all values differ, and none is at its limit. This is
+        the common case, and checking it in bulk is five times faster."""
+        if set(map(type, rows)) != {KeyUsage} or len(set(rows)) < len(rows):
+            return False
+        each_may = self._tables.limits.most.get
+        most = min([each_may(name, COUNT_MAX) for name in dict.fromkeys(map(_name_of, rows))])
+        return bool(max(map(_running_of, rows)) < most)
+
+    def _may_take(self, row: KeyRow, job_id: int, worker_id: int) -> bool:
+        tables = self._tables
+        if row.wants is not None and not has_room(tables, worker_id, row.wants):
+            return False
+        asked = key_demands(tables, row.asks)
+        if self._is_resuming((job_id,)):
+            asked = [demand.unrated() for demand in asked]
+        if not all(demand.room(tables, self._now_ns) for demand in asked):
+            return False
+        self._record_starts(asked, (job_id,))
+        return True
+
+    def _record_starts(self, asked: list[Demand], begin: Sequence[int]) -> None:
+        """Record these starts in the rate limiters. Under an open breaker the first job becomes the
+        probe. From level RELAYS on, a start with cost 0 is not recorded. Below that level,
+        recording it raises if there is no debt, on all members alike."""
+        tables = self._tables
+        for limit, subject, _, cost in asked:
+            if limit.rate.count and (cost or not self._knows_free):
+                if tables.starts.record(subject, limit.rate, cost * len(begin), self._now_ns):
+                    tables.job_keys.freed.append(subject)
+                if subject.kind == "breaker":
+                    tables.breakers.try_with(subject, begin[0])

@@ -1,0 +1,54 @@
+"""Records the CPU time and memory of attempts, which workers report just before the outcome."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+from msgspec import Meta, Struct
+
+from cluster.machine.base.column_validation import same_length
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.command_results import DONE, Result
+from cluster.machine.jobs import lifecycle
+from cluster.machine.workers.attempt_cost import Use
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+
+AMOUNT_MAX = 1 << 50
+
+Amount = Annotated[int, Meta(ge=0, le=AMOUNT_MAX)]
+
+
+class MeasureJobs(Struct, array_like=True, frozen=True, gc=False, tag=191):
+    """Report the resource use of running attempts. `memory_bytes` is the peak (0: unknown).
+    `slotless_ms` is the time without a slot, spent waiting for other jobs or sharing a call with
+    them."""
+
+    worker_id: int
+    job_ids: list[int]
+    attempts: list[int]
+    cpu_us: list[Amount]
+    memory_bytes: list[Amount]
+    slotless_ms: list[Amount]
+
+    def __post_init__(self) -> None:
+        used = self.cpu_us, self.memory_bytes, self.slotless_ms
+        same_length(self.job_ids, self.attempts, *used)
+
+
+@reduces(MeasureJobs)
+def measure_jobs(state: State, command: MeasureJobs, effects: Effects) -> Result:
+    """Store the measurements. Those for attempts that have already ended are ignored."""
+    jobs, spending = state.tables.jobs, state.tables.spending
+    used = zip(command.cpu_us, command.memory_bytes, command.slotless_ms, strict=True)
+    for job_id, attempt, amounts in zip(command.job_ids, command.attempts, used, strict=True):
+        job = jobs.row(job_id)
+        if (
+            job is not None
+            and job.state == lifecycle.RUNNING
+            and (job.attempt, job.worker_id) == (attempt, command.worker_id)
+        ):
+            spending.put_use(job_id, Use(attempt, *amounts))
+    return DONE

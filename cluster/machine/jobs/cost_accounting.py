@@ -1,0 +1,170 @@
+"""Accumulates the cost and resource use of a job's attempts until the job ends.
+
+The cost of a successful attempt is added at completion, so most jobs never have a row here. The row
+is removed when the job ends, unless it becomes a dead letter. A replayed job starts at zero,
+because its earlier cost was already reported.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster.machine.base.levels import BILLS, RELAYS
+from cluster.machine.workers.attempt_cost import Spent, Use
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Finished
+    from cluster.machine.state import State
+    from cluster.machine.tables import Job, Tables
+    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.workers.table import WorkerRow
+
+NOTHING = Spent()
+USES_KEPT_MAX = 50  # the latest attempts of each job
+WASTED = ("failed", "timeout", "lost", "released")  # outcomes after which the work is repeated
+
+
+class SpentByJob(Struct, array_like=True, frozen=True, gc=False):
+    """The cost and resource use of one job so far."""
+
+    id: int
+    spent: Spent | None = None
+    uses: tuple[Use, ...] = ()
+
+
+class Spending(dict[int, SpentByJob]):
+    """The table of costs by job id, including dead letters. It is a dict so that `len` is fast."""
+
+    section = "spending"
+    row = SpentByJob
+
+    def rows(self) -> Iterator[SpentByJob]:
+        return iter(self.values())
+
+    def load(self, rows: Iterable[SpentByJob]) -> None:
+        self.update((row.id, row) for row in rows)
+
+    def of(self, job_id: int) -> SpentByJob:
+        return self.get(job_id) or SpentByJob(job_id)
+
+    def put_use(self, job_id: int, use: Use) -> None:
+        """Record an attempt's resource use, replacing an earlier report for the same attempt."""
+        row = self.of(job_id)
+        before = [each for each in row.uses if each.attempt != use.attempt]
+        self[job_id] = replace(row, uses=(*before[1 - USES_KEPT_MAX :], use))
+
+    def set_back(self, shift: Shift) -> None:
+        """Do nothing, because costs have no timestamps."""
+
+    def check(self) -> None:
+        """Do nothing. `invariants` checks that each row belongs to an existing job."""
+
+
+def slotless_ms(uses: tuple[Use, ...], attempt: int) -> int:
+    """Return how long the attempt ran without a slot, which is not charged."""
+    return uses[-1].slotless_ms if uses and uses[-1].attempt == attempt else 0
+
+
+def slots_shared(state: State, worker: WorkerRow) -> dict[int, int]:
+    """Estimate the time without a slot for attempts that end without a report from their worker.
+
+    If the worker had more attempts than slots, concurrent attempts are assumed to have shared the
+    slots equally. The result maps each start time to milliseconds without a slot, and is empty if
+    each attempt had its own. From level BILLS on, it is computed once per batch and includes
+    cancelled attempts that are still stopping.
+    """
+    if (known := state.slotless_ms.get(worker.id)) is not None:
+        return known
+    slots, tables = worker.spec.slots, state.tables
+    ids, stopping = worker.running, dict[int, int]()
+    if state.level >= BILLS:
+        stopping = tables.stopping.at_worker(worker.id)
+    shared: dict[int, int] = {}
+    if len(ids) + len(stopping) > slots and worker.id in tables.workers.rates:
+        jobs = [job for job in map(tables.jobs.row, ids) if job is not None]
+        jobs += [tables.stopping.by_job[job_id].letter.job for job_id in stopping]
+        shared = _slotless_ms(Counter(job.started_ms for job in jobs), slots, state.now_ms)
+    if state.level >= BILLS:
+        state.slotless_ms[worker.id] = shared
+    return shared
+
+
+def _slotless_ms(began: Counter[int], slots: int, now_ms: int) -> dict[int, int]:
+    shared: dict[int, int] = {}
+    running, until_ms, had_us = began.total(), now_ms, 0
+    for started_ms in sorted(began, reverse=True):
+        took_us = max(until_ms - started_ms, 0) * 1_000
+        had_us += took_us * min(slots, running) // running
+        shared[started_ms] = max(now_ms - started_ms, 0) - had_us // 1_000
+        running, until_ms = running - began[started_ms], started_ms
+    return shared
+
+
+def share_slot(state: State, job: Job, slotless_ms: int) -> None:
+    """Record estimated time without a slot as if the worker had reported it."""
+    if state.level >= RELAYS:
+        spending = state.tables.spending
+        uses = spending.of(job.id).uses
+        reported = uses[-1] if uses and uses[-1].attempt == job.attempt else Use(job.attempt)
+        spending.put_use(
+            job.id, replace(reported, slotless_ms=max(reported.slotless_ms, slotless_ms))
+        )
+
+
+def pay(state: State, job: Job, *, is_wasted: bool = False, is_told: bool = True) -> None:
+    """Charge a job for an attempt that ends without success. `is_told` says whether the worker
+    reported the end."""
+    rate = state.tables.workers.rates.get(job.worker_id)
+    if rate is not None and state.level >= RELAYS:
+        worker = None if is_told else state.tables.workers.get(job.worker_id)
+        if (
+            worker is not None
+            and state.level >= BILLS
+            and (without_ms := slots_shared(state, worker).get(job.started_ms))
+        ):
+            share_slot(state, job, without_ms)
+        spending = state.tables.spending
+        row = spending.of(job.id)
+        took_ms = state.now_ms - job.started_ms - slotless_ms(row.uses, job.attempt)
+        spent = rate.spent(took_ms, is_wasted=is_wasted)
+        spending[job.id] = replace(row, spent=(row.spent or NOTHING) + spent)
+
+
+def with_spent(tables: Tables, finished: Finished, *, is_dead: bool = False) -> Finished:
+    """Return `finished` with the job's total cost and resource use."""
+    spending, job_id = tables.spending, finished.job.id
+    row = spending.get(job_id) if is_dead else spending.pop(job_id, None)
+    return finished if row is None else replace(finished, spent=row.spent, uses=row.uses)
+
+
+def of_last(tables: Tables, jobs: Sequence[Job], now_ms: int) -> list[Spent | None]:
+    """Return the cost of each running job's attempt if it ends now. Jobs that started together on
+    one worker share the result."""
+    rates, attempts = tables.workers.rates, [(job.worker_id, job.started_ms) for job in jobs]
+    spent = {
+        (worker_id, started_ms): None if rate is None else rate.spent(now_ms - started_ms)
+        for worker_id, started_ms in dict.fromkeys(attempts)
+        for rate in (rates.get(worker_id),)
+    }
+    return [*map(spent.__getitem__, attempts)]
+
+
+def complete(tables: Tables, finished: list[Finished], count: int) -> None:
+    """Add the total cost to the last `count` entries of `finished`, which have just completed."""
+    rates, spending = tables.workers.rates, tables.spending
+    start = len(finished) - count
+    for at, each in enumerate(finished[start:], start):
+        job = each.job
+        rate, row = rates.get(job.worker_id), spending.pop(job.id, None)
+        spent, uses = (None, ()) if row is None else (row.spent, row.uses)
+        if rate is not None:
+            took_ms = each.finished_ms - job.started_ms
+            last = rate.spent(took_ms - slotless_ms(uses, job.attempt) if uses else took_ms)
+            spent = last if spent is None else spent + last
+        if spent is not None or uses:
+            finished[at] = replace(each, spent=spent, uses=uses)

@@ -1,0 +1,166 @@
+"""Job transitions that several reducers share: creation, cancellation and expiry."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from cluster.machine.commands import JobGroup
+from cluster.machine.effects import Effects, Finished
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.cancel_while_running import cancel_running
+from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage.submit_commands import MixedGroup
+from cluster.machine.levels import HOLDS
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
+from cluster.machine.tables import Job, JobEntry, JobExtra, SpecRow
+from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
+from quorate.wire.logical_time import LogicalTime
+
+CANCEL = lifecycle.transitions("cancel")
+
+
+def create_group(state: State, group: JobGroup, effects: Effects) -> range:
+    """Create all jobs of a group; they share a spec, a due time and one timer."""
+    tables, now_ms = state.tables, state.now_ms
+    first, count = state.next_job_id, len(group.payloads)
+    ids = range(first, first + count)
+    if not count:
+        return ids
+    if isinstance(group, MixedGroup) and group.priorities:
+        return _create_mixed(state, group, ids, effects)
+    kind = tables.intern(group.spec)
+    state.next_job_id = first + count
+    state.totals.submitted += count
+    kind.jobs += count
+    is_due = group.run_at_ms <= now_ms
+    waiting = lifecycle.READY if is_due else lifecycle.SCHEDULED
+    tables.count_kind(kind, waiting, count)
+    due_ms = now_ms if is_due else group.run_at_ms
+    made: list[JobEntry] = []
+    if count == 1:
+        row = Job(first, kind, group.payloads[0], waiting, now_ms, due_ms)
+        tables.jobs.add(row)
+        made.append(row)
+    else:
+        made = bulk_fast_paths.create(
+            state, Job(first, kind, b"", waiting, now_ms, due_ms), group.payloads, effects
+        )
+    if is_due:
+        effects.jobs_ready += made
+    else:
+        bulk_fast_paths.delay(state, due_ms, made)
+    if group.expires_at_ms or group.deadline_ms:
+        attach_time_limits(state, group.expires_at_ms, group.deadline_ms, made, ids)
+    return ids
+
+
+def _create_mixed(state: State, group: MixedGroup, ids: range, effects: Effects) -> range:
+    """Create rows for a group with mixed priorities. Ready jobs are announced grouped by priority,
+    because the ready queues take them in runs."""
+    tables, now_ms = state.tables, state.now_ms
+    state.next_job_id = ids.stop
+    state.totals.submitted += len(ids)
+    is_due = group.run_at_ms <= now_ms
+    waiting = lifecycle.READY if is_due else lifecycle.SCHEDULED
+    due_ms = now_ms if is_due else group.run_at_ms
+    kinds: dict[int, SpecRow] = {}
+    for priority, count in sorted(Counter(group.priorities).items()):
+        kind = kinds[priority] = tables.intern(replace(group.spec, priority=priority))
+        kind.jobs += count
+        tables.count_kind(kind, waiting, count)
+    rows = [
+        Job(job_id, kinds[priority], payload, waiting, now_ms, due_ms)
+        for job_id, priority, payload in zip(ids, group.priorities, group.payloads, strict=True)
+    ]
+    tables.jobs.add_all(ids, rows)
+    if is_due:
+        for kind in kinds.values():
+            effects.jobs_ready += [job for job in rows if job.kind is kind]
+    else:
+        bulk_fast_paths.delay(state, due_ms, rows)
+    if group.expires_at_ms or group.deadline_ms:
+        attach_time_limits(state, group.expires_at_ms, group.deadline_ms, rows, ids)
+    return ids
+
+
+def create_run(
+    state: State, spec: JobSpec, payload: bytes, schedule_id: str, nominal_ms: int, effects: Effects
+) -> Job:
+    """Create one ready run of a schedule. This inlines `create_group`, because thousands of
+    schedules may be due in the same second."""
+    tables, now_ms, job_id = state.tables, state.now_ms, state.next_job_id
+    kind = tables.intern(spec)
+    state.next_job_id = job_id + 1
+    state.totals.submitted += 1
+    kind.jobs += 1
+    kind.queue.ready += 1
+    extra = JobExtra("", 0, schedule_id, nominal_ms)
+    job = Job(job_id, kind, payload, lifecycle.READY, now_ms, now_ms, extra=extra)
+    tables.jobs.add(job)
+    tables.add_run(schedule_id, job_id)
+    effects.jobs_ready.append(job)
+    return job
+
+
+def attach_time_limits(
+    state: State,
+    expires_at_ms: int,
+    deadline_ms: int,
+    made: Sequence[JobEntry],
+    ids: Sequence[int],
+) -> None:
+    """Attach expiry and deadline timers to the jobs `ids`, whose entries are `made`."""
+    expire = state.timers.add(expires_at_ms, EXPIRE, ids) if expires_at_ms else None
+    deadline = state.timers.add(deadline_ms, DEADLINE, ids) if deadline_ms else None
+    for entry in made:
+        extra = extra_of(entry)
+        extra.expires_at_ms, extra.expire_timer = expires_at_ms, expire
+        extra.deadline_ms, extra.deadline_timer = deadline_ms, deadline
+
+
+def attach_logical_time(state: State, ids: range, logical: LogicalTime) -> None:
+    """Give a logical time to jobs that this command has just created."""
+    for entry in map(state.tables.jobs.find, ids):
+        if entry is not None:
+            extra = extra_of(entry)
+            extra.logical, extra.nominal_ms = logical, logical.nominal_ms
+
+
+def logical_time_of(job: Job) -> LogicalTime | None:
+    return None if job.extra is None else job.extra.logical
+
+
+def extra_of(job: JobEntry) -> JobExtra:
+    if job.extra is None:
+        job.extra = JobExtra()
+    return job.extra
+
+
+def cancel_one(state: State, job: Job, reason: str, effects: Effects) -> None:
+    """Cancel a job immediately, even if it is running. A late report is refused as stale."""
+    after = CANCEL[job.state]
+    if job.state == lifecycle.RUNNING and state.level >= HOLDS:
+        state.totals.cancelled += 1
+        cancel_running(state, job, reason, effects)
+        return
+    if job.state == lifecycle.RUNNING:
+        effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
+        state.leave_worker(job)
+    else:
+        effects.jobs_withdrawn.append(job)
+        state.timers.release(job)
+    state.totals.cancelled += 1
+    finished = Finished(job, state.now_ms, None, "cancelled", reason)
+    state.finish(job, after, finished, effects)
+
+
+def end_waiting(state: State, job: Job, error_type: str, message: str, effects: Effects) -> None:
+    """Fail a pending job that did not start in time, and keep it as a dead letter."""
+    effects.jobs_withdrawn.append(job)
+    state.timers.release(job)
+    finished = Finished(job, state.now_ms, None, error_type, message)
+    state.bury(job, finished, effects)

@@ -1,0 +1,226 @@
+"""Notes of jobs: a description and searchable metadata.
+
+Notes are in a side table, so jobs with different notes still share a spec and the dispatcher
+ignores them. They are stored as JSON text, which is compact and can be searched without parsing.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.command_results import DONE, Result
+from cluster.schedule_plan import Count
+
+if TYPE_CHECKING:
+    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+    from cluster.machine.time.timestamp_shift import Shift
+
+AT_ONCE = 1_000  # jobs that get their notes between yields
+PORTION = 1_000  # notes that are searched between yields
+
+
+class Notes(Struct, omit_defaults=True, frozen=True, gc=False):
+    description: str = ""
+    metadata: dict[str, str] = {}
+
+    @property
+    def text(self) -> bytes:
+        """The stored form: JSON, or empty bytes if there are no notes."""
+        text = _encode(self)
+        return b"" if text == b"{}" else text
+
+
+NO_NOTES = Notes()
+NoteText = Annotated[bytes, Meta(max_length=1 << 20)]  # the API limits the number of characters
+
+_encode = msgspec.json.Encoder().encode
+_encode_lines = msgspec.json.Encoder().encode_lines
+_decode = msgspec.json.Decoder(Notes).decode
+_decode_all = msgspec.json.Decoder(list[Notes]).decode
+_WORD = re.compile(r"\w+")
+
+
+def texts_of(notes: Iterable[Notes]) -> list[bytes]:
+    """Return the `text` of many notes, encoded in one call. JSON text has no line breaks."""
+    lines = _encode_lines([*notes]).split(b"\n")[:-1]
+    return [b"" if line == b"{}" else line for line in lines]
+
+
+def read_notes(text: bytes) -> Notes:
+    return _decode(text) if text else NO_NOTES
+
+
+def words_of(text: str) -> list[str]:
+    """Split text into the lower-case words that a search compares."""
+    return _WORD.findall(text.lower())
+
+
+class Search(Struct, frozen=True, gc=False):
+    """A query for notes that have all these metadata pairs and words. `parts` are substrings that
+    every matching text contains, for a quick pre-check."""
+
+    metadata: tuple[tuple[str, str], ...] = ()
+    words: tuple[str, ...] = ()
+    parts: tuple[bytes, ...] = ()
+
+    @classmethod
+    def of(cls, metadata: Iterable[tuple[str, str]], words: Iterable[str]) -> Search:
+        pairs = tuple(dict.fromkeys(metadata))
+        parts = tuple(_encode(name) + b":" + _encode(value) for name, value in pairs)
+        return cls(pairs, tuple(dict.fromkeys(words)), parts)
+
+    def fits(self, text: bytes) -> bool:
+        if not text:
+            return False
+        for part in self.parts:
+            if part not in text:
+                return False
+        notes = _decode(text)  # a substring may also occur in the description
+        for name, value in self.metadata:
+            if notes.metadata.get(name) != value:
+                return False
+        return not self.words or {*self.words} <= {*words_of(notes.description)}
+
+    def may_fit(self, texts: Iterable[bytes]) -> bool:
+        """Return False if none of these texts can match, by scanning them all in one pass."""
+        text = b"\n".join(texts)
+        if not all(part in text for part in self.parts):
+            return False
+        if not self.words or not text.isascii():
+            return True
+        text = text.lower()
+        return all(word.encode() in text for word in self.words)
+
+    @property
+    def terms(self) -> list[str]:
+        """The index terms that every matching note has."""
+        return [*(f"{name}\n{value}" for name, value in self.metadata), *self.words]
+
+
+def terms_of(texts: Iterable[bytes]) -> set[str]:
+    """Return the index terms of these notes: words, and metadata pairs joined by a line break."""
+    notes = _decode_all(b"[%b]" % b",".join(texts))
+    pairs = {*chain.from_iterable([each.metadata.items() for each in notes])}
+    words = [words_of(each.description) for each in notes if each.description]
+    return {f"{name}\n{value}" for name, value in pairs}.union(*words)
+
+
+class NotedJob(Struct, array_like=True, frozen=True, gc=False):
+    """The notes of one job in a snapshot."""
+
+    id: int
+    text: NoteText
+
+
+class JobNotes:
+    """The table of notes, by job id. It includes dead letters."""
+
+    section = "job_notes"
+    row = NotedJob
+
+    def __init__(self) -> None:
+        self.by_job: dict[int, bytes] = {}
+
+    def __len__(self) -> int:
+        return len(self.by_job)
+
+    def rows(self) -> Iterator[NotedJob]:
+        return (NotedJob(job_id, text) for job_id, text in self.by_job.items())
+
+    def load(self, rows: Iterable[Any]) -> None:
+        self.by_job.update((row.id, row.text) for row in rows)
+
+    def of(self, job_id: int) -> bytes:
+        return self.by_job.get(job_id, b"")
+
+    def put(self, job_id: int, text: bytes) -> None:
+        """Set a job's notes. An empty text removes them."""
+        if text:
+            self.by_job[job_id] = text
+        else:
+            self.by_job.pop(job_id, None)
+
+    def put_all(self, job_ids: range, command: NoteJobs) -> Steps[None]:
+        """Set the notes of many new jobs from a command."""
+        texts, places = (b"", *command.texts), command.places
+        for start in range(0, min(len(job_ids), len(places)), AT_ONCE):
+            if start:
+                yield
+            some = zip(job_ids[start:], places[start : start + AT_ONCE], strict=False)
+            self.by_job.update([(job_id, texts[place]) for job_id, place in some if place])
+
+    def take(self, job_id: int) -> bytes:
+        """Remove and return a job's notes."""
+        return self.by_job.pop(job_id, b"")
+
+    def fitting(self, wanted: Search, top: int) -> Iterator[list[int]]:
+        """Yield the matching job ids below `top` in descending order, in chunks that may be empty.
+        The table may change between chunks."""
+        by_job, fits = self.by_job, wanted.fits
+        ids = sorted(by_job)  # fast, because the ids are almost sorted
+        for end in range(bisect_left(ids, top), 0, -PORTION):
+            some = ids[max(end - PORTION, 0) : end]
+            texts = [by_job.get(job_id, b"") for job_id in some]
+            if not wanted.may_fit(texts):
+                yield []
+                continue
+            found = [i for i, text in zip(some, texts, strict=True) if fits(text)]
+            yield found[::-1]
+
+    def set_back(self, shift: Shift) -> None:
+        """Do nothing, because notes have no timestamps."""
+
+    def check(self) -> None:
+        assert all(self.by_job.values()), "empty notes are stored"
+
+
+class NoteJobs(Struct, array_like=True, frozen=True, gc=False, tag=147):
+    """Attach notes to the jobs of this batch's latest submission. `places` has one entry per job: a
+    1-based index into `texts`, or 0 for no notes."""
+
+    texts: list[NoteText]
+    places: list[Count]
+
+    def __post_init__(self) -> None:
+        if self.places and max(self.places) > len(self.texts):
+            raise ValueError("a job refers to notes that are not in the command")
+
+
+@reduces(NoteJobs)
+def note_jobs(state: State, command: NoteJobs, effects: Effects) -> Steps[Result]:
+    """Attach the notes. A job that already existed under its unique key keeps its own. A job that
+    was skipped on submission gets them in its `Finished` effect."""
+    submitted, notes = state.submitted, state.tables.job_notes
+    if submitted is None or submitted.replayed:
+        return DONE
+    end = submitted.first + submitted.count
+    new = range(submitted.first, end)
+    if submitted.ids is None and state.tables.jobs.holds_all(new) and all(command.texts):
+        yield from notes.put_all(new, command)
+        return DONE
+    ids = submitted.ids or new
+    over: dict[int, bytes] = {}
+    for count, (job_id, place) in enumerate(zip(ids, command.places, strict=False), 1):
+        if place and submitted.first <= job_id < end:
+            text = command.texts[place - 1]
+            if job_id in state.tables.jobs:
+                notes.put(job_id, text)
+            else:
+                over[job_id] = text
+        if count % AT_ONCE == 0:
+            yield
+    for at, each in enumerate(effects.jobs_finished if over else ()):
+        if text := over.get(each.job.id, b""):
+            effects.jobs_finished[at] = replace(each, notes=text)
+    return DONE

@@ -1,0 +1,45 @@
+"""Copies a job's keys, locks and notes into its `Finished` effect before the tables drop them.
+
+The history stores them, so that a clone of the job can request the same. For a job with keys and no
+locks, the effect refers to the key row directly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from cluster.machine.effects import Finished
+from cluster.machine.jobs.keys.limit_key_table import KeyRow
+from cluster.machine.jobs.links.commands import Needs
+from cluster.machine.tables import Tables
+
+
+def with_needs(tables: Tables, finished: Finished) -> Finished:
+    """Return `finished` with the job's keys, locks and notes. Call this before they are dropped."""
+    needs, notes = needs_of(tables, finished.job.id), tables.job_notes.of(finished.job.id)
+    return replace(finished, needs=needs, notes=notes) if notes or needs is not None else finished
+
+
+def take_notes(tables: Tables, finished: list[Finished], count: int) -> None:
+    """Move the notes of the last `count` finished jobs from the table into their effects."""
+    start = len(finished) - count
+    for at, each in enumerate(finished[start:], start):
+        if notes := tables.job_notes.take(each.job.id):
+            finished[at] = replace(each, notes=notes)
+
+
+def needs_of(tables: Tables, job_id: int) -> Needs | KeyRow | None:
+    turn, row = tables.turns.get(job_id), tables.job_keys.jobs.get(job_id)
+    if turn is None:
+        return row
+    return Needs(turn.locks, None if row is None else row.keys)
+
+
+def finder(tables: Tables) -> Callable[[int], Needs | KeyRow | None] | None:
+    """Return a function that looks up a job's keys and locks, or None if no job has any."""
+    if tables.turns.by_job:
+        return partial(needs_of, tables)
+    return tables.job_keys.jobs.get if tables.job_keys.jobs else None

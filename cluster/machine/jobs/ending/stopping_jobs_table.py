@@ -1,0 +1,146 @@
+"""The table of cancelled jobs whose attempts are still running and still hold their resources.
+
+The API and the history already show such a job as cancelled. See `cancel_while_running`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import starmap
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.dead_letters.table import (
+    DeadColumns,
+    DeadJob,
+    columns_of,
+    letter_weight,
+    letters_in,
+    set_letter_back,
+)
+
+if TYPE_CHECKING:
+    from cluster.machine.tables import Tables
+    from cluster.machine.time.timestamp_shift import Shift
+
+
+class Stopping(Struct, gc=False):
+    """A cancelled job whose attempt has not stopped yet. `letter` has its final row and the reason.
+    `workflow_id` is the cancelled workflow that was already notified (0: none). `schedule_id` is
+    the schedule whose next run waits for it."""
+
+    letter: DeadJob
+    workflow_id: int = 0
+    schedule_id: str = ""
+
+
+class StoppingColumns(Struct, array_like=True, gc=False):
+    """A group of stopping jobs in a snapshot."""
+
+    letters: DeadColumns
+    workflow_ids: list[int]
+    schedule_ids: list[str]
+
+
+class StoppingJobs:
+    """The table of stopping jobs, indexed by job, unique key, worker and workflow."""
+
+    section = "stopping"
+    record = StoppingColumns
+
+    def __init__(self) -> None:
+        self.by_job: dict[int, Stopping] = {}
+        self._by_key: dict[str, set[int]] = {}  # job ids by unique key
+        self._by_worker: dict[int, dict[int, None]] = {}
+        self._by_workflow: Counter[int] = Counter()
+
+    def __len__(self) -> int:
+        return len(self.by_job)
+
+    def add(self, row: Stopping) -> None:
+        job = row.letter.job
+        self.by_job[job.id] = row
+        self._by_worker.setdefault(job.worker_id, {})[job.id] = None
+        if job.extra is not None and job.extra.unique_key:
+            self._by_key.setdefault(job.extra.unique_key, set()).add(job.id)
+        if row.workflow_id:
+            self._by_workflow[row.workflow_id] += 1
+
+    def drop(self, row: Stopping) -> None:
+        job = row.letter.job
+        del self.by_job[job.id]
+        if job.extra is not None and (key := job.extra.unique_key):
+            self._by_key[key].remove(job.id)
+            if not self._by_key[key]:
+                del self._by_key[key]
+        held = self._by_worker[job.worker_id]
+        del held[job.id]
+        if not held:
+            del self._by_worker[job.worker_id]
+        if row.workflow_id:
+            self._by_workflow[row.workflow_id] -= 1
+            if not self._by_workflow[row.workflow_id]:
+                del self._by_workflow[row.workflow_id]
+
+    def last_of_key(self, key: str, before: int) -> int:
+        """Return the newest stopping job with this unique key and an id below `before`, or 0."""
+        return max((i for i in self._by_key.get(key, ()) if i < before), default=0)
+
+    def at_worker(self, worker_id: int) -> dict[int, int]:
+        """The attempts that this worker is stopping: `{job id: attempt}`."""
+        ids = self._by_worker.get(worker_id, ())
+        return {job_id: self.by_job[job_id].letter.job.attempt for job_id in ids}
+
+    def are_of(self, workflow_id: int) -> bool:
+        """Return whether any job of this cancelled workflow is still stopping."""
+        return workflow_id in self._by_workflow
+
+    def records(self) -> Iterator[StoppingColumns]:
+        for rows in lists_by_weight(self.by_job.values(), _weight):
+            letters = columns_of([row.letter for row in rows])
+            workflow_ids = [row.workflow_id for row in rows]
+            yield StoppingColumns(letters, workflow_ids, [row.schedule_id for row in rows])
+
+    def load(self, columns: StoppingColumns) -> None:
+        letters = letters_in(columns.letters)
+        rows = zip(letters, columns.workflow_ids, columns.schedule_ids, strict=True)
+        for row in starmap(Stopping, rows):
+            self.add(row)
+
+    def count(self, tables: Tables) -> None:
+        """Count these jobs as running after loading a snapshot. Raises ValueError if one is live or
+        has no worker."""
+        for job_id, row in self.by_job.items():
+            job = row.letter.job
+            if job.worker_id not in tables.workers or job_id in tables.jobs:
+                raise ValueError(
+                    f"snapshot: the stopping job {job_id} has no worker, or is also live"
+                )
+            job.kind = tables.intern(job.kind.spec)
+            job.kind.jobs += 1
+            tables.count(job, lifecycle.RUNNING, +1)
+            if (keys := tables.job_keys.jobs.get(job_id)) is not None:
+                tables.job_keys.begin(keys, job.worker_id)
+            if row.schedule_id:
+                tables.add_run(row.schedule_id, job_id)
+
+    def set_back(self, shift: Shift) -> None:
+        for row in self.by_job.values():
+            if row.letter.finished_ms > shift.to_ms:
+                row.letter = set_letter_back(row.letter, shift)
+
+    def check(self) -> None:
+        jobs = [row.letter.job for row in self.by_job.values()]
+        at = {(worker_id, i) for worker_id, ids in self._by_worker.items() for i in ids}
+        assert at == {(job.worker_id, job.id) for job in jobs}, "wrong index by worker"
+        assert all(job.state == lifecycle.CANCELLED for job in jobs), "a job is not cancelled"
+        flows = Counter(row.workflow_id for row in self.by_job.values() if row.workflow_id)
+        assert flows == self._by_workflow, "the index by workflow is wrong"
+
+
+def _weight(rows: Sequence[Stopping]) -> int:
+    return letter_weight([row.letter for row in rows])

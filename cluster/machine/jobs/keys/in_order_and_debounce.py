@@ -1,0 +1,140 @@
+"""Submits jobs that share a unique key and run one after another.
+
+With ON_CONFLICT_IN_ORDER all jobs run, in order of submission. With ON_CONFLICT_AFTER (debounce) at
+most one job runs and one waits, and each new submission replaces the waiting job's payload.
+
+The newest job holds the key. It starts when its predecessor has ended with any outcome, including
+all retries. With ON_CONFLICT_IN_STRICT_ORDER it also waits while the predecessor is a dead letter.
+The wait is an ordinary dependency: see `links`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from cluster.machine.durable.steps_kept_on_retry import has_begun
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_group, extra_of
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique
+from cluster.machine.jobs.keys.unique_key_predecessors import next_before
+from cluster.machine.jobs.links.tables import Dependents
+from cluster.machine.jobs.storage.submit_commands import (
+    ON_CONFLICT_AFTER,
+    ON_CONFLICT_IN_STRICT_ORDER,
+    JobGroup,
+)
+from cluster.machine.time.replicated_timers import DUE
+from cluster.machine.time.timestamp_shift import is_named
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+    from cluster.machine.tables import Job
+
+WAKE = lifecycle.transitions("due")
+
+
+def submit_following(
+    state: State, group: JobGroup, key: str, payload: bytes, effects: Effects
+) -> int:
+    """Submit a job behind the current holder of the key, or debounce it into the waiting job.
+    Returns the job's id. A cancelled predecessor is awaited until its attempt has stopped."""
+    held = state.tables.uniques.get(key)
+    live = state.tables.jobs.get(held.job_id) if held is not None else None
+    is_strict = group.on_conflict == ON_CONFLICT_IN_STRICT_ORDER
+    if group.on_conflict == ON_CONFLICT_AFTER and live is not None and _is_unstarted(state, live):
+        own = state.own(live.id)
+        assert own is not None
+        own.payload = payload
+        _defer(state, own, group, effects)
+        return own.id
+    last = live.id if live is not None else 0
+    before = next_before(state, key, state.next_job_id, last, is_strict=is_strict)
+    return _create(state, group, key, payload, before, is_strict, effects)
+
+
+def take_place(
+    state: State, group: JobGroup, key: str, payload: bytes, old_id: int, effects: Effects
+) -> int:
+    """Create a job that replaces `old_id` and waits for the same predecessor."""
+    row = state.tables.dependents.get(old_id)
+    job_id = _create(state, group, key, payload, row.open[0], row.is_strict, effects)
+    job = state.own(job_id)
+    assert job is not None
+    extra_of(job).unique_ttl_ms = group.unique_ttl_ms
+    return job_id
+
+
+def _is_unstarted(state: State, job: Job) -> bool:
+    """Return whether the job has done no work. A clone may have steps before its first attempt."""
+    is_new = job.state in (lifecycle.SCHEDULED, lifecycle.READY) and not job.attempt
+    return is_new and not has_begun(state, job.id)
+
+
+def _create(
+    state: State,
+    group: JobGroup,
+    key: str,
+    payload: bytes,
+    before: int,
+    is_strict: bool,
+    effects: Effects,
+) -> int:
+    due_ms, expires_at_ms = group.run_at_ms, group.expires_at_ms
+    wait_ms = _wait_ms(state, group) if before else 0
+    if before:
+        due_ms, expires_at_ms = lifecycle.FOR_JOBS_MS, 0 if wait_ms else expires_at_ms
+    one = JobGroup(group.spec, [payload], due_ms, expires_at_ms, group.deadline_ms)
+    (job_id,) = create_group(state, one, effects)
+    job = state.own(job_id)
+    assert job is not None
+    extra_of(job).unique_key = key
+    hold_unique(state, key, job_id)
+    if before:
+        state.tables.dependents.put(
+            Dependents(
+                job_id, 1, (before,), group.run_at_ms, wait_ms, in_order=True, is_strict=is_strict
+            )
+        )
+    return job_id
+
+
+def _wait_ms(state: State, group: JobGroup) -> int:
+    """Return the job's queue timeout, or 0 if it has no expiry or an absolute one."""
+    if not group.expires_at_ms or is_named(group.expires_at_ms):
+        return 0
+    return max(group.expires_at_ms - max(group.run_at_ms, state.now_ms), 1)
+
+
+def _defer(state: State, job: Job, group: JobGroup, effects: Effects) -> None:
+    """Defer a debounced job to the new due time, at most `put_off_ms` after its first
+    submission."""
+    due_ms = group.run_at_ms
+    if due_ms == lifecycle.FOR_JOBS_MS:
+        return  # a job that needs locks keeps the time of its first submission
+    if group.put_off_ms:
+        due_ms = min(due_ms, job.created_ms + group.put_off_ms)
+    dependents = state.tables.dependents
+    waits = dependents.of(job.id)
+    if waits is not None and waits.count > 1:
+        return  # jobs that were submitted together keep their shared time
+    wait_ms = _wait_ms(state, group) if waits is not None else 0
+    _reset_time_limits(state, job, 0 if wait_ms else group.expires_at_ms, group.deadline_ms)
+    if waits is not None:
+        dependents.put(replace(waits, run_at_ms=due_ms, queue_timeout_ms=wait_ms))
+    elif job.state == lifecycle.SCHEDULED and job.run_at_ms != lifecycle.FOR_JOBS_MS:
+        state.timers.release(job)  # it is not in a lock wait queue
+        job.run_at_ms = max(due_ms, state.now_ms)
+        if due_ms > state.now_ms:
+            job.timer = state.timers.add(due_ms, DUE, [job.id])
+        else:
+            state.make_ready(job, WAKE[job.state], effects)
+
+
+def _reset_time_limits(state: State, job: Job, expires_at_ms: int, deadline_ms: int) -> None:
+    """Replace a debounced job's expiry and deadline with those of the newest submission. Otherwise
+    a job that is deferred repeatedly would expire before it is due."""
+    state.timers.release_extra(extra_of(job))
+    attach_time_limits(state, expires_at_ms, deadline_ms, [job], [job.id])

@@ -1,0 +1,408 @@
+"""Limit keys of jobs, such as `customer=42`, and the number of running jobs for each value.
+
+Keys and worker requirements are in a side table instead of in job rows. Jobs for many customers can
+therefore share a block, and a job without keys costs nothing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, filterfalse, repeat
+from typing import TYPE_CHECKING, Annotated, Any
+
+from msgspec import Meta, Struct
+
+from cluster.machine.base.column_validation import same_length
+from cluster.machine.limits.table import Kind, Name, Subject
+from cluster.machine.workers.job_requirements import Bookings, Wants
+from cluster.schedule_plan import Count
+from quorate.wire.parsing import size_limits as limits
+
+if TYPE_CHECKING:
+    from cluster.machine.tables import Job, Tables
+    from cluster.machine.time.timestamp_shift import Shift
+
+KEYS_MAX = limits.KEYS_MAX  # per job
+ONE_KEY = 2  # the length of a tuple with one name and one value
+
+
+class JobKey(Struct, array_like=True, frozen=True, gc=False):
+    """One limit key of a job. `cost` is how many starts the job counts as under the key's rate
+    limit."""
+
+    name: Name
+    value: Name
+    cost: Count = 1
+
+    @property
+    def subject(self) -> Subject:
+        return Subject("key", self.name, self.value)
+
+
+class KeySet(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
+    """All keys of a job, sorted by name, and its requirements of a worker."""
+
+    keys: Annotated[tuple[JobKey, ...], Meta(max_length=KEYS_MAX)]
+    wants: Wants | None = None
+
+    @property
+    def at(self) -> At:
+        if self.wants is not None or any(key.cost != 1 for key in self.keys):
+            return self
+        return tuple(chain.from_iterable([(key.name, key.value) for key in self.keys]))
+
+
+# The lookup key of a key set. A set with only names and values uses a flat tuple of them, so that
+# columns of values can be looked up without building a `KeySet` for each job.
+At = KeySet | tuple[str, ...]
+
+
+Asks = tuple[tuple[Subject, int], ...]  # the subjects that count a job, each with its cost
+
+
+def asks_of(keys: Iterable[JobKey]) -> Asks:
+    return tuple([(key.subject, key.cost) for key in keys])
+
+
+class KeyJobs(Struct, array_like=True, frozen=True, gc=False, tag=51):
+    """Attach keys to the jobs of this batch's latest submission. `places` has one entry per job: a
+    1-based index into `sets`, or 0 for no keys."""
+
+    sets: list[KeySet]
+    places: list[Count]
+
+    def __post_init__(self) -> None:
+        if self.places and max(self.places) > len(self.sets):
+            raise ValueError("a job refers to a key set that is not in the command")
+
+
+class KeyColumns(Struct, array_like=True, frozen=True, gc=False, tag=57):
+    """A compact `KeyJobs` for jobs that all have plain keys with the same `names`. `values` has one
+    column per name, with one value per job."""
+
+    names: Annotated[tuple[Name, ...], Meta(min_length=1, max_length=KEYS_MAX)]
+    values: list[list[Name]]
+
+    def __post_init__(self) -> None:
+        same_length(self.names, self.values)
+        same_length(*self.values)
+
+
+KeyCommand = KeyJobs | KeyColumns
+
+
+class KeyedJob(Struct, array_like=True, frozen=True, gc=False):
+    """The keys of one job in a snapshot."""
+
+    id: int
+    keys: KeySet
+
+
+class KeyUsage(Struct, gc=False, eq=False):
+    """The counters of one key value. `running` jobs have it, `jobs` have it as their only key, and
+    `sets` key sets contain it.
+
+    Three fields are local to the leader and not replicated: `going` counts uncommitted assignments,
+    `extra` is their cost beyond one start each, and `is_awaited` says whether jobs wait for this
+    value.
+    """
+
+    name: str
+    value: str
+    kind: Kind = "key"
+    jobs: int = 0
+    running: int = 0
+    sets: int = 0
+    going: int = 0
+    extra: int = 0
+    is_awaited: bool = False
+
+    wants = None
+
+    @property
+    def subject(self) -> Subject:
+        return Subject(self.kind, self.name, self.value)
+
+    @property
+    def places(self) -> Places:
+        return (self,)
+
+    @property
+    def keys(self) -> KeySet:
+        return KeySet((JobKey(self.name, self.value),))
+
+    @property
+    def asks(self) -> Asks:
+        return ((self.subject, 1),)
+
+
+Places = tuple[KeyUsage, ...]
+
+
+class SetRow(Struct, gc=False, eq=False):
+    """A key set with several keys, costs or worker requirements, shared by `jobs` jobs."""
+
+    at: At
+    wants: Wants | None
+    places: Places
+    jobs: int = 0
+
+    @property
+    def keys(self) -> KeySet:
+        at = self.at
+        if isinstance(at, KeySet):
+            return at
+        return KeySet(tuple([JobKey(place.name, place.value) for place in self.places]))
+
+    @property
+    def asks(self) -> Asks:
+        return asks_of(self.keys.keys)
+
+
+# A job's entry in the table. Most jobs have one plain key, and point to its `KeyUsage` directly.
+KeyRow = KeyUsage | SetRow
+
+
+class Values(dict[str, KeyUsage]):
+    """The `KeyUsage` of each value of one key, created on demand."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self.name = name
+
+    def __missing__(self, value: str) -> KeyUsage:
+        place = self[value] = KeyUsage(self.name, value)
+        return place
+
+    def all_of(self, values: Sequence[str]) -> list[KeyRow]:
+        """Return the `KeyUsage` of each value, creating the missing ones."""
+        new = list(filterfalse(self.__contains__, dict.fromkeys(values)))
+        self.update(zip(new, map(KeyUsage, repeat(self.name), new), strict=True))
+        return list(map(self.__getitem__, values))
+
+
+class JobKeys:
+    """The table of keys and worker requirements, by job id. It includes dead letters."""
+
+    section = "job_keys"
+    row = KeyedJob
+
+    def __init__(self) -> None:
+        self.jobs: dict[int, KeyRow] = {}
+        self.freed: list[KeyUsage | Subject] = []  # within a batch: what has capacity again
+        self.bookings = Bookings()  # reserved worker resources
+        self.placed = 0  # the number of key sets with worker requirements
+        self._values: dict[str, Values] = {}
+        self._sets: dict[At, SetRow] = {}
+
+    def __len__(self) -> int:
+        return len(self.jobs)
+
+    def rows(self) -> Iterator[KeyedJob]:
+        return (KeyedJob(job_id, row.keys) for job_id, row in self.jobs.items())
+
+    def load(self, rows: Iterable[Any]) -> None:
+        for row in rows:
+            self.put(row.id, row.keys)
+
+    def of(self, job_id: int) -> tuple[JobKey, ...]:
+        row = self.jobs.get(job_id)
+        return row.keys.keys if row is not None else ()
+
+    def asks(self, job_id: int) -> Asks:
+        row = self.jobs.get(job_id)
+        return row.asks if row is not None else ()
+
+    def wants(self, job_id: int) -> Wants | None:
+        row = self.jobs.get(job_id) if self.placed else None
+        return row.wants if row is not None else None
+
+    def runs(self, subject: Subject) -> int:
+        """Return the number of running jobs with this key value."""
+        place = self.place(subject)
+        return place.running if place is not None else 0
+
+    def place(self, subject: Subject) -> KeyUsage | None:
+        values = self._values.get(subject.name) if subject.kind == "key" else None
+        return values.get(subject.value) if values is not None else None
+
+    def _places(self) -> Iterator[KeyUsage]:
+        return chain.from_iterable(values.values() for values in self._values.values())
+
+    @property
+    def running(self) -> dict[Subject, int]:
+        """How many jobs run, by name and value of a key."""
+        return {place.subject: place.running for place in self._places() if place.running}
+
+    def _values_of(self, name: str) -> Values:
+        values = self._values.get(name)
+        if values is None:
+            values = self._values[name] = Values(name)
+        return values
+
+    def row_of(self, keys: KeySet) -> KeyRow:
+        """Return the shared row for these keys. If no job gets it, call `forget_unused`."""
+        at = keys.at
+        if not isinstance(at, KeySet) and len(at) == ONE_KEY:
+            return self._values_of(at[0])[at[1]]
+        return self._sets.get(at) or self._new(at)
+
+    def rows_of(self, names: Sequence[str], columns: Sequence[Sequence[str]]) -> list[KeyRow]:
+        """Return one shared row per job for plain keys, given one column of values per name."""
+        if not columns[0]:
+            return []
+        if len(names) == 1:
+            return self._values_of(names[0]).all_of(columns[0])
+        pairs = chain.from_iterable(zip(map(repeat, names), columns, strict=True))
+        return [self._sets.get(at) or self._new(at) for at in zip(*pairs, strict=False)]
+
+    def _new(self, at: At) -> SetRow:
+        if isinstance(at, KeySet):
+            named, wants = [(key.name, key.value) for key in at.keys], at.wants
+        else:
+            named, wants = list(zip(at[::2], at[1::2], strict=True)), None
+        row = SetRow(at, wants, tuple([self._values_of(name)[value] for name, value in named]))
+        for place in row.places:
+            place.sets += 1
+        self._sets[at] = row
+        self.placed += wants is not None
+        return row
+
+    def put(self, job_id: int, keys: KeySet) -> None:
+        self.give(job_id, self.row_of(keys))
+
+    def give(self, job_id: int, row: KeyRow) -> None:
+        row.jobs += 1
+        self.jobs[job_id] = row
+
+    def change(self, job_id: int, keys: KeySet) -> None:
+        """Replace a job's keys. A running job stays counted under the keys that remain the same."""
+        old = self.jobs[job_id]
+        self.put(job_id, keys)
+        self._leave(old)
+
+    def give_all(self, job_ids: range, rows: Sequence[KeyRow]) -> None:
+        """Attach rows to many jobs that have no keys yet."""
+        self.jobs.update(zip(job_ids, rows, strict=True))
+        for row in rows:
+            row.jobs += 1
+
+    def forget_unused(self, rows: Iterable[KeyRow]) -> None:
+        """Remove those of these rows that no job uses."""
+        for row in [row for row in rows if not row.jobs]:
+            known = self._sets.get(row.at) if isinstance(row, SetRow) else self.place(row.subject)
+            if known is row:
+                self._forget(row)
+
+    def drop(self, job_id: int) -> None:
+        """Remove a job's keys."""
+        row = self.jobs.pop(job_id, None)
+        if row is not None:
+            self._leave(row)
+
+    def take(self, job_ids: range) -> Sequence[KeyRow | None]:
+        """Remove the keys of these jobs and return their rows, or an empty sequence if none had
+        keys."""
+        if not self.jobs or self.jobs.keys().isdisjoint(job_ids):
+            return ()
+        rows = [*map(self.jobs.pop, job_ids, repeat(None))]
+        for row in filter(None, rows):
+            self._leave(row)
+        return rows
+
+    def _leave(self, row: KeyRow) -> None:
+        row.jobs -= 1
+        if not row.jobs:
+            self._forget(row)
+
+    def _forget(self, row: KeyRow) -> None:
+        """Remove a row that no job uses, with any key values that become unused."""
+        if isinstance(row, KeyUsage):
+            if not row.sets:
+                self._lose(row)
+            return
+        del self._sets[row.at]
+        self.placed -= row.wants is not None
+        for place in row.places:
+            place.sets -= 1
+            if not (place.jobs or place.sets):
+                self._lose(place)
+
+    def _lose(self, place: KeyUsage) -> None:
+        values = self._values[place.name]
+        del values[place.value]
+        if not values:
+            del self._values[place.name]
+
+    def begin(self, row: KeyRow, worker_id: int) -> None:
+        """Count a starting attempt under its keys, and reserve its worker resources."""
+        if row.wants is not None:
+            self.bookings.book(worker_id, row.wants, +1)
+        for place in row.places:
+            place.running += 1
+
+    def end(self, job_id: int, worker_id: int) -> None:
+        """Uncount an ended attempt under its keys, and free its worker resources."""
+        row = self.jobs.get(job_id)
+        if row is None:
+            return
+        if row.wants is not None:
+            self.bookings.book(worker_id, row.wants, -1)
+        for place in row.places:
+            place.running -= 1
+        self.freed += row.places
+
+    def complete(self, jobs: Iterable[Job]) -> None:
+        """Apply `end` and `drop` to completed jobs. Both are inlined for speed."""
+        take, freed, forget = self.jobs.pop, self.freed, self._forget
+        for job in jobs:
+            row = take(job.id, None)
+            if row is None:
+                continue
+            if type(row) is KeyUsage:
+                row.running -= 1
+                freed.append(row)
+            else:
+                if row.wants is not None:
+                    self.bookings.book(job.worker_id, row.wants, -1)
+                for place in row.places:
+                    place.running -= 1
+                freed += row.places
+            row.jobs -= 1
+            if not row.jobs:
+                forget(row)
+
+    def count(self, tables: Tables) -> None:
+        """Rebuild the running counts and resource reservations after loading a snapshot."""
+        if self.jobs:
+            for worker in tables.workers.values():
+                for job_id in worker.running:
+                    if (row := self.jobs.get(job_id)) is not None:
+                        self.begin(row, worker.id)
+
+    def recount_running(self, tables: Tables) -> None:
+        """Recompute the running counts, which may be wrong. Resource reservations are left
+        unchanged."""
+        for place in self._places():
+            place.running = 0
+        running = chain.from_iterable(worker.running for worker in tables.workers.values())
+        for row in filter(None, map(self.jobs.get, running)):
+            for place in row.places:
+                place.running += 1
+
+    def set_back(self, shift: Shift) -> None:
+        """Do nothing, because keys have no timestamps."""
+
+    def check(self) -> None:
+        rows: list[KeyRow] = [*self._sets.values(), *self._places()]
+        assert sum(row.jobs for row in rows) == len(self.jobs), "the job counts of keys are wrong"
+        assert all(row.jobs for row in self._sets.values()), "an unused key set remains"
+        assert all(at == row.keys.at for at, row in self._sets.items()), "a key set is misfiled"
+        placed = sum(row.wants is not None for row in self._sets.values())
+        assert placed == self.placed, "the count of sets with requirements is wrong"
+        assert all(self._values.values()), "names without values"
+        assert all(p.jobs or p.sets for p in self._places()), "an unused key value remains"
+        sets = Counter(place.subject for row in self._sets.values() for place in row.places)
+        assert sets == {p.subject: p.sets for p in self._places() if p.sets}, "places"
+        assert all(place.running >= 0 for place in self._places()), "negative running count"

@@ -1,0 +1,143 @@
+"""Idempotency keys of requests and unique keys of jobs.
+
+An idempotency key stores the result of one submission. A unique key identifies one live job and
+outlives it by its TTL. Both are replicated, so they survive a failover.
+
+A cache key is a unique key that outlives its job only if the job has completed. Its stored form
+ends with `CACHED`, which the API writes from level ISOLATION on.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.command_results import Rejected, Submitted
+from cluster.machine.jobs.keys.outbox_deduplication import COUNTED, Relays
+from cluster.machine.jobs.keys.unique_key_predecessors import live_before
+
+if TYPE_CHECKING:
+    from cluster.machine.commands import SubmitJobs
+    from cluster.machine.jobs.storage.rows import JobExtra
+    from cluster.machine.state import State
+
+REQUEST, UNIQUE = "r:", "u:"
+CACHED = "\n\ncache"  # Neither a key nor a task name can contain a newline.
+
+
+class KeyRecord(Struct, gc=False):
+    """The stored result of a request with an idempotency key: `count` ids from `first` on, or
+    `ids`."""
+
+    fingerprint: int
+    first: int
+    count: int
+    ids: list[int] | None
+    expires_ms: int
+
+
+class UniqueRecord(Struct, gc=False):
+    """The job or workflow that holds a unique key. `expires_ms` is 0 while the holder is live. A
+    finished workflow may be pruned before its key expires, so `end` keeps its outcome, and
+    `results` the job id of each result step."""
+
+    job_id: int
+    expires_ms: int
+    end: int = 0
+    results: tuple[tuple[str, int], ...] = ()
+
+
+def find_request(state: State, command: SubmitJobs) -> Submitted | Rejected | None:
+    """Return the earlier result for this idempotency key, a refusal if the request differs, or
+    None."""
+    if _is_counted(state, command):
+        return state.tables[Relays].answer(command.request_key)
+    record = state.tables.requests.get(command.request_key)
+    if record is None:
+        return None
+    if record.fingerprint != command.fingerprint:
+        return Rejected.KEY_MISMATCH
+    return Submitted(record.first, record.count, record.ids, replayed=True)
+
+
+def _is_counted(state: State, command: SubmitJobs) -> bool:
+    return command.request_key.startswith(COUNTED) and state.level >= RELAYS
+
+
+def remember_request(state: State, command: SubmitJobs, result: Submitted) -> None:
+    if _is_counted(state, command):
+        state.tables[Relays].remember(command.request_key, result)
+        return
+    if not (command.request_ttl_ms or command.groups) and state.level >= ISOLATION:
+        return  # The client only asked whether the key is known. A retry must find it unused.
+    expires_ms = max(state.now_ms + command.request_ttl_ms, 1)  # 0 would mean never
+    state.tables.requests[command.request_key] = KeyRecord(
+        command.fingerprint, result.first, result.count, result.ids, expires_ms
+    )
+    state.timers.expire_key(REQUEST + command.request_key, expires_ms)
+
+
+def hold_unique(state: State, key: str, job_id: int) -> None:
+    state.tables.uniques[key] = UniqueRecord(job_id, 0)
+
+
+def can_hold_again(state: State, extra: JobExtra, job_id: int) -> bool:
+    """Return whether a finished job may be restored under its unique key. It may if no other job
+    holds the key, or if a live job is queued behind this one."""
+    record, live = state.tables.uniques.get(extra.unique_key), state.tables.jobs
+    if record is None or record.job_id == job_id:
+        return True
+    return any(behind in live for behind in state.tables.dependents.behind(job_id))
+
+
+def hold_again(state: State, key: str, job_id: int) -> None:
+    record = state.tables.uniques.get(key)
+    if record is None or record.job_id == job_id:
+        hold_unique(state, key, job_id)
+
+
+def leave_cache(state: State, extra: JobExtra | None, job_id: int) -> None:
+    """Take away the cache key of a job that gets another payload, because the key stands for the
+    old arguments."""
+    if extra is not None and extra.unique_key.endswith(CACHED):
+        release_unique(state, extra, job_id)
+        extra.unique_key = ""
+
+
+def release_unique(state: State, extra: JobExtra, job_id: int, has_completed: bool = False) -> None:
+    """Release a finished job's unique key, immediately or after its TTL. If the job had a
+    predecessor that is still live, the key returns to the predecessor."""
+    record = state.tables.uniques.get(extra.unique_key)
+    if record is None or record.job_id != job_id:
+        return
+    if before := live_before(state, extra.unique_key, job_id):
+        hold_unique(state, extra.unique_key, before)
+    elif extra.unique_ttl_ms <= 0 or (not has_completed and extra.unique_key.endswith(CACHED)):
+        del state.tables.uniques[extra.unique_key]
+    else:
+        expire_unique(state, extra.unique_key, record, state.now_ms + extra.unique_ttl_ms)
+
+
+def expire_unique(state: State, key: str, record: UniqueRecord, expires_ms: int) -> None:
+    record.expires_ms = expires_ms
+    state.timers.expire_key(UNIQUE + key, expires_ms)
+
+
+def forget_keys(state: State, bucket_ms: int) -> list[str]:
+    """Delete the bucket's expired idempotency and unique keys, except renewed ones. Returns the
+    bucket's keys that belong to other tables, sorted so that all replicas agree."""
+    others: set[str] = set()
+    for prefixed in state.timers.take_keys(bucket_ms):
+        prefix, key = prefixed[:2], prefixed[2:]
+        if prefix not in (REQUEST, UNIQUE):
+            others.add(prefixed)
+            continue
+        table: dict[str, KeyRecord] | dict[str, UniqueRecord] = (
+            state.tables.requests if prefix == REQUEST else state.tables.uniques
+        )
+        record = table.get(key)
+        if record is not None and 0 < record.expires_ms <= bucket_ms:
+            del table[key]
+    return sorted(others)

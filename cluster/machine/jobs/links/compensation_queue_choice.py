@@ -1,0 +1,36 @@
+"""Chooses the queue for a job's undo (saga compensation) if the user named none.
+
+The usual queue is `default`. If no worker serves the undo task there, it would never run, so it
+goes to the queue of the job that it compensates.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from cluster.machine.base.levels import RELAYS
+from cluster.machine.workers import remembered_pools
+
+if TYPE_CHECKING:
+    from cluster.machine.jobs.links.commands import Callback
+    from cluster.machine.state import State
+
+DEFAULT = "default"
+
+
+def with_queue(state: State, undo: Callback, queue: str) -> Callback:
+    """Return the undo job for a job of `queue`. It moves to `queue` only if workers serve it there
+    and no known worker has served it in the default queue."""
+    spec = undo.spec
+    tenant = queue[: queue.find(".") + 1]
+    if (
+        spec.queue not in (DEFAULT, tenant + DEFAULT)
+        or spec.queue == queue
+        or state.level < RELAYS
+        or remembered_pools.have_served(state, spec.queue, spec.name)
+        or not remembered_pools.have_served(state, queue, spec.name)
+    ):
+        return undo
+    return replace(undo, spec=replace(spec, queue=queue))

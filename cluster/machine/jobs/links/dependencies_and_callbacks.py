@@ -1,0 +1,342 @@
+"""Submits jobs with dependencies or callbacks, and releases or creates jobs when others end.
+
+A dependent job is scheduled for `FOR_JOBS_MS`, which never arrives, until all its dependencies have
+completed. If one ends in another way, the job is skipped with the root cause as its reason.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps, at_once, in_steps
+from cluster.machine.command_results import Rejected, Result, Submitted
+from cluster.machine.effects import Effects, Finished, new_effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.create_cancel_expire import (
+    attach_logical_time,
+    create_group,
+    extra_of,
+    logical_time_of,
+)
+from cluster.machine.jobs.ending.outcome_encoding import as_data, outcome_json, root_cause
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
+from cluster.machine.jobs.keys.unique_key_predecessors import next_before
+from cluster.machine.jobs.links.commands import (
+    Callback,
+    DatedGroup,
+    LinkedGroup,
+    Needs,
+    SubmitDated,
+    SubmitLinked,
+)
+from cluster.machine.jobs.links.job_end_watchers import HEAR_AT_ONCE, Watcher, on_end, on_purge
+from cluster.machine.jobs.links.priority_inheritance import HURRIED_MAX, hurry
+from cluster.machine.jobs.links.tables import (
+    CALLBACKS,
+    DEPENDENTS,
+    IN_ORDER,
+    Callbacks,
+    Dependents,
+)
+from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
+from cluster.machine.jobs.submit_and_cancel import submit_jobs
+from cluster.machine.state import NO_JOBS, State
+from cluster.machine.tables import Job
+from cluster.machine.time.replicated_timers import DUE, EXPIRE
+from quorate.wire.logical_time import LogicalTime
+
+
+class Followed(Protocol):
+    """Any object with success and failure callbacks."""
+
+    @property
+    def on_success(self) -> Callback | None: ...
+    @property
+    def on_failure(self) -> Callback | None: ...
+
+
+LINKED_AT_ONCE = 200  # groups between yields
+WAKE = lifecycle.transitions("due")
+SKIP = lifecycle.transitions("skip")
+HEAR_AT_ONCE.add(DEPENDENTS)  # dependents of a cancelled job are skipped at once
+
+
+def submit_linked(
+    state: State, command: SubmitLinked | SubmitDated, effects: Effects
+) -> Steps[Result]:
+    key, fingerprint, ttl_ms = command.request_key, command.fingerprint, command.request_ttl_ms
+    plain = SubmitJobs([*command.groups], key, fingerprint, ttl_ms)
+    if key and find_request(state, plain) is not None:
+        return (yield from in_steps(submit_jobs(state, plain, effects)))
+    if any(_is_unknown(state, group) for group in command.groups):
+        # later commands must not use an earlier submission
+        state.new_jobs, state.submitted = NO_JOBS, None
+        return Rejected.FINISHED
+    waiting: list[JobGroup] = [
+        replace(group, run_at_ms=lifecycle.FOR_JOBS_MS)
+        if group.depends_on or group.locks
+        else group
+        for group in command.groups
+    ]
+    result = yield from in_steps(submit_jobs(state, replace(plain, groups=waiting), effects))
+    assert isinstance(result, Submitted)
+    at = hurried = 0
+    first_new = result.first  # the lowest id that the next group can have created
+    for number, group in enumerate(command.groups):
+        if number and not number % LINKED_AT_ONCE:
+            yield
+        ids = range(result.first + at, result.first + at + len(group.payloads))
+        if result.ids is not None:  # some ids may be of existing jobs that hold the unique keys
+            new = [i for i in result.ids[at : at + len(group.payloads)] if i >= first_new]
+            ids = range(min(new), max(new) + 1) if new else range(0)
+            if ids and state.level >= RELAYS:
+                first_new = ids.stop
+        at += len(group.payloads)
+        if ids:
+            _link(state, group, ids, effects)
+            waited_for = state.tables.dependents.open_of(ids[0])
+            if waited_for and hurried < HURRIED_MAX:
+                left, urgency = HURRIED_MAX - hurried, group.spec.priority
+                hurried += hurry(state, waited_for, urgency, effects, left)
+                yield
+    return result
+
+
+reduces(SubmitLinked)(submit_linked)
+reduces(SubmitDated)(submit_linked)
+
+
+def _is_unknown(state: State, group: LinkedGroup) -> bool:
+    """Return whether a dependency has ended and the command does not carry its outcome."""
+    return any(
+        not each.status and each.job_id not in state.tables.jobs for each in group.depends_on
+    )
+
+
+def _link(state: State, group: LinkedGroup, ids: range, effects: Effects) -> None:
+    first, count = ids[0], len(ids)
+    if isinstance(group, DatedGroup) and group.logical is not None:
+        attach_logical_time(state, ids, group.logical)
+    if group.on_success or group.on_failure:
+        row = Callbacks(first, count, count, group.on_success, group.on_failure)
+        state.tables.callbacks.put(row)
+    for job_id in ids if group.locks else ():
+        state.tables.turns.add(job_id, group.locks)
+    if not (group.depends_on or group.locks):
+        return
+    live, table = state.tables.jobs, state.tables.dependents
+    # queued behind a unique key, and still without a due time
+    for job_id in filter(table.before, ids):
+        due = {"run_at_ms": group.run_at_ms, "queue_timeout_ms": group.queue_timeout_ms}
+        table.put(replace(table.get(job_id), **due))
+    over = [each for each in group.depends_on if each.job_id not in live]
+    still = tuple(dict.fromkeys(d.job_id for d in group.depends_on if d.job_id in live))
+    waiting = Dependents(first, count, still, group.run_at_ms, group.queue_timeout_ms)
+    failed = next((each for each in over if each.status != "completed"), None)
+    if failed is not None:
+        _skip(state, waiting, failed.reason, effects)
+    elif still:
+        table.put(waiting)
+    else:
+        _release(state, waiting, effects)
+
+
+# -- waiting -------------------------------------------------------------------------------------
+
+
+@on_end(DEPENDENTS)
+def dependency_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+    table = state.tables.dependents
+    row = table.get(watcher.id)
+    table.drop(row)
+    if finished.job.state != lifecycle.COMPLETED:
+        _skip(state, row, root_cause(finished), effects)
+        return
+    still = tuple(job_id for job_id in row.open if job_id != finished.job.id)
+    if still:
+        table.put(replace(row, open=still))
+    else:
+        _release(state, row, effects)
+
+
+@on_end(IN_ORDER)
+def job_before_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+    row = state.tables.dependents.get(watcher.id)
+    if row.is_strict and finished.job.state == lifecycle.FAILED:
+        return
+    _advance_successor(state, row, finished.job.id, effects)
+
+
+@on_purge(IN_ORDER)
+def job_before_purged(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
+    """Release the job that was queued behind a purged dead letter."""
+    row = state.tables.dependents.get(watcher.id)
+    due_ms = max(row.run_at_ms, state.now_ms + 1)  # in the future, so that no effect is needed here
+    _advance_successor(state, replace(row, run_at_ms=due_ms), job_id, new_effects())
+
+
+def _advance_successor(state: State, row: Dependents, ended: int, effects: Effects) -> None:
+    """Release the job that was queued behind `ended`, or make it wait for an earlier
+    predecessor."""
+    table, job = state.tables.dependents, state.tables.jobs.get(row.first)
+    key = job.extra.unique_key if job is not None and job.extra is not None else ""
+    before = next_before(state, key, row.first, table.before(ended), is_strict=row.is_strict)
+    table.drop(row)
+    if before:
+        table.put(replace(row, open=(before,)))
+    else:
+        _release(state, row, effects)
+
+
+def _waiting(state: State, row: Dependents) -> Iterator[Job]:
+    """Yield the jobs of this row that still wait, and release their timers. Others may have been
+    cancelled or replayed."""
+    live = state.tables.jobs
+    ids = [job_id for job_id in range(row.first, row.first + row.count) if job_id in live]
+    for job in state.own_all(ids):
+        if job is None or state.tables.dependents.before(job.id):
+            continue
+        if job.run_at_ms == lifecycle.FOR_JOBS_MS:
+            state.timers.release(job)
+            yield job
+
+
+def _release(state: State, row: Dependents, effects: Effects) -> None:
+    due_ms = max(row.run_at_ms, state.now_ms)
+    for job in _waiting(state, row):
+        job.run_at_ms = due_ms
+        if due_ms > state.now_ms:
+            job.timer = state.timers.add(due_ms, DUE, [job.id])
+        else:
+            state.make_ready(job, WAKE[job.state], effects)
+        if row.queue_timeout_ms:
+            extra = extra_of(job)
+            if extra.expire_timer is not None:
+                state.timers.drop(extra.expire_timer)
+            extra.expires_at_ms = due_ms + row.queue_timeout_ms
+            extra.expire_timer = state.timers.add(extra.expires_at_ms, EXPIRE, [job.id])
+
+
+def _skip(state: State, row: Dependents, reason: str, effects: Effects) -> None:
+    undo_log, waiting = state.tables.undo_log, _waiting(state, row)
+    if undo_log.writes_to:
+        at_once(undo_log.keep_live(state, jobs := [*waiting], [row]))
+        waiting = iter(jobs)
+    for job in waiting:
+        effects.jobs_withdrawn.append(job)
+        state.totals.skipped += 1
+        after = SKIP[job.state]
+        finished = Finished(job, state.now_ms, None, "dependency", reason)
+        state.finish(job, after, finished, effects)
+
+
+def create_later(
+    state: State,
+    group: JobGroup,
+    needs: Needs | None,
+    effects: Effects,
+    logical: LogicalTime | None = None,
+) -> range:
+    """Create follow-up jobs with their locks, keys, notes and logical time."""
+    if needs is not None and needs.locks:
+        group = replace(group, run_at_ms=lifecycle.FOR_JOBS_MS)
+    ids = create_group(state, group, effects)
+    if logical is not None:
+        attach_logical_time(state, ids, logical)
+    if needs is None:
+        return ids
+    for job_id in ids:
+        _give_needs(state, job_id, needs)
+    if needs.locks:
+        _release(state, Dependents(ids[0], len(ids), ()), effects)
+    return ids
+
+
+def _give_needs(state: State, job_id: int, needs: Needs) -> None:
+    if needs.keys is not None:
+        state.tables.job_keys.put(job_id, needs.keys)
+    if needs.notes:
+        state.tables.job_notes.put(job_id, needs.notes)
+    if needs.locks:
+        state.tables.turns.add(job_id, needs.locks)
+
+
+# -- callbacks -----------------------------------------------------------------------------------
+
+
+@on_end(CALLBACKS)
+def call_back(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+    table = state.tables.callbacks
+    row = table.get(watcher.id)
+    follow(state, row, finished, effects)
+    if finished.job.state != lifecycle.FAILED:
+        table.put(replace(row, left=row.left - 1))
+
+
+def follow(state: State, told: Followed, finished: Finished, effects: Effects) -> None:
+    """Create the success or failure callback for a finished job, if it has one."""
+    has_completed = finished.job.state == lifecycle.COMPLETED
+    callback = told.on_success if has_completed else told.on_failure
+    if callback is None:
+        return
+    start_callback(state, callback, outcome_json(finished), effects, logical_time_of(finished.job))
+
+
+def start_callback(
+    state: State, callback: Callback, outcome: bytes, effects: Effects, logical: LogicalTime | None
+) -> None:
+    """Create one callback job, with its own callbacks."""
+    (job_id,) = create_callbacks(state, callback, [outcome], effects, logical)
+    state.tables.undo_log.follow(job_id)
+    if callback.on_success or callback.on_failure:
+        follows = Callbacks(job_id, 1, 1, callback.on_success, callback.on_failure)
+        state.tables.callbacks.put(follows)
+
+
+def create_callbacks(
+    state: State,
+    callback: Callback,
+    outcomes: Iterable[bytes],
+    effects: Effects,
+    logical: LogicalTime | None = None,
+) -> range:
+    """Create one callback job per outcome, with the outcome in its payload."""
+    group = _group_of(state, callback, outcomes)
+    return create_later(state, group, callback.needs, effects, logical)
+
+
+def _group_of(state: State, callback: Callback, outcomes: Iterable[bytes]) -> JobGroup:
+    now_ms, wait_ms, total_ms = state.now_ms, callback.queue_timeout_ms, callback.total_timeout_ms
+    return JobGroup(
+        callback.spec,
+        [b'%b"job":%b}' % (callback.opening, as_data(state.level, each)) for each in outcomes],
+        expires_at_ms=now_ms + wait_ms if wait_ms else 0,
+        deadline_ms=now_ms + total_ms if total_ms else 0,
+    )
+
+
+def create_behind(
+    state: State, before: int, callback: Callback, outcome: bytes, effects: Effects
+) -> int:
+    """Create a callback job that starts after the job `before` has ended with any outcome."""
+    group = replace(
+        _group_of(state, callback, [outcome]), run_at_ms=lifecycle.FOR_JOBS_MS, expires_at_ms=0
+    )
+    (job_id,) = create_group(state, group, effects)
+    if callback.needs is not None:
+        _give_needs(state, job_id, callback.needs)
+    wait_ms = callback.queue_timeout_ms
+    row = Dependents(job_id, 1, (before,), queue_timeout_ms=wait_ms, in_order=True)
+    state.tables.dependents.put(row)
+    return job_id
+
+
+@on_purge(CALLBACKS)
+def forget_callbacks(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
+    row = state.tables.callbacks.get(watcher.id)
+    state.tables.callbacks.put(replace(row, left=row.left - 1))

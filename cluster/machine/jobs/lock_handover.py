@@ -1,0 +1,177 @@
+"""Moves jobs between the lock wait queues and the ready state as locks change hands: see
+`turns`."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from zlib import crc32
+
+import msgspec
+
+from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.worker_gone import is_suspect
+from cluster.machine.jobs.lock_queues import APART, Turn
+from cluster.machine.levels import LINES
+from cluster.machine.locks import give_back, take_for_job
+from cluster.machine.state import State
+from cluster.machine.tables import Job, single_jobs
+from cluster.machine.time.replicated_timers import DUE
+
+PARK = lifecycle.transitions("postpone")
+WAKE = lifecycle.transitions("due")
+LINED_UP_AT_ONCE = 200  # jobs between yields
+# The wait queue of a queue, task and priority is split by a hash of the jobs' keys and of their
+# worker requirements, so that a blocked job delays few others. The number of parts is limited,
+# because all are checked when a lock becomes free.
+KEYED_LANES, PLACED_LANES = 8, 64
+
+
+def start(state: State, job: Job, effects: Effects) -> None:
+    """Take the locks of a job that was just assigned."""
+    turns = state.tables.turns
+    row = turns.get(job.id)
+    if row is None:
+        return
+    turns.leave(job.id)
+    for name, places in row.wants.items():
+        take_for_job(state, name, job.id, places)
+    at_once(_settle(state, row.wants, effects))
+
+
+def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -> Steps[None]:
+    """After a command, release the locks of ended attempts and queue the newly ready jobs for
+    theirs."""
+    turns = state.tables.turns
+    changed, state.locks_changed = state.locks_changed, {}
+    attempts, state.attempts_ended = state.attempts_ended, []
+    stopping = state.tables.stopping.by_job
+    over = effects.jobs_finished.job_ids(ended_from)
+    if stopping:
+        over = [job_id for job_id in over if job_id not in stopping]
+    ended = attempts + over
+    if not turns.by_job.keys().isdisjoint(ended):  # skips the loop for jobs without locks
+        yield from _give_back_all(state, ended, changed, effects)
+        for job_id in ended:
+            if job_id not in state.tables.dead and job_id not in state.tables.jobs:
+                turns.forget(job_id)
+    for number, entry in enumerate(single_jobs(effects.jobs_ready[ready_from:]), 1):
+        if not number % LINED_UP_AT_ONCE:
+            yield
+        if entry.state != lifecycle.READY:
+            continue
+        row = turns.get(entry.id)
+        if row is None:
+            continue
+        if not row.place:  # it may already be queued if time was set back
+            queue, name = entry.kind.lane
+            lane = (queue, name + _lane_suffix(state, entry), entry.kind.spec.priority)
+            turns.join(entry.id, lane, state.next_job_id)
+            state.next_job_id += 1  # the queue position uses up a job id
+        if not _may_start(state, entry.id):
+            _park(state, entry, effects)
+    if state.lanes_changed:
+        yield from _split_lanes(state, changed, effects)
+    state.locks_changed = {}
+    yield from _settle(state, changed, effects)
+
+
+def _give_back_all(
+    state: State, job_ids: Iterable[int], changed: dict[str, None], effects: Effects
+) -> Steps[None]:
+    """Release the locks of these jobs' ended attempts, and add the lock names to `changed`."""
+    turns = state.tables.turns
+    for number, job_id in enumerate(job_ids, 1):
+        if not number % LINED_UP_AT_ONCE:
+            yield
+        row = turns.get(job_id)
+        if row is not None:
+            changed |= dict.fromkeys(row.locks)
+            turns.leave(job_id)
+            for name in row.wants:
+                give_back(state, name, job_id, effects)
+
+
+def _split_lanes(state: State, changed: dict[str, None], effects: Effects) -> Steps[None]:
+    """Move queued jobs whose keys are now known into their separate wait queues, keeping their
+    positions. Adds their lock names to `changed`."""
+    turns = state.tables.turns
+    job_ids, state.lanes_changed = state.lanes_changed, ()
+    for number, job_id in enumerate(job_ids, 1):
+        if not number % LINED_UP_AT_ONCE:
+            yield
+        job, row = state.tables.jobs.get(job_id), turns.get(job_id)
+        if job is None or row is None or not row.place:
+            continue
+        apart, (queue, name, priority) = _lane_suffix(state, job), row.lane
+        if apart and APART not in name:
+            turns.leave(job_id)
+            turns.join(job_id, (queue, name + apart, priority), row.place)
+            changed |= dict.fromkeys(row.locks)
+            if job.state == lifecycle.READY and not _may_start(state, job_id):
+                _park(state, job, effects)
+
+
+def _lane_suffix(state: State, job: Job) -> str:
+    """Return the suffix that gives a job a separate wait queue, or "". It reflects what may block
+    this job in particular: its keys, its worker requirements or quarantine."""
+    if state.level < LINES:
+        return ""
+    if is_suspect(job):  # it runs in quarantine
+        return f"{APART}suspect {job.id % KEYED_LANES}"
+    row = state.tables.job_keys.jobs.get(job.id)
+    if row is None:
+        return ""
+    keys, wants = map(msgspec.msgpack.encode, (row.keys.keys, row.wants))
+    return f"{APART}{crc32(keys) % KEYED_LANES} {crc32(wants) % PLACED_LANES}"
+
+
+def _settle(state: State, names: Iterable[str], effects: Effects) -> Steps[None]:
+    """For the first job of each wait queue of these locks, make it ready if it may start, or park
+    it."""
+    turns, left, seen = state.tables.turns, deque(names), 0
+    while left:
+        for job_id in turns.firsts(left.popleft()):
+            seen += 1
+            if not seen % LINED_UP_AT_ONCE:
+                yield
+            job, may_start = state.tables.jobs[job_id], _may_start(state, job_id)
+            if job.state == lifecycle.READY and not may_start:
+                _park(state, job, effects)
+            elif job.run_at_ms == lifecycle.FOR_JOBS_MS and may_start:
+                state.timers.release(job)
+                job.run_at_ms = state.now_ms
+                state.make_ready(job, WAKE[job.state], effects)
+            else:
+                continue
+            if state.level >= LINES and len(wants := turns.by_job[job_id].wants) > 1:
+                left += wants  # jobs of its other locks may be affected
+
+
+def _may_start(state: State, job_id: int) -> bool:
+    turns = state.tables.turns
+    row = turns.get(job_id)
+    assert row is not None
+    if not (_are_free(state, row) and turns.is_first(row)):
+        return False
+    # Yield to earlier jobs that need several places, which would otherwise starve.
+    return all(_are_free(state, other) for other in turns.wider_before(row))
+
+
+def _are_free(state: State, row: Turn) -> bool:
+    locks = state.tables.locks
+    return all(locks.has_room(name, places) for name, places in row.wants.items())
+
+
+def _park(state: State, job: Job, effects: Effects) -> None:
+    """Make a ready job wait for its locks. It gets a new row, because ready queues hold the old
+    one."""
+    effects.jobs_withdrawn.append(job)
+    state.tables.count(job, job.state, -1)
+    job.state = PARK[job.state]
+    waiting = state.take_back(job)
+    state.tables.count(waiting, waiting.state, +1)
+    waiting.run_at_ms = lifecycle.FOR_JOBS_MS
+    waiting.timer = state.timers.add(lifecycle.FOR_JOBS_MS, DUE, [waiting.id])

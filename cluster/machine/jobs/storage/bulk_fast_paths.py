@@ -1,0 +1,625 @@
+"""The fast paths of the state machine: operations on many similar jobs at once.
+
+A reducer offers its jobs to an operation of this module first. If any job needs individual
+handling, or `State.uses_fast_paths` is false, the operation changes nothing and returns a false
+value. The reducer then handles the jobs one by one, which is the plain path.
+
+Invariant: both paths give the same results, digest and state, because the replicas of one cluster
+may take different paths.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from copy import copy
+from functools import cache
+from itertools import chain, groupby, pairwise, repeat
+from operator import sub
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec import Struct
+
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.effects import UNDONE, Effects, Ended, EndedRun, Finished
+from cluster.machine.jobs import cost_accounting, lifecycle
+from cluster.machine.jobs.assignment_limit_checks import consecutive
+from cluster.machine.jobs.dead_letters.table import DeadJob, columns_of, for_many
+from cluster.machine.jobs.ending.side_data_for_history import finder
+from cluster.machine.jobs.links.commands import Needs
+from cluster.machine.jobs.side_table_checks import has_any, have_side_data
+from cluster.machine.jobs.storage import blocks, slices
+from cluster.machine.jobs.storage.blocks import Block
+from cluster.machine.jobs.storage.rows import Job, SpecRow
+from cluster.machine.jobs.storage.slices import Slice
+from cluster.machine.jobs.storage.snapshot_columns import spread
+from cluster.machine.jobs.storage.table import JobEntry, JobTable
+from cluster.machine.jobs.storage.waiting_job_ranges import Run
+from cluster.machine.time.replicated_timers import BLOCK_DUE, DEADLINE, DUE, EXPIRE
+from cluster.machine.undo.before_image import Former, due_again_ms
+from cluster.machine.undo.log import PAGE_BYTES
+from cluster.timerwheel import Timer
+
+if TYPE_CHECKING:
+    from cluster.machine.commands import CompleteJobs, CompleteMany
+    from cluster.machine.jobs.keys.limit_key_table import KeyRow
+    from cluster.machine.shared_value_types import JobSpec
+    from cluster.machine.state import State
+    from cluster.machine.tables import Tables
+
+BULK_JOBS_MIN = 8  # for fewer jobs, the bulk path is no faster
+COMPLETE = lifecycle.transitions("complete")
+WAKE = lifecycle.transitions("due")
+CANCEL = lifecycle.transitions("cancel")
+
+Runs = list[tuple[SpecRow, Timer | None, int]]  # (spec, timer, count) of neighbouring jobs
+Completed = tuple[list[Job], set[int], Runs]  # the rows, if the jobs had any, and their ids
+
+
+# -- creating and waiting --------------------------------------------------------------------------
+
+
+def create(state: State, like: Job, payloads: list[bytes], effects: Effects) -> list[JobEntry]:
+    """Store new jobs that equal `like` except for id and payload, and return their entries. They go
+    into blocks of bounded size. A remainder, or jobs with large payloads, become rows."""
+    jobs, kind, made = state.tables.jobs, like.kind, list[JobEntry]()
+    shared, lengths = (like.state, like.created_ms, like.run_at_ms), [*map(len, payloads)]
+    for start, end in pairwise(blocks.cuts(lengths)):
+        ids, piece = range(like.id + start, like.id + end), payloads[start:end]
+        if len(ids) >= blocks.BLOCK_JOBS_MIN:
+            if state.uses_fast_paths:
+                ends = slices.ends_of(lengths[start:end])
+                block = Block(ids[0], kind, b"".join(piece), ends, *shared, len(ids), len(ids))
+                jobs.add_block(block)
+                made.append(block)
+                continue
+            if like.state == lifecycle.READY:
+                at = len(effects.jobs_ready) + len(made)
+                state.ready_in_bulk.update(range(at, at + len(ids)))
+        rows = [Job(job_id, kind, text, *shared) for job_id, text in enumerate(piece, ids[0])]
+        jobs.add_all(ids, rows)
+        made += rows
+    return made
+
+
+def ready_alone(state: State, effects: Effects, start: int) -> list[int]:
+    """Return the new jobs in `effects.jobs_ready[start:]` that were not created in bulk.
+
+    The results of commands depend on the answer, so it must be the same without blocks. `create`
+    therefore records the positions of rows that would have been a block in `ready_in_bulk`."""
+    return [
+        entry.id
+        for at, entry in enumerate(effects.jobs_ready[start:], start)
+        if isinstance(entry, Job) and not entry.attempt and at not in state.ready_in_bulk
+    ]
+
+
+def delay(state: State, due_ms: int, made: Sequence[JobEntry]) -> None:
+    """Add the due timers of new jobs: one for all rows and one for all blocks."""
+    for kind, type_ in ((DUE, Job), (BLOCK_DUE, Block)):
+        members = [entry for entry in made if isinstance(entry, type_)]
+        if members:
+            timer = state.timers.add(due_ms, kind, [entry.id for entry in members])
+            for entry in members:
+                entry.timer = timer
+
+
+def make_ready(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
+    """Make whole blocks of scheduled jobs ready, without creating rows."""
+    for block in state.tables.jobs.due_in_bulk(members):
+        if block.timer is None or block.timer.due_ms != due_ms:
+            continue
+        state.tables.count_kind(block.kind, block.state, -block.live)
+        block.timer = None
+        block.state = WAKE[block.state]
+        state.tables.count_kind(block.kind, block.state, block.live)
+        effects.jobs_ready.append(block)
+
+
+def rearm(state: State) -> None:
+    """Add the timers of all blocks to a new wheel, after their timestamps were corrected."""
+    for block in state.tables.jobs.blocks.values():
+        block.timer, extra = None, block.extra
+        if block.state == lifecycle.SCHEDULED:
+            delay(state, block.run_at_ms, [block])
+        if extra is not None and extra.expires_at_ms:
+            extra.expire_timer = state.timers.add_for_entry(extra.expires_at_ms, EXPIRE, block)
+        if extra is not None and extra.deadline_ms:
+            extra.deadline_timer = state.timers.add_for_entry(extra.deadline_ms, DEADLINE, block)
+        for row in (block.shown or {}).values():
+            row.state, row.extra = block.state, copy(extra)
+            row.run_at_ms, row.created_ms = block.run_at_ms, block.created_ms
+
+
+# -- starting --------------------------------------------------------------------------------------
+
+
+def start(
+    state: State,
+    block: Block,
+    ids: Sequence[int],
+    holders: Sequence[int],
+    at: int,
+    admit: Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]] | None,
+    overdue: Callable[[SpecRow, range], Timer],
+    refused: list[int],
+    effects: Effects,
+) -> int:
+    """Start the jobs from `ids[at]` on that are consecutive in the block, and return their number.
+    Jobs that `admit` does not let start are added to `refused`."""
+    run = block.run(ids, at)
+    by = holders[at : at + len(run)]
+    begin = run if admit is None else admit(block.kind, run, by)
+    if len(begin) < len(run):
+        refused += sorted({*run}.difference(begin))
+    for some in consecutive(begin) if len(begin) < len(run) else (run,):
+        first = some[0] - run[0]
+        for share, workers in _shares(some, by[first : first + len(some)]):
+            timer = overdue(block.kind, range(share[0], share[0] + len(share)))
+            _start_run(state, block, share, workers, timer, effects, of=ids)
+    return len(run)
+
+
+def _shares(
+    ids: Sequence[int], holders: Sequence[int]
+) -> Iterator[tuple[Sequence[int], Sequence[int]]]:
+    """Split consecutive jobs by worker, unless the parts would be too small to be worth it."""
+    is_shared = holders.count(holders[0]) < len(holders)
+    if not is_shared or len(holders) < BULK_JOBS_MIN * len({*holders}):
+        yield ids, holders
+        return
+    at = 0
+    for _, run in groupby(holders):
+        start, at = at, at + len(list(run))
+        yield ids[start:at], holders[start:at]
+
+
+def _start_run(
+    state: State,
+    block: Block,
+    ids: Sequence[int],
+    holders: Sequence[int],
+    timer: Timer,
+    effects: Effects,
+    *,
+    of: Sequence[int] = (),
+) -> None:
+    """Start the first attempt of consecutive jobs of a block. `of` is all jobs of the command."""
+    count, queue, workers = len(ids), block.kind.queue, state.tables.workers
+    attempt = state.first_attempt(ids[0])
+    some = None
+    if (
+        state.uses_fast_paths
+        and (count >= slices.SLICE_JOBS_MIN or slices.is_edge(ids, of))
+        and holders.count(holders[0]) == count
+        and _may_stay_in_slice(state.tables, ids)
+    ):
+        some = block.start_together(ids, holders[0], state.now_ms, timer, attempt)
+    if some is not None:
+        state.tables.jobs.take_out(block, ids, some, state.timers)
+        workers[holders[0]].slices[some.like.id] = some
+        together = _StartedRun(state.tables.jobs, some.ended(), ids)
+        effects.jobs_assigned.add_lazy_run(some.like, count, together)
+    else:
+        rows = block.start(ids, holders, state.now_ms, timer, attempt)
+        state.tables.jobs.take_out(block, ids, rows, state.timers)
+        for job_id, worker_id in zip(ids, holders, strict=True):
+            workers[worker_id].running[job_id] = attempt
+        effects.jobs_assigned.add_run(rows)
+        for job in rows if block.extra is not None else ():
+            if job.extra is not None:
+                state.timers.release_expiry(job.extra)
+    queue.ready -= count
+    queue.running += count
+    block.kind.task.running += count
+    if state.tables.tenants_running:
+        state.tables.count_tenant(block.kind, count)
+
+
+class _StartedRun(Struct, frozen=True, gc=False):
+    """A lazy entry of `Began` for jobs of one slice, whose rows are built only on demand."""
+
+    jobs: JobTable
+    some: Slice
+    ids: Sequence[int]
+
+    def each(self) -> list[Job]:
+        """Build the rows. A job that is no longer live has usually completed in the same batch."""
+        rows = zip(self.ids, self.jobs.row_of_each(self.ids), strict=True)
+        return [row or self.some.rows((job_id,), lifecycle.COMPLETED)[0] for job_id, row in rows]
+
+
+# -- completing ------------------------------------------------------------------------------------
+
+
+def complete(
+    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+) -> Completed | None:
+    """Remove completed jobs from the table and from their workers, and report them. The caller
+    updates counters and side tables."""
+    jobs, ids = state.tables.jobs, command.job_ids
+    if not state.uses_fast_paths:
+        return None
+    if jobs.apart.in_slices and ids[0] not in jobs.rows:
+        if (runs := _complete_slices(state, command, holders, effects)) is not None:
+            return [], set(), runs
+        jobs.apart.make_rows(ids)
+    return _complete_rows(state, command, holders, effects)
+
+
+def _may_stay_in_slice(tables: Tables, job_ids: Collection[int]) -> bool:
+    """Return whether these jobs can complete as a slice: no breaker or side table needs each of
+    them."""
+    return not (len(tables.breakers) or have_side_data(tables, job_ids))
+
+
+def _complete_slices(
+    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+) -> Runs | None:
+    """Complete jobs that are still in slices without creating rows. Returns (spec, timer, count)
+    for each slice, or None, with nothing changed, if any job needs individual handling."""
+    tables, ids = state.tables, command.job_ids
+    apart = tables.jobs.apart
+    found = apart.slices_of(ids)
+    if found is None or (command.logs and any(command.logs)) or not _may_stay_in_slice(tables, ids):
+        return None
+    at = 0
+    for some, count in found:
+        start, at, worker_id = at, at + count, some.like.worker_id
+        by = holders[start:at]
+        if (
+            command.attempts[start:at].count(some.like.attempt) < count
+            or by.count(worker_id) + by.count(0) < count
+        ):
+            return None
+    at, outputs = 0, command.outputs or ()
+    for some, count in found:
+        start, at = at, at + count
+        part = ids[start:at]
+        holder = tables.workers.get(some.like.worker_id)
+        if holder is not None:
+            holder.end(some, part, is_closed=some.like.id in apart.closed)
+        rate = tables.workers.rates.get(some.like.worker_id)
+        spent = None if rate is None else rate.spent(state.now_ms - some.like.started_ms)
+        ended = EndedRun(some.ended(), part, state.now_ms, outputs[start:at], spent=spent)
+        effects.jobs_finished.add_lazy_run(ended.first(), count, ended)
+    apart.drop_slices(ids, found)
+    return [(some.like.kind, some.like.timer, count) for some, count in found]
+
+
+def _complete_rows(
+    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+) -> Completed | None:
+    """Complete ordinary rows column by column."""
+    tables, ids = state.tables, command.job_ids
+    rows = tables.jobs.home_of(ids[0])
+    try:  # all rows must be in one page, or the slow path is used
+        jobs, own = [*map(rows.page_of(ids[0]).__getitem__, ids)], {*ids}
+    except KeyError:
+        return None
+    if len(own) < len(ids) or has_any(tables.spending, own):
+        return None
+    runs: Runs = []
+    places: list[tuple[int, int, int]] = []  # (start, end, worker id)
+    at = 0
+    # A comprehension reads attributes in half the time that `attrgetter` takes.
+    shared = [
+        (j.kind, j.timer, j.worker_id, j.attempt, j.state, j.extra, j.started_ms) for j in jobs
+    ]
+    for (kind, timer, worker_id, attempt, job_state, extra, _), run in groupby(shared):
+        start, at = at, at + len(list(run))
+        by, count = holders[start:at], at - start
+        if (
+            extra is not None
+            or job_state not in COMPLETE
+            or command.attempts[start:at].count(attempt) < count
+            or by.count(worker_id) + (by.count(0) if worker_id else 0) < count
+        ):
+            return None
+        runs.append((kind, timer, count))
+        places.append((start, at, worker_id))
+    for start, at, worker_id in places:
+        holder = tables.workers.get(worker_id)
+        if holder is not None:  # a zero-length deque consumes the map without a Python loop
+            deque(map(holder.running.pop, ids[start:at], repeat(None)), maxlen=0)
+    rows.drop(ids)
+    for job in jobs:
+        job.state = lifecycle.COMPLETED
+    have_needs = has_any(tables.turns.by_job, own) or has_any(tables.job_keys.jobs, own)
+    needs_of = finder(tables) if have_needs else None
+    logs, is_paid = command.logs, bool(tables.workers.rates)
+    ended = effects.jobs_finished
+    for start, at, _ in places:
+        ended.note_run(len(ended) + start, at - start)
+    has_details = command.outputs or logs or needs_of is not None or is_paid
+    if not has_details:  # the common case
+        ended += map(Finished, jobs, repeat(state.now_ms))
+    else:
+        ended += map(
+            Finished,
+            jobs,
+            repeat(state.now_ms),
+            command.outputs or repeat(None),
+            repeat(""),
+            repeat(""),
+            repeat("") if logs is None else [log or "" for log in logs],
+            repeat(None) if needs_of is None else map(needs_of, ids),
+            repeat(b""),
+            cost_accounting.of_last(tables, jobs, state.now_ms) if is_paid else repeat(None),
+        )
+    return jobs, own, runs
+
+
+# -- cancelling ------------------------------------------------------------------------------------
+
+
+def can_cancel(state: State, job_ids: list[int]) -> bool:
+    """Return whether `cancel` would probably accept these jobs."""
+    return bool(_block_runs(state, job_ids))
+
+
+def cancel(state: State, job_ids: list[int], reason: str, effects: Effects) -> bool:
+    """Record the jobs in the undo log and cancel them inside their blocks, which takes a third of
+    the time. The state is the same as after `cancel_one`, down to the bytes of the undo log."""
+    tables, runs = state.tables, _block_runs(state, job_ids)
+    if not runs or (tables.undo_log.writes_to and not _record_for_undo(state, job_ids, runs)):
+        return False
+    for block, ids in runs:
+        some = block.leave_together(ids)
+        state.tables.jobs.take_out(block, ids, None, state.timers)
+        tables.count_kind(block.kind, block.state, -len(ids))
+        some.like.state = after = CANCEL[block.state]
+        effects.jobs_withdrawn += [some.like] * len(ids)
+        ended = EndedRun(
+            some, ids, state.now_ms, (), after, "cancelled", reason, needs=tables.job_keys.take(ids)
+        )
+        effects.jobs_finished.add_lazy_run(ended.first(), len(ids), ended)
+    # Queues must become idle in the order of the command, because the oldest idle one is removed.
+    is_descending = job_ids[0] > job_ids[-1] and state.level >= ISOLATION
+    for block, ids in runs[::-1] if is_descending else runs:
+        block.kind.jobs -= len(ids)
+        if not block.kind.jobs:
+            tables.forget_spec(block.kind)
+    state.totals.cancelled += len(job_ids)
+    return True
+
+
+def _block_runs(state: State, job_ids: list[int]) -> list[Run]:
+    """Locate these jobs in blocks, by ascending id. Returns [] if any needs individual handling."""
+    tables, found, at = state.tables, list[Run](), 0
+    ids = job_ids[::-1] if job_ids and job_ids[0] > job_ids[-1] else job_ids
+    while at < len(ids):
+        block = tables.jobs.block_of(ids[at])
+        if block is None or (len(found) + 1) * blocks.BLOCK_JOBS_MIN > len(ids):
+            return []
+        run = range(ids[at], ids[at] + len(block.run(ids, at)))
+        if (
+            (found and run.start < found[-1].ids.stop)
+            or not block.is_plain(run)
+            or tables.watched.has_any(run)
+            or tables.dependents.has_any(run)
+        ):
+            return []
+        found.append(Run(block, run))
+        at += len(run)
+    return found if state.uses_fast_paths and not have_side_data(tables, ids, keys=False) else []
+
+
+def _record_for_undo(state: State, job_ids: list[int], runs: list[Run]) -> bool:
+    """Record the jobs for undo as `UndoLog.keep_live` does. Returns False if they need several
+    pages."""
+    log = state.tables.undo_log
+    payloads = [*chain.from_iterable(block.payloads_of(ids) for block, ids in runs)]
+    if runs[0].ids[0] < log.writes_to < runs[-1].ids[-1] or sum(map(len, payloads)) > PAGE_BYTES:
+        return False
+    if job_ids[0] > job_ids[-1]:
+        runs, payloads = runs[::-1], payloads[::-1]
+    letters = [DeadJob(block.peek(ids[0]), state.now_ms, "", "") for block, ids in runs]
+    for letter, (block, _) in zip(letters, runs, strict=True):
+        letter.job.timer = block.timer
+    times = [len(ids) for _, ids in runs]
+    columns = for_many(columns_of(letters), times, job_ids, payloads)
+    log.write("cancelled", Former(columns, _needs(state.tables.job_keys.jobs, job_ids)))
+    return True
+
+
+def _needs(keyed: Mapping[int, KeyRow], job_ids: list[int]) -> dict[int, Needs]:
+    """Return the `Needs` of the jobs that have keys. Jobs with equal keys share one object."""
+    rows = {i: keyed[i] for i in filter(keyed.__contains__, job_ids)} if keyed else {}
+    shared = {row: Needs((), row.keys) for row in dict.fromkeys(rows.values())}
+    return dict(zip(rows, map(shared.__getitem__, rows.values()), strict=True))
+
+
+def cancel_rows(state: State, jobs: Sequence[Job | None], reason: str, effects: Effects) -> bool:
+    """Cancel pending jobs as `cancel_one` would, but update shared counters once."""
+    tables, now_ms = state.tables, state.now_ms
+    rows = [
+        job
+        for job in jobs
+        if job is not None
+        and job.extra is None
+        and job.state in lifecycle.REASON
+        and job.run_at_ms != lifecycle.FOR_JOBS_MS
+    ]
+    own = {job.id for job in rows}
+    if len(own) < max(len(jobs), BULK_JOBS_MIN) or have_side_data(tables, own):
+        return False
+    home, ids = tables.jobs.home_of(rows[0].id), [job.id for job in rows]
+    if not state.uses_fast_paths or not home.page_of(ids[0]).keys() >= own:
+        return False
+    home.drop(ids)
+    at = 0
+    for _, run in groupby([(id(job.kind), job.state, id(job.timer)) for job in rows]):
+        first, count = rows[at], len(list(run))
+        at += count
+        if first.timer is not None:
+            state.timers.drop(first.timer, count)
+        tables.count_kind(first.kind, first.state, -count)
+        first.kind.jobs -= count
+        if not first.kind.jobs:
+            tables.forget_spec(first.kind)
+    for job in rows:
+        job.state, job.timer = CANCEL[job.state], None
+    state.totals.cancelled += len(rows)
+    effects.jobs_withdrawn += rows
+    effects.jobs_finished += [Finished(job, now_ms, None, "cancelled", reason) for job in rows]
+    return True
+
+
+def discard(state: State, block: Block) -> list[int]:
+    """Remove all jobs of a block without ending them, and return their ids. The caller removes
+    their side data."""
+    tables, ids = state.tables, [*block.ids()]
+    if (extra := block.extra) is not None:
+        for timer in filter(None, (extra.expire_timer, extra.deadline_timer)):
+            state.timers.drop(timer, len(ids))
+    block.gone, block.live = bytearray(b"\x01") * (block.end - block.id), 0
+    tables.jobs.take_out(block, ids, None, state.timers)
+    tables.count_kind(block.kind, block.state, -len(ids))
+    block.kind.jobs -= len(ids)
+    if not block.kind.jobs:
+        tables.forget_spec(block.kind)
+    return ids
+
+
+# -- undoing a cancellation ------------------------------------------------------------------------
+
+
+def can_restore(state: State, former: Former) -> bool:
+    """Return whether `restore` would accept this page of the undo log."""
+    return bool(_cancelled_runs(state, former))
+
+
+def restore(state: State, former: Former, effects: Effects) -> list[int]:
+    """Restore all jobs of a page as blocks and return their ids."""
+    runs = _cancelled_runs(state, former)
+    for run in runs:
+        lengths = [*map(len, run.payloads)]
+        for start, end in pairwise(blocks.cuts(lengths)):
+            part = run._replace(ids=run.ids[start:end], payloads=run.payloads[start:end])
+            block = _restore_block(state, part, lengths[start:end], effects)
+            _report_undone(block, part, former.letters.finished_ms[0], effects)
+    ids = sorted(former.letters.jobs.ids) if runs else []
+    # Many jobs share keys.
+    table, row_of = state.tables.job_keys, cache(state.tables.job_keys.row_of)
+    for job_id in filter(former.needs.__contains__, ids):
+        if (keys := former.needs[job_id].keys) is not None:
+            table.give(job_id, row_of(keys))
+    state.totals.submitted += len(ids)
+    state.totals.uncancelled += len(ids)
+    return ids
+
+
+class _Cancelled(NamedTuple):
+    """Jobs with consecutive ids that differ only in their payloads and keys."""
+
+    ids: range
+    payloads: list[bytes]
+    spec: JobSpec
+    created_ms: int
+    run_at_ms: int
+
+
+def _cancelled_runs(state: State, former: Former) -> list[_Cancelled]:
+    """Group a page's jobs into runs, by id. Return [] if any needs the plain path."""
+    tables, jobs = state.tables, former.letters.jobs
+    count = len(jobs.ids)
+    has_run = jobs.attempts or jobs.failures or jobs.workers or jobs.started_ms
+    is_plain = not (former.has_more or has_run or jobs.extras or any(former.letters.error_types))
+    if not is_plain or not state.uses_fast_paths:
+        return []
+    order = slice(None, None, -1 if jobs.ids[0] > jobs.ids[-1] else 1)
+    ids, payloads = jobs.ids[order], jobs.payloads[order]
+    shared = (jobs.specs, jobs.states, jobs.created_ms, jobs.run_at_ms)
+    columns = [[*spread(column, count)][order] for column in shared]
+    found, at = list[_Cancelled](), 0
+    # Consecutive ids have the same difference between id and index.
+    for (_, spec, was, created_ms, run_at_ms), like in groupby(
+        zip(map(sub, ids, range(count)), *columns, strict=True)
+    ):
+        run = range(ids[at], ids[at] + len([*like]))
+        if (
+            (len(found) + 1) * blocks.BLOCK_JOBS_MIN > count
+            or (found and run.start < found[-1].ids.stop)
+            or was not in (lifecycle.READY, lifecycle.SCHEDULED)
+            or run_at_ms == lifecycle.FOR_JOBS_MS
+            or not tables.jobs.is_free(run)
+        ):
+            return []
+        some = payloads[at : at + len(run)]
+        found.append(_Cancelled(run, some, former.letters.specs[spec], created_ms, run_at_ms))
+        at += len(run)
+    return [] if has_any(tables.dead, ids) or has_any(tables.stopping.by_job, ids) else found
+
+
+def _restore_block(state: State, run: _Cancelled, lengths: list[int], effects: Effects) -> Block:
+    tables, count, due_ms = state.tables, len(run.ids), due_again_ms(state, run.run_at_ms)
+    waiting = lifecycle.SCHEDULED if due_ms > state.now_ms else lifecycle.READY
+    kind = tables.intern(run.spec)
+    kind.jobs += count
+    tables.count_kind(kind, waiting, count)
+    block = Block(
+        run.ids.start, kind, b"".join(run.payloads), slices.ends_of(lengths), waiting,
+        run.created_ms, due_ms, count, count,
+    )  # fmt: skip
+    tables.jobs.add_block(block)
+    if waiting == lifecycle.READY:
+        effects.jobs_ready.append(block)
+    else:
+        block.timer = state.timers.add(due_ms, BLOCK_DUE, [block.id])
+    return block
+
+
+def _report_undone(block: Block, run: _Cancelled, finished_ms: int, effects: Effects) -> None:
+    """Report in the effects that the cancellation of these jobs was undone."""
+    was = lifecycle.CANCELLED
+    like = Job(block.id, block.kind, run.payloads[0], was, run.created_ms, run.run_at_ms)
+    some = Slice(like, block.payloads, block.ends, 0, 0, 0)
+    ended = EndedRun(some, run.ids, finished_ms, (), was, UNDONE)
+    if not isinstance(effects.jobs_undone, Ended):  # Most batches need only a plain list.
+        effects.jobs_undone = Ended(effects.jobs_undone)
+    effects.jobs_undone.add_lazy_run(ended.first(), block.live, ended)
+
+
+def restore_rows(
+    state: State, former: Former, letters: Sequence[DeadJob], effects: Effects
+) -> bool:
+    """Restore cancelled jobs without side-table data as rows. They must be sorted by id."""
+    tables, jobs = state.tables, [letter.job for letter in letters]
+    ids = [job.id for job in jobs]
+    own = {*ids}
+    if (
+        not state.uses_fast_paths
+        or former.has_more
+        or former.needs
+        or any(
+            job.extra is not None
+            or job.state not in lifecycle.REASON
+            or job.run_at_ms == lifecycle.FOR_JOBS_MS
+            for job in jobs
+        )
+        or any(tables.jobs.row_of_each(ids))
+        or has_any(tables.dead, own)
+        or has_any(tables.stopping.by_job, own)
+    ):
+        return False
+    now_ms, at = state.now_ms, 0
+    for _, run in groupby([(id(job.kind), job.run_at_ms) for job in jobs]):
+        some = jobs[at : at + len(list(run))]
+        at += len(some)
+        kind, due_ms = tables.intern(some[0].kind.spec), due_again_ms(state, some[0].run_at_ms)
+        kind.jobs += len(some)
+        timer, after = None, lifecycle.READY
+        if due_ms > now_ms:
+            timer = state.timers.add(due_ms, DUE, [job.id for job in some])
+            after = lifecycle.SCHEDULED
+        for job in some:
+            job.kind, job.state, job.timer = kind, after, timer
+            job.run_at_ms, job.worker_id, job.started_ms = due_ms, 0, 0
+        tables.count_kind(kind, after, len(some))
+        if timer is None:
+            effects.jobs_ready += some
+    tables.jobs.apart.put_run(ids, jobs)
+    state.totals.submitted += len(jobs)
+    state.totals.uncancelled += len(jobs)
+    return True

@@ -1,0 +1,184 @@
+"""The columnar snapshot encoding of live jobs and dead letters.
+
+A column whose values are all equal is stored as that one value, which is the usual case. Fields are
+appended with defaults and never reordered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import chain, repeat
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
+from cluster.machine.shared_value_types import Attempt
+from quorate.wire.logical_time import LogicalTime
+
+Column = int | list[int]
+
+
+class ShortExtraRow(Struct, array_like=True, gc=False):
+    """An `ExtraRow` without a logical time. Pages of the undo log keep their size with it."""
+
+    unique_key: str
+    unique_ttl_ms: int
+    schedule_id: str
+    nominal_ms: int
+    expires_at_ms: int
+    deadline_ms: int
+    attempts: list[Attempt] | None
+    expire_timer: bool
+    deadline_timer: bool
+    stop_by_ms: int = 0
+
+
+class ExtraRow(ShortExtraRow, array_like=True, gc=False):
+    """A `JobExtra` in a snapshot. For the timers it stores only whether they exist."""
+
+    logical: LogicalTime | None = None
+
+
+class JobColumns(Struct, array_like=True, gc=False):
+    """A group of jobs in a snapshot. `specs` holds indexes into a list of specs, and `timers` due
+    times (0: none). `extras` belong to the rows at the indexes in `extra_at`."""
+
+    ids: list[int]
+    specs: Column
+    payloads: list[bytes]
+    states: Column
+    created_ms: Column
+    run_at_ms: Column
+    attempts: Column
+    failures: Column
+    workers: Column
+    started_ms: Column
+    timers: Column
+    extra_at: list[int]
+    extras: list[ExtraRow]
+    apart: bool = False  # the rows belong to `JobTable.apart` and are unordered
+
+
+# -- writing -------------------------------------------------------------------------------------
+
+
+def weight(jobs: Sequence[Job]) -> int:
+    """Estimate the encoded size of these jobs in bytes."""
+    return sum([len(job.payload) for job in jobs]) + sum(
+        len(attempt.log) + len(attempt.error_message)
+        for job in jobs
+        if job.extra is not None and job.extra.attempts is not None
+        for attempt in job.extra.attempts
+    )
+
+
+def job_columns(jobs: Sequence[Job], specs: list[int], apart: bool = False) -> JobColumns:
+    extra_at = [position for position, job in enumerate(jobs) if job.extra is not None]
+    return JobColumns(
+        [job.id for job in jobs],
+        _column(specs),
+        [job.payload for job in jobs],
+        _column([job.state for job in jobs]),
+        _column([job.created_ms for job in jobs]),
+        _column([job.run_at_ms for job in jobs]),
+        _column([job.attempt for job in jobs]),
+        _column([job.failures for job in jobs]),
+        _column([job.worker_id for job in jobs]),
+        _column([job.started_ms for job in jobs]),
+        _column([0 if job.timer is None else job.timer.due_ms for job in jobs]),
+        extra_at,
+        [_extra_row(extra) for at in extra_at if (extra := jobs[at].extra) is not None],
+        apart,
+    )
+
+
+def columns_for_many(
+    some: JobColumns, times: list[int], ids: list[int], payloads: list[bytes]
+) -> JobColumns:
+    """Expand columns to many jobs without extras: entry i of `some` is repeated `times[i]`
+    times."""
+    shared = {
+        name: repeated(column, times)
+        for name, column in asdict(some).items()
+        if name not in ("ids", "payloads") and column and isinstance(column, list)
+    }
+    return replace(some, ids=ids, payloads=payloads, **shared)
+
+
+def repeated(values: Sequence[Any], times: list[int]) -> list[Any]:
+    """Return a list in which value i is repeated `times[i]` times."""
+    return [*chain.from_iterable(map(repeat, values, times))]
+
+
+def _column(values: list[int]) -> Column:
+    first = values[0]
+    return first if values.count(first) == len(values) else values
+
+
+def _extra_row(extra: JobExtra) -> Any:
+    fields = (
+        extra.unique_key, extra.unique_ttl_ms, extra.schedule_id, extra.nominal_ms,
+        extra.expires_at_ms, extra.deadline_ms, extra.attempts,
+        extra.expire_timer is not None, extra.deadline_timer is not None, extra.stop_by_ms,
+    )  # fmt: skip
+    return ShortExtraRow(*fields) if extra.logical is None else ExtraRow(*fields, extra.logical)
+
+
+# -- reading -------------------------------------------------------------------------------------
+
+
+def job_rows(columns: JobColumns, kinds: Iterable[SpecRow]) -> list[Job]:
+    """Decode job rows without timers and extras. Raises ValueError if the columns differ in
+    length."""
+    count = len(columns.ids)
+    for column in (
+        columns.specs, columns.payloads, columns.states, columns.created_ms, columns.run_at_ms,
+        columns.attempts, columns.failures, columns.workers, columns.started_ms, columns.timers,
+    ):  # fmt: skip
+        if not isinstance(column, int) and len(column) != count:
+            raise ValueError(f"it has columns of {count} and {len(column)} rows")
+    seen: dict[int, int] = {}
+    return list(
+        map(
+            Job,
+            columns.ids,
+            kinds,
+            columns.payloads,
+            spread(columns.states, count),
+            _shared(columns.created_ms, count, seen),
+            _shared(columns.run_at_ms, count, seen),
+            spread(columns.attempts, count),
+            spread(columns.failures, count),
+            spread(columns.workers, count),
+            _shared(columns.started_ms, count, seen),
+        )
+    )
+
+
+def job_extra(row: ExtraRow) -> JobExtra:
+    """Decode a `JobExtra` without its timers."""
+    return JobExtra(
+        row.unique_key, row.unique_ttl_ms, row.schedule_id, row.nominal_ms,
+        row.expires_at_ms, row.deadline_ms, row.attempts, stop_by_ms=row.stop_by_ms,
+        logical=getattr(row, "logical", None),
+    )  # fmt: skip
+
+
+def at(rows: list[Any], position: int) -> Any:
+    """Return `rows[position]`, but raise IndexError for a negative position."""
+    if position < 0:
+        raise IndexError(position)
+    return rows[position]
+
+
+def spread(column: Column, count: int) -> Iterable[int]:
+    return repeat(column, count) if isinstance(column, int) else column
+
+
+def _shared(column: Column, count: int, seen: dict[int, int]) -> Iterable[int]:
+    """Iterate over a column with equal values interned, so that equal timestamps share memory."""
+    if isinstance(column, int):
+        return repeat(column, count)
+    return map(seen.setdefault, column, column)

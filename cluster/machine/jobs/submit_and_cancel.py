@@ -1,0 +1,186 @@
+"""The reducers that submit and cancel jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import PerJob, Rejected, Result, Submitted
+from cluster.machine.commands import (
+    FOLLOWING,
+    ON_CONFLICT_REJECT,
+    ON_CONFLICT_REPLACE,
+    CancelJobs,
+    JobGroup,
+    MixedGroup,
+    SubmitJobs,
+    SubmitMixed,
+)
+from cluster.machine.durable import steps_kept_on_retry
+from cluster.machine.durable.cleanup_on_cancel import begin_clean_up, cleans_up
+from cluster.machine.durable.graceful_child_stop import ask_to_stop, must_report
+from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, extra_of
+from cluster.machine.jobs.keys import unique_and_idempotency_keys
+from cluster.machine.jobs.keys.in_order_and_debounce import submit_following, take_place
+from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.state import NO_JOBS, State
+from cluster.machine.tables import Job
+
+CREATED_AT_ONCE = 200  # groups, or jobs with unique keys, between yields
+CANCELLED_AT_ONCE = 500
+ROWS_AT_ONCE = 1_000  # yield after a mixed group that is larger than this
+
+
+@reduces(SubmitJobs)
+def submit_jobs(state: State, command: SubmitJobs, effects: Effects) -> Result | Steps[Result]:
+    state.new_jobs, state.submitted = NO_JOBS, None
+    if command.request_key:
+        answered = unique_and_idempotency_keys.find_request(state, command)
+        if answered is not None:
+            return answered
+    if len(command.groups) != 1 or command.groups[0].unique_keys is not None:
+        return _submit_in_steps(state, command, effects)
+    first = state.next_job_id
+    create_group(state, command.groups[0], effects)
+    return _submitted(state, command, first, None)
+
+
+def _submitted(state: State, command: SubmitJobs, first: int, ids: list[int] | None) -> Result:
+    state.new_jobs = range(first, state.next_job_id)
+    result = state.submitted = Submitted(first, len(state.new_jobs), ids)
+    if command.request_key:
+        unique_and_idempotency_keys.remember_request(state, command, result)
+    return result
+
+
+def _submit_in_steps(state: State, command: SubmitJobs, effects: Effects) -> Steps[Result]:
+    first = state.next_job_id
+    ids: list[int] | None = None
+    for count, group in enumerate(command.groups, 1):
+        if count % CREATED_AT_ONCE == 0:
+            yield
+        if group.unique_keys is None:
+            created = create_group(state, group, effects)
+            if len(created) > ROWS_AT_ONCE and isinstance(group, MixedGroup):
+                yield
+            if ids is not None:
+                ids.extend(created)
+        else:
+            if ids is None:
+                ids = list(range(first, state.next_job_id))
+            yield from _create_unique(state, group, ids, effects)
+    return _submitted(state, command, first, ids)
+
+
+@reduces(SubmitMixed)
+def submit_mixed(state: State, command: SubmitMixed, effects: Effects) -> Result | Steps[Result]:
+    key, fingerprint, ttl_ms = command.request_key, command.fingerprint, command.request_ttl_ms
+    return submit_jobs(state, SubmitJobs([*command.groups], key, fingerprint, ttl_ms), effects)
+
+
+def _create_unique(state: State, group: JobGroup, ids: list[int], effects: Effects) -> Steps[None]:
+    """Create jobs one by one under their unique keys, and append their ids to `ids` (0:
+    refused)."""
+    assert group.unique_keys is not None
+    for count, (key, payload) in enumerate(zip(group.unique_keys, group.payloads, strict=True), 1):
+        if count % CREATED_AT_ONCE == 0:
+            yield
+        ids.append(_create_one_unique(state, group, key, payload, effects))
+
+
+def _create_one_unique(
+    state: State, group: JobGroup, key: str, payload: bytes, effects: Effects
+) -> int:
+    # the API refuses dependencies with FOLLOWING
+    is_linked = bool(getattr(group, "depends_on", ()))
+    if key and group.on_conflict in FOLLOWING and not is_linked:
+        return submit_following(state, group, key, payload, effects)
+    held = state.tables.uniques.get(key) if key else None
+    if held is not None:
+        if group.on_conflict == ON_CONFLICT_REJECT:
+            return 0
+        if group.on_conflict != ON_CONFLICT_REPLACE:
+            return held.job_id
+        old = state.tables.jobs.row(held.job_id)
+        if old is not None:
+            is_in_line = state.tables.dependents.before(old.id) > 0
+            is_running = old.state == lifecycle.RUNNING or steps_kept_on_retry.has_begun(
+                state, old.id
+            )
+            if (
+                is_running
+                or (is_in_line and is_linked)
+                or key.endswith(unique_and_idempotency_keys.CACHED)
+            ):
+                # Never replace a started job, a queued one by a job with dependencies, or a job
+                # whose result other callers share.
+                return held.job_id
+            cancel_one(state, old, "replaced", effects)
+            if is_in_line:
+                return take_place(state, group, key, payload, old.id, effects)
+    one = JobGroup(group.spec, [payload], group.run_at_ms, group.expires_at_ms, group.deadline_ms)
+    job_id = create_group(state, one, effects)[0]
+    if key:
+        job = state.own(job_id)
+        assert job is not None
+        extra = extra_of(job)
+        extra.unique_key, extra.unique_ttl_ms = key, group.unique_ttl_ms
+        unique_and_idempotency_keys.hold_unique(state, key, job_id)
+    return job_id
+
+
+def _begun(rows: Iterable[Job | None]) -> set[int]:
+    return {row.id for row in rows if row is not None and row.state == lifecycle.RUNNING}
+
+
+def _cleaning_up(state: State, job_ids: list[int]) -> set[int]:
+    """The jobs among these whose functions run clean-up steps when they are cancelled."""
+    functions = state.tables.functions.by_job
+    return {i for i in job_ids if i in functions and cleans_up(state, i)} if functions else set()
+
+
+def _calls_to_stop(state: State, job_ids: list[int]) -> set[int]:
+    """Return the running calls among these jobs that may still complete and then need
+    compensation."""
+    return {i for i in job_ids if must_report(state, i)} if len(state.tables.callers) else set()
+
+
+@reduces(CancelJobs)
+def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Result]:
+    codes, undo_log = list[int](), state.tables.undo_log
+    undo_log.writes_to = command.undo_id
+    for start in range(0, len(command.job_ids), CANCELLED_AT_ONCE):
+        if start:
+            yield
+        some = command.job_ids[start : start + CANCELLED_AT_ONCE]
+        if bulk_fast_paths.cancel(state, some, command.reason, effects):
+            codes += [0] * len(some)
+            continue
+        rows = state.own_all(some)
+        has_begun = _begun(rows) if command.only_pending else ()
+        cleaning = _cleaning_up(state, some)
+        calls = _calls_to_stop(state, some)
+        cleaning |= calls
+        if command.undo_id:  # A cancellation that runs clean-up steps cannot be undone.
+            live = {row.id: row for row in rows if row is not None and row.id not in has_begun}
+            yield from undo_log.keep_live(state, [live[i] for i in live if i not in cleaning])
+        if not cleaning and bulk_fast_paths.cancel_rows(state, rows, command.reason, effects):
+            codes += [0] * len(rows)
+            continue
+        for job_id, job in zip(some, rows, strict=True):
+            if job is None or lifecycle.is_finished(job.state):
+                known = 0 < job_id < state.next_job_id
+                codes.append(int(Rejected.FINISHED if known else Rejected.UNKNOWN_JOB))
+                continue
+            if job_id in has_begun:
+                codes.append(int(Rejected.NOT_READY))
+                continue
+            if job_id in calls and not cleans_up(state, job_id):
+                ask_to_stop(state, job, effects)
+            elif job_id not in cleaning or not begin_clean_up(state, job, command.reason, effects):
+                cancel_one(state, job, command.reason, effects)
+            codes.append(0)
+    return PerJob(codes)

@@ -1,0 +1,285 @@
+"""Circuit breakers, which hold jobs back instead of failing them while a dependency is down.
+
+A breaker belongs to a task or to one value of a key. It opens after a configured number of
+consecutive outage failures. While it is open, one probe job runs at a time, after a pause. A
+successful probe closes it. The leader decides which failures indicate an outage.
+
+An open breaker is expressed as an ordinary `Limit` (one job at a time, one start per pause), so
+admission needs no special case for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster.machine.access.tenant_task_names import all_tasks, audited_name, own_task
+from cluster.machine.base.levels import ISOLATION, SHARING
+from cluster.machine.base.noun import Noun
+from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.tenant_table_shares import Usage, full_text
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.machine.limits.table import MS_NS, Limit, Name, Rate, Subject, Value
+from cluster.schedule_plan import Count, Ms
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+    from cluster.machine.tables import Job, Tables
+    from cluster.machine.time.timestamp_shift import Shift
+
+BREAKERS_MAX, BREAKERS_SHARE = 100_000, 1_000
+PROBE_MS = 30_000  # the default pause between probes
+PUT_OFF_MS = 1_000  # added to the pause, so that a different job is the next probe
+
+
+class Breaker(Struct, array_like=True, frozen=True, gc=False):
+    """The circuit breaker of a task, or of one value of the key `name`. A closed breaker without
+    failures has no row."""
+
+    name: Name
+    value: Value = ""
+    in_a_row: Count = 0
+    opened_ms: Ms = 0  # 0: closed
+    probe_ms: Ms = PROBE_MS
+    note: str = ""  # given when it was opened manually
+    probe_id: int = 0  # the running probe job
+
+    @property
+    def subject(self) -> Subject:
+        return Subject("breaker", self.name, self.value)
+
+    @property
+    def limit(self) -> Limit:
+        """The limit that holds while the breaker is open."""
+        pause_ns = self.probe_ms * MS_NS
+        rate = Rate(1, self.probe_ms, 0, pause_ns, pause_ns)
+        return Limit("breaker", self.name, self.value, 1, rate)
+
+
+def breaker_of(subject: Subject) -> Subject:
+    """Return the subject that identifies the breaker of a task or key value."""
+    return Subject("breaker", subject.name, subject.value)
+
+
+class SetBreaker(Struct, array_like=True, frozen=True, gc=False, tag=54):
+    """Open or close a breaker by hand."""
+
+    kind: Literal["task", "key"]
+    name: Name
+    value: Value
+    is_open: bool
+    note: str = ""
+
+
+class Breakers(Rows[Subject, Breaker]):
+    """The table of circuit breakers. `open` indexes the open ones, and `probes` maps each running
+    probe job to its breakers."""
+
+    section = "breakers"
+    row = Breaker
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.open: dict[Subject, Breaker] = {}
+        self.probes: dict[int, list[Subject]] = {}
+        self.usage = Usage()
+        self._of_owner: dict[str, dict[Subject, None]] = {}  # in the order of `_rows`
+
+    def make_room(self, state: State, subject: Subject) -> bool:
+        """Return whether there is room for a new breaker. If the table is full, evict the owner's
+        breaker with the oldest last failure, provided that it is closed."""
+        if self.usage.has_room(state, subject.owner, 1, limit=BREAKERS_MAX, share=BREAKERS_SHARE):
+            return True
+        own = self._of_owner.get(subject.owner, {})
+        oldest = next(iter(own if state.level >= ISOLATION else self._rows), None)
+        if oldest is None or oldest in self.open:
+            return False
+        self.drop(oldest)
+        return True
+
+    def find(self, subject: Subject) -> Breaker | None:
+        return self._rows.get(subject)
+
+    def put(self, row: Breaker) -> None:
+        self.drop(row.subject)
+        self._rows[row.subject] = row
+        self.usage.add(owner := row.subject.owner)
+        self._of_owner.setdefault(owner, {})[row.subject] = None
+        if row.opened_ms:
+            self.open[row.subject] = row
+        if row.probe_id:
+            self.probes.setdefault(row.probe_id, []).append(row.subject)
+
+    def drop(self, subject: Subject) -> None:
+        row = self._rows.pop(subject, None)
+        if row is None:
+            return
+        self.open.pop(subject, None)
+        self.usage.add(owner := subject.owner, -1)
+        del self._of_owner[owner][subject]
+        if not self._of_owner[owner]:
+            del self._of_owner[owner]
+        if row.probe_id:
+            tries = self.probes[row.probe_id]
+            tries.remove(subject)
+            if not tries:
+                del self.probes[row.probe_id]
+
+    def try_with(self, subject: Subject, job_id: int) -> None:
+        """Record that this job is the breaker's probe."""
+        self.put(replace(self._rows[subject], probe_id=job_id))
+
+    def set_back(self, shift: Shift) -> None:
+        for row in [*self.open.values()]:
+            self.put(replace(row, opened_ms=shift.past(row.opened_ms)))
+
+    def check(self) -> None:
+        rows = self._rows.values()
+        assert self.open == {row.subject: row for row in rows if row.opened_ms}, "wrong open index"
+        tries = sorted((row.probe_id, row.subject) for row in rows if row.probe_id)
+        indexed = sorted((job_id, each) for job_id, some in self.probes.items() for each in some)
+        assert tries == indexed, "the index of probes is wrong"
+        assert all(row.in_a_row or row.opened_ms for row in rows), "an empty breaker is stored"
+
+
+def _watched(tables: Tables, job: Job) -> Iterator[tuple[Subject, Limit | None]]:
+    """Yield the breakers that this job may open or close, each with the limit that configures
+    it."""
+    name, limits = job.kind.spec.name, tables.limits
+    names = [name]
+    if limits.knows_tenants and (own := own_task(job.kind.lane)):
+        names.append(own)
+    for subject, limit in (
+        *((Subject("task", each), limits.tasks.get(each)) for each in names),
+        *((each, limits.of_key(each)) for each, _ in tables.job_keys.asks(job.id)),
+    ):
+        rule = limit if limit is not None and limit.breaker else None
+        if rule is not None or tables.breakers.find(breaker_of(subject)) is not None:
+            yield breaker_of(subject), rule
+
+
+def fail_by_outage(state: State, job: Job) -> bool:
+    """Count an outage failure against a running job's breakers. Returns whether one of them is
+    open, in which case the job is held back."""
+    table, now_ns, is_held = state.tables.breakers, state.now_ms * MS_NS, False
+    for subject, rule in [*_watched(state.tables, job)]:
+        row = table.find(subject)
+        if row is None:
+            if not table.make_room(state, subject):
+                continue
+            row = Breaker(subject.name, subject.value)
+        row = replace(row, in_a_row=row.in_a_row + 1)
+        if row.opened_ms:
+            if row.probe_id == job.id:
+                row = replace(row, probe_id=0)
+                _pause(state, row, now_ns)
+        elif rule is not None and row.in_a_row >= rule.breaker:
+            row = replace(row, opened_ms=state.now_ms, probe_ms=rule.probe_ms or PROBE_MS)
+            _pause(state, row, now_ns)
+        table.put(row)
+        is_held = is_held or row.opened_ms > 0
+    return is_held
+
+
+def _pause(state: State, row: Breaker, now_ns: int) -> None:
+    """Make the next probe wait for a full pause."""
+    state.tables.starts.forget(row.subject)
+    state.tables.starts.record(row.subject, row.limit.rate, 1, now_ns)
+    state.tables.job_keys.freed.append(row.subject)
+
+
+def deferred_until_ms(state: State, job: Job) -> int:
+    """Return the time at which a job that an open breaker held back is due again."""
+    opened = [state.tables.breakers.open.get(each) for each, _ in _watched(state.tables, job)]
+    pauses = [row.probe_ms for row in opened if row is not None]
+    return state.now_ms + max(pauses, default=0) + PUT_OFF_MS
+
+
+def succeed(state: State, job: Job) -> None:
+    """Reset the breakers of a job that completed. Only its probe job closes an open breaker."""
+    table = state.tables.breakers
+    for subject, _ in [*_watched(state.tables, job)]:
+        row = table.find(subject)
+        if row is not None and (not row.opened_ms or row.probe_id == job.id):
+            _close(state, row)
+
+
+def _close(state: State, row: Breaker) -> None:
+    state.tables.breakers.drop(row.subject)
+    state.tables.starts.forget(row.subject)
+    state.tables.job_keys.freed.append(row.subject)
+
+
+def end_probe(state: State, job_id: int) -> None:
+    """Let another probe start at once, because this one ended without a verdict on the outage."""
+    table = state.tables.breakers
+    for subject in [*table.probes.get(job_id, ())]:
+        row = table.find(subject)
+        assert row is not None
+        table.put(replace(row, probe_id=0))
+        state.tables.starts.forget(subject)
+        state.tables.job_keys.freed.append(subject)
+
+
+@reduces(SetBreaker)
+def set_breaker(state: State, command: SetBreaker, effects: Effects) -> Result:
+    """Open or close a breaker manually. Opening an open breaker changes nothing. A manually opened
+    breaker also closes when a probe succeeds."""
+    table, limits = state.tables.breakers, state.tables.limits
+    counted = Subject(command.kind, command.name, command.value)
+    subject = breaker_of(counted)
+    row = table.find(subject) or Breaker(subject.name, subject.value)
+    if not command.is_open:
+        if row.in_a_row or row.opened_ms:
+            _close(state, row)
+    elif not row.opened_ms:
+        if table.find(subject) is None and not table.make_room(state, subject):
+            return Rejected.FULL
+        rule = limits.find(counted) if command.kind == "task" else limits.of_key(counted)
+        pause_ms = (rule.probe_ms if rule is not None else 0) or PROBE_MS
+        row = replace(row, opened_ms=state.now_ms, probe_ms=pause_ms, note=command.note)
+        table.put(row)
+        _pause(state, row, state.now_ms * MS_NS)
+    effects.limits_changed.append(limits.find(counted))
+    return DONE
+
+
+def _audit_view(state: State, command: SetBreaker) -> tuple[str, Any]:
+    subject = Subject(command.kind, command.name, command.value)
+    row = state.tables.breakers.find(breaker_of(subject))
+    shown = {"opened_ms": row.opened_ms, "note": row.note} if row is not None else None
+    return f"breaker of {audited_name(state, ' '.join(subject).strip())}", shown
+
+
+def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    tasks = all_tasks(state, tenant)
+    for row in [*state.tables.breakers.rows()]:
+        if row.value and row.name.startswith(f"{tenant}."):  # a key's breaker: tasks have no value
+            command = SetBreaker("key", row.name, row.value, is_open=False)
+        elif row.name.startswith(tasks):
+            command = SetBreaker("task", row.name, "", is_open=False)
+        else:
+            continue
+        set_breaker(state, command, effects)
+        yield
+
+
+NOUN = Noun(
+    name="breaker",
+    level=SHARING,
+    tables=(Breakers,),
+    audited={SetBreaker: "change"},
+    look=_audit_view,
+    of_tenants=("breaker of task", "breaker of key"),
+    forget=_forget,
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            full_text("circuit breakers", BREAKERS_MAX, BREAKERS_SHARE, "Close one first."),
+        )
+    },
+)

@@ -1,0 +1,105 @@
+"""The callbacks, locks, keys and notes that a schedule gives to each of its runs, and the
+workflow that it starts.
+
+Only schedules that set any of these have a row. A run gets them when it is created, so a change
+affects only later runs.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.jobs.links.commands import Callback, Needs
+from cluster.machine.jobs.links.tables import Callbacks
+from cluster.machine.schedules.commands import PutLinkedSchedule, PutSchedule, ScheduledWorkflow
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+
+class ScheduleLinks(Struct, array_like=True, frozen=True, gc=False):
+    schedule_id: str
+    on_success: Callback | None = None
+    on_failure: Callback | None = None
+    needs: Needs | None = None
+
+    @property
+    def says_nothing(self) -> bool:
+        return self.on_success is None and self.on_failure is None and self.needs is None
+
+
+class ScheduleLinkTable(Rows[str, ScheduleLinks]):
+    section = "schedule_links"
+    row = ScheduleLinks
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_id = self._rows
+
+    def find(self, schedule_id: str) -> ScheduleLinks:
+        return self._rows.get(schedule_id) or ScheduleLinks(schedule_id)
+
+    def put(self, row: ScheduleLinks) -> None:
+        if row.says_nothing:
+            self._rows.pop(row.schedule_id, None)
+        else:
+            self._rows[row.schedule_id] = row
+
+    def check(self) -> None:
+        for row in self._rows.values():
+            assert not row.says_nothing, f"schedule {row.schedule_id} has an empty row of links"
+
+
+class ScheduleWorkflow(Struct, array_like=True, frozen=True, gc=False):
+    schedule_id: str
+    workflow: ScheduledWorkflow
+
+
+class ScheduleWorkflowTable(Rows[str, ScheduleWorkflow]):
+    """The workflows that schedules start, by schedule id."""
+
+    section = "schedule_workflows"
+    row = ScheduleWorkflow
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_id = self._rows
+
+    def find(self, schedule_id: str) -> ScheduledWorkflow | None:
+        row = self._rows.get(schedule_id)
+        return None if row is None else row.workflow
+
+    def put(self, row: ScheduleWorkflow) -> None:
+        self._rows[row.schedule_id] = row
+
+    def store(self, schedule_id: str, workflow: ScheduledWorkflow | None) -> None:
+        if workflow is None:
+            self._rows.pop(schedule_id, None)
+        else:
+            self.put(ScheduleWorkflow(schedule_id, workflow))
+
+
+def store(state: State, command: PutSchedule, schedule_id: str) -> None:
+    """Store the command's callbacks and needs for the schedule, or delete them if it has none."""
+    table = state.tables.schedule_links
+    if isinstance(command, PutLinkedSchedule):
+        links = command.on_success, command.on_failure, command.needs
+        table.put(ScheduleLinks(schedule_id, *links))
+    elif len(table):
+        table.put(ScheduleLinks(schedule_id))
+
+
+def follow(state: State, schedule_id: str, job_id: int) -> None:
+    """Attach a schedule's callbacks and needs to a new run, before the run can be assigned."""
+    row = state.tables.schedule_links.find(schedule_id)
+    if row.needs is not None and row.needs.keys is not None:
+        state.tables.job_keys.put(job_id, row.needs.keys)
+    if row.needs is not None and row.needs.notes:
+        state.tables.job_notes.put(job_id, row.needs.notes)
+    if row.needs is not None and row.needs.locks:
+        state.tables.turns.add(job_id, row.needs.locks)
+    if row.on_success or row.on_failure:
+        state.tables.callbacks.put(Callbacks(job_id, 1, 1, row.on_success, row.on_failure))

@@ -1,0 +1,129 @@
+"""The run index: the latest run of each occurrence of a schedule, and how it ended.
+
+Finished jobs and workflows are kept for days, but a pipeline's owner asks about the last year. The
+index therefore has a small record per occurrence. Only schedules with `keep_runs` have records.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from cluster.machine.base.reducer_registry import Rows
+
+if TYPE_CHECKING:
+    from cluster.machine.time.timestamp_shift import Shift
+
+# When the cluster has RECORDS_MAX records, a schedule with more than an equal share stops growing.
+RECORDS_MAX = 1_000_000
+SHARE_MIN = 20
+
+_nominal_ms = attrgetter("nominal_ms")
+
+
+class RunRecord(Struct, array_like=True, gc=False):
+    """The latest run of an occurrence. `state` is a job state, and `kind` the kind of its launch.
+    `count` is the number of runs that the occurrence has had. `timezone` is the zone in which the
+    run got its date."""
+
+    nominal_ms: int
+    start_ms: int
+    run_id: int
+    state: int
+    kind: str
+    started_ms: int
+    ended_ms: int = 0
+    backfill_id: int = 0
+    count: int = 1
+    is_workflow: bool = False
+    timezone: str = ""
+
+
+class ScheduleRuns(Struct, array_like=True, gc=False):
+    """The records of one schedule, ordered by nominal time. There are at most `keep`."""
+
+    schedule_id: str
+    keep: int
+    records: list[RunRecord]
+
+
+class RunIndex(Rows[str, ScheduleRuns]):
+    """The table of run records, by schedule id."""
+
+    section = "schedule_runs"
+    row = ScheduleRuns
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_id = self._rows
+        self._total = 0
+
+    def put(self, row: ScheduleRuns) -> None:
+        self.drop(row.schedule_id)
+        self._rows[row.schedule_id] = row
+        self._total += len(row.records)
+
+    def drop(self, schedule_id: str) -> None:
+        row = self._rows.pop(schedule_id, None)
+        self._total -= len(row.records) if row is not None else 0
+
+    def keep_of(self, schedule_id: str) -> int:
+        row = self._rows.get(schedule_id)
+        return 0 if row is None else row.keep
+
+    def resize(self, schedule_id: str, keep: int) -> None:
+        """Set how many records a schedule keeps. The oldest occurrences are forgotten first."""
+        row = self._rows.get(schedule_id)
+        if not keep:
+            self.drop(schedule_id)
+        elif row is None or row.keep != keep:
+            self.put(ScheduleRuns(schedule_id, keep, row.records[-keep:] if row else []))
+
+    def find(self, schedule_id: str, nominal_ms: int) -> RunRecord | None:
+        found = self.between(schedule_id, nominal_ms, nominal_ms + 1)
+        return found[0] if found else None
+
+    def between(self, schedule_id: str, from_ms: int, until_ms: int) -> list[RunRecord]:
+        """Return the records with nominal times in [from_ms, until_ms), oldest first."""
+        row = self._rows.get(schedule_id)
+        if row is None:
+            return []
+        first = bisect_left(row.records, from_ms, key=_nominal_ms)
+        return row.records[first : bisect_left(row.records, until_ms, key=_nominal_ms)]
+
+    def add(self, schedule_id: str, record: RunRecord) -> None:
+        """Record a new run, in place of an earlier run of the same occurrence."""
+        row = self._rows[schedule_id]
+        records = row.records
+        at = bisect_left(records, record.nominal_ms, key=_nominal_ms)
+        if at < len(records) and records[at].nominal_ms == record.nominal_ms:
+            record.count += records[at].count
+            records[at] = record
+            return
+        records.insert(at, record)
+        self._total += 1
+        keep = row.keep
+        if self._total > RECORDS_MAX:
+            keep = min(keep, max(RECORDS_MAX // len(self._rows), SHARE_MIN))
+        # Removing two records at a time returns a schedule to its share gradually.
+        excess = min(max(len(records) - keep, 0), 2)
+        del records[:excess]
+        self._total -= excess
+
+    def set_back(self, shift: Shift) -> None:
+        for row in self._rows.values():
+            for record in row.records:
+                record.started_ms = shift.past(record.started_ms)
+                record.ended_ms = shift.past(record.ended_ms)
+
+    def check(self) -> None:
+        total = 0
+        for row in self._rows.values():
+            times = [record.nominal_ms for record in row.records]
+            assert times == sorted({*times}), f"schedule {row.schedule_id}: unordered run index"
+            assert len(times) <= row.keep, f"schedule {row.schedule_id}: too many run records"
+            total += len(times)
+        assert total == self._total, "wrong count of run records"

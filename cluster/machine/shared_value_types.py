@@ -1,0 +1,108 @@
+"""Immutable values that commands carry and rows store, such as the options of a job.
+
+The values are shared: a thousand jobs with the same options point to one `JobSpec`. Fields are
+appended with defaults and never reordered, because old logs must replay.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from cluster.schedule_plan import Count, Ms
+
+PRIORITY_MIN, PRIORITY_MAX, PRIORITY_DEFAULT = 1, 10, 5
+Priority = Annotated[int, Meta(ge=PRIORITY_MIN, le=PRIORITY_MAX)]
+
+OVERLAPS = ("skip", "buffer_one", "buffer_all", "cancel_other", "terminate_other", "allow_all")
+Overlap = Annotated[str, Meta(pattern=f"^({'|'.join(OVERLAPS)})$")]
+
+
+class RetrySpec(Struct, array_like=True, frozen=True, gc=False):
+    """A job's backoff policy. Only the leader evaluates it, never the state machine."""
+
+    strategy: str = "exponential"
+    base_ms: Ms = 1_000
+    max_ms: Ms = 300_000
+    jitter: bool = True
+
+
+class JobSpec(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
+    """The options that many jobs share. `timeout_ms` limits a single attempt."""
+
+    name: str
+    queue: str = "default"
+    priority: Priority = PRIORITY_DEFAULT
+    max_retries: Count = 3
+    retry: RetrySpec = RetrySpec()
+    timeout_ms: Ms = 3_600_000
+    tags: tuple[str, ...] = ()
+
+
+class JobChanges(Struct, array_like=True, frozen=True, gc=False):
+    """Overrides for a job's payload and options. None keeps the current value."""
+
+    payload: bytes | None = None
+    queue: str | None = None
+    priority: Priority | None = None
+    max_retries: Count | None = None
+    timeout_ms: Ms | None = None
+
+
+def changed_spec(spec: JobSpec, changes: Struct) -> JobSpec:
+    """Return the spec with the fields of `changes` that are not None applied to it."""
+    asked = {
+        name: value
+        for name in changes.__struct_fields__
+        if name in JobSpec.__struct_fields__ and (value := getattr(changes, name)) is not None
+    }
+    return replace(spec, **asked) if asked else spec
+
+
+class Attempt(Struct, array_like=True, frozen=True, gc=False):
+    """One ended attempt that did not complete the job. Times are epoch milliseconds."""
+
+    number: int
+    worker_id: int
+    started_ms: int
+    ended_ms: int
+    outcome: str  # "failed", "released", "lost", "timeout", "postponed"
+    error_type: str = ""
+    error_message: str = ""
+    log: str = ""
+
+
+class WorkerSpec(Struct, array_like=True, frozen=True, gc=False):
+    """A worker's registration. The worker gets only jobs whose queue and task it lists."""
+
+    name: str
+    slots: Count
+    queues: tuple[str, ...]
+    tasks: tuple[str, ...]
+    labels: dict[str, str] = {}
+    ttl_ms: Ms = 10_000
+    address: str = ""
+    protocol: str = "stream"  # or "poll"
+
+
+class ScheduleEvent(Struct, array_like=True, frozen=True, gc=False):
+    """An entry in a schedule's event history, repeated `count` times. Times are epoch milliseconds.
+
+    `kind` is one of:
+
+    * launched, late, triggered, backfilled: a run starts
+    * skipped, missed, merged: a run does not start, for `reason`
+    * buffered, catchup: runs wait
+    * cancelled_other, replanned, changed, paused, resumed, ended, deleted
+    * backfill_started, backfill_stopped, backfill_finished
+    """
+
+    at_ms: int
+    kind: str
+    nominal_ms: int = 0
+    last_ms: int = 0  # the last nominal time when `count` is more than one
+    count: int = 1
+    reason: str = ""
+    job_id: int = 0

@@ -1,0 +1,322 @@
+"""Removes one side of a split from the state.
+
+The removed work continues in the other cell, so it must not appear to end here. Rows are therefore
+deleted directly, without the reducers that cancel jobs or release locks. No follow-up job is
+created, no worker is told to stop, nothing enters the history, and no effect is reported.
+
+Every table is either in REMOVED or in KEPT, which a test enforces.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+
+from msgspec.structs import replace
+
+from cluster.machine.access.secrets import SecretBindings, Secrets
+from cluster.machine.alerts.table import escalations, responses
+from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.checkins import Checkins
+from cluster.machine.commands import DeleteSchedule
+from cluster.machine.durable.event_backlogs import AskedTopics, Backlogs
+from cluster.machine.durable.questions import Questions
+from cluster.machine.durable.table import PastEvents
+from cluster.machine.effects import new_effects
+from cluster.machine.event_rules import Rules
+from cluster.machine.hooks import Hooks
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.outbox_deduplication import Relays
+from cluster.machine.jobs.side_table_checks import have_side_data
+from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.limits.table import Limit, Subject
+from cluster.machine.queues import Control
+from cluster.machine.schedules.definition_reducers import delete_schedule
+from cluster.machine.splitting.cross_tenant_references import queue_of, queues_of
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.task_declarations import Declarations
+from cluster.machine.templates import Templates
+from cluster.machine.undo.deleted_tenant_cleanup import remove_queues
+from cluster.machine.workers.remembered_pools import PastPools
+
+REMOVED_AT_ONCE = 500
+
+
+class Removal:
+    """The removal of `tenants`, or with `is_inverse` of everything else.
+
+    Work without a tenant stays in the old cell. Settings without a tenant, such as a limit on a
+    task, also apply to tenants, so both cells keep them. Each method yields after a unit of work.
+    """
+
+    def __init__(self, state: State, tenants: Iterable[str], *, is_inverse: bool) -> None:
+        self._state, self._tables = state, state.tables
+        self._tenants, self._is_inverse = frozenset(tenants), is_inverse
+
+    def _tenant_goes(self, tenant: str) -> bool:
+        return (tenant in self._tenants) != self._is_inverse
+
+    def _goes(self, name: str) -> bool:
+        return self._tenant_goes(prefix_owner(name))
+
+    def _setting_goes(self, owner: str) -> bool:
+        is_tenant = owner in self._tenants or owner in self._tables.keys.tenants
+        return is_tenant and self._tenant_goes(owner)
+
+    def _jobs_go(self, job_ids: Iterable[int]) -> bool:
+        """Whether the first of these jobs that still exists goes."""
+        queue = next(queues_of(self._tables, job_ids), None)
+        return queue is not None and self._goes(queue)
+
+    # -- rows that are found by their jobs, and therefore go first --------------------------------
+
+    def unique_keys(self) -> Iterator[None]:
+        tables = self._tables
+        for key, record in [*tables.uniques.items()]:
+            flow = tables.workflows.by_id.get(record.job_id)
+            queue = f"{flow.owner}." if flow is not None else queue_of(tables, record.job_id)
+            # An operator's key has no prefix. Once its job has ended, both sides keep it.
+            if self._setting_goes(prefix_owner(key)) if queue is None else self._goes(queue):
+                del tables.uniques[key]
+            yield
+
+    def links(self) -> Iterator[None]:
+        tables = self._tables
+        for waiting in [*tables.dependents.rows()]:
+            if self._jobs_go(
+                chain(range(waiting.first, waiting.first + waiting.count), waiting.open)
+            ):
+                tables.dependents.drop(waiting)
+            yield
+        for row in [*tables.callbacks.rows()]:
+            if self._jobs_go(range(row.first, row.first + row.count)):
+                tables.callbacks.put(replace(row, left=0))
+            yield
+        for caller in [*tables.callers.rows()]:
+            if self._jobs_go((caller.job_id, *caller.calls)):
+                tables.callers.drop(caller.job_id)
+            yield
+        for box in [*tables.mailboxes.by_job.values()]:
+            if self._goes(queue_of(tables, box.job_id) or box.queue):
+                tables.mailboxes.drop(box)
+            yield
+
+    def workflows(self) -> Iterator[None]:
+        tables = self._tables
+        for row in [row for row in tables.workflows.by_id.values() if self._tenant_goes(row.owner)]:
+            for place, step in enumerate(row.steps):
+                tables.workflows.waits_no_more(row, place)
+                for first in chain(step.runs, step.undo_runs):
+                    tables.watched.drop_run(first)
+            tables.drop_run(row.schedule_id, row.id)
+            tables.workflows.forget(row)
+            yield
+
+    # -- jobs and workers -------------------------------------------------------------------------
+
+    def jobs(self) -> Iterator[None]:
+        """Remove the live jobs. The totals count them as skipped, so that no total decreases."""
+        state, tables = self._state, self._tables
+        queues = {name for name in tables.queues if self._goes(name)}
+        for entry in [each for each in tables.jobs.entries() if each.kind.spec.queue in queues]:
+            state.totals.skipped += entry.live
+            if isinstance(entry, Job):
+                tables.jobs.remove(entry.id)
+                self._release(entry, entry.state)
+                yield
+                continue
+            ids = bulk_fast_paths.discard(state, entry)
+            for job_id in ids if have_side_data(tables, ids) else ():
+                self._drop_side_data(job_id)
+                yield
+            yield
+        for row in [*tables.stopping.by_job.values()]:
+            if row.letter.job.kind.spec.queue in queues:
+                tables.stopping.drop(row)
+                self._release(row.letter.job, lifecycle.RUNNING)
+            yield
+        for queue in [name for name in tables.dead.by_queue if self._goes(name)]:
+            for job_id in [*tables.dead.by_queue[queue]]:
+                tables.dead.drop(job_id)
+                self._drop_side_data(job_id)
+                yield
+        idle = tables.idle_queues
+        for name in [name for name in idle or () if name in queues]:
+            assert idle is not None
+            del idle[name], tables.queues[name]
+        state.attempts_ended = []
+
+    def _release(self, job: Job, counted_as: int) -> None:
+        state, tables = self._state, self._tables
+        if counted_as == lifecycle.RUNNING:
+            state.leave_worker(job)
+        state.timers.release(job)
+        if job.extra is not None:
+            state.timers.release_extra(job.extra)
+            tables.drop_run(job.extra.schedule_id, job.id)
+        tables.count(job, counted_as, -1)
+        tables.release_spec(job.kind)
+        self._drop_side_data(job.id)
+
+    def _drop_side_data(self, job_id: int) -> None:
+        tables = self._tables
+        if tables.job_keys.jobs:
+            tables.job_keys.drop(job_id)
+        if tables.job_notes.by_job:
+            tables.job_notes.take(job_id)
+        if tables.spending:
+            tables.spending.pop(job_id, None)
+        if tables.checkpoints.states:
+            tables.checkpoints.drop(job_id)
+        if job_id in tables.functions.by_job:
+            tables.functions.drop(job_id)
+        if job_id in tables.turns.by_job:
+            tables.turns.forget(job_id)
+
+    def workers(self) -> Iterator[None]:
+        tables = self._tables
+        for row in [*tables.workers.values()]:
+            queues = row.spec.queues or ("",)
+            is_idle = not (row.running or tables.stopping.at_worker(row.id))
+            if is_idle and all(map(self._goes, queues)):
+                tables.workers.drop(row)
+                tables.workers.rates.pop(row.id, None)
+            yield
+        tables[PastPools].forget_where(self._goes)
+
+    # -- rows that are found by their names -------------------------------------------------------
+
+    def schedules(self) -> Iterator[None]:
+        for schedule_id in [name for name in self._tables.schedules if self._goes(name)]:
+            delete_schedule(self._state, DeleteSchedule(schedule_id), new_effects())
+            yield
+
+    def named_rows(self) -> Iterator[None]:
+        tables = self._tables
+        of_work = (tables.locks, tables.events, tables.alerts, tables.channels)
+        for table in (*of_work, tables[Checkins], tables[Hooks], tables[Rules]):
+            for name in [name for name in table.by_name if self._goes(name)]:
+                table.drop(name)
+                yield
+        for events in (tables[PastEvents], tables[Backlogs]):
+            for name in [name for name in events.by_name if self._goes(name)]:
+                events.drop(name)
+                yield
+        for settings in (tables[Secrets], tables[SecretBindings], tables[Declarations]):
+            for name in [n for n in settings.by_name if self._setting_goes(prefix_owner(n))]:
+                settings.drop(name)
+                yield
+        for template in [*tables[Templates].rows()]:
+            is_shared = template.shared and not self._setting_goes(prefix_owner(template.name))
+            if self._goes(template.name) and not is_shared:
+                tables[Templates].drop(template.name)
+            yield
+        ended = tables[Questions].ended
+        for question_id in [row.id for row in ended.values() if self._goes(row.queue)]:
+            del ended[question_id]
+
+    def incidents(self) -> Iterator[None]:
+        state, incidents = self._state, self._tables.incidents
+        for row in [row for row in incidents.rows() if self._goes(row.alert)]:
+            if row.over_ms:
+                del incidents.by_id[row.id]
+            else:
+                incidents.drop(row)
+            responses(state).discard(row.id)
+            yield
+        for name in [row.name for row in escalations(state).rows() if self._goes(row.name)]:
+            escalations(state).discard(name)
+
+    def limits(self) -> Iterator[None]:
+        tables = self._tables
+        for control in [row for row in tables.controls.rows() if self._setting_goes(row.owner)]:
+            tables.controls.put(Control(control.kind, control.name))
+            yield
+        for limit in [row for row in tables.limits.rows() if self._setting_goes(row.subject.owner)]:
+            tables.limits.put(Limit(*limit.subject))
+            yield
+        for row in [row for row in tables.breakers.rows() if self._setting_goes(row.subject.owner)]:
+            tables.breakers.drop(row.subject)
+            yield
+        for subject in [Subject(each.kind, each.name, each.value) for each in tables.starts.rows()]:
+            if self._setting_goes(subject.owner):
+                tables.starts.forget(subject)
+            yield
+        tables.count_tenants()
+        tables.job_keys.freed = []
+
+    def tenants(self) -> Iterator[None]:
+        tables = self._tables
+        for tenant in sorted(filter(self._setting_goes, {*self._tenants, *tables.keys.tenants})):
+            tables.tenants.drop(tenant)
+            tables.payload_keys.forget(tenant)
+            tables[AskedTopics].drop(tenant)
+            tables[Relays].drop_tenant(tenant)
+            yield
+
+    def undo_log(self) -> Iterator[None]:
+        """An operator's entry stays in the old cell, without the jobs that have moved."""
+        log = self._tables.undo_log
+        for entry in [entry for entry in log.entries.values() if self._tenant_goes(entry.tenant)]:
+            log.drop(entry.id)
+            yield
+        if not self._is_inverse:
+            yield from remove_queues(log, tuple(f"{tenant}." for tenant in sorted(self._tenants)))
+
+
+# The steps of a removal in their order, each with the snapshot sections from which it deletes.
+REMOVED: dict[Callable[[Removal], Iterator[None]], tuple[str, ...]] = {
+    Removal.unique_keys: ("uniques",),
+    Removal.links: ("dependents", "callbacks", "callers", "mailboxes"),
+    Removal.workflows: ("workflows",),
+    Removal.jobs: (
+        *("dead", "stopping", "job_keys", "job_notes", "spending", "checkpoints", "functions"),
+        "turns",
+    ),
+    Removal.workers: ("workers", "past_pools"),
+    Removal.schedules: (
+        "schedule_links",
+        "schedule_omissions",
+        "schedule_workflows",
+        "schedule_runs",
+    ),
+    Removal.named_rows: (
+        *("locks", "events", "alerts", "channels", "checkins", "hooks", "rules", "past_events"),
+        *("backlogs", "secrets", "secret_bindings", "declarations", "templates", "questions"),
+    ),
+    Removal.incidents: ("incidents", "incident_responses", "alert_escalations"),
+    Removal.limits: ("controls", "limits", "breakers", "starts"),
+    Removal.tenants: ("tenants", "payload_keys", "asked_topics", "relays"),
+    Removal.undo_log: ("undo_log",),
+}
+# The sections that both cells keep, and why.
+KEPT = {
+    **dict.fromkeys(
+        ("access", "keys", "sign_ons", "cell_identity", "cells", "placements", "splits"),
+        "Every cell has the directory, and authenticates every key.",
+    ),
+    **dict.fromkeys(
+        ("audit", "audit_shares", "audit_definitions"),
+        "Each entry has a hash of the previous one, so none can be taken out.",
+    ),
+    "calendars": "They belong to no tenant, and schedules of both sides may use them.",
+    "requests": "An idempotency key does not name its tenant, holds no payload, and expires.",
+}
+
+
+def remove_tenants(state: State, tenants: Iterable[str]) -> Steps[None]:
+    """Remove these tenants' data, yielding to the event loop from time to time."""
+    return _run(Removal(state, tenants, is_inverse=False))
+
+
+def keep_only_tenants(state: State, tenants: Iterable[str]) -> Steps[None]:
+    """Remove all work except that of these tenants."""
+    return _run(Removal(state, tenants, is_inverse=True))
+
+
+def _run(removal: Removal) -> Steps[None]:
+    for count, _ in enumerate(chain.from_iterable(step(removal) for step in REMOVED), 1):
+        if count % REMOVED_AT_ONCE == 0:
+            yield

@@ -1,0 +1,95 @@
+"""Declarations: the options that workers have declared for their tasks.
+
+The state machine only stores them. The API fills them into a request before it proposes the jobs,
+so the log holds each job's final options: see `cluster.api.jobs.declared_task_defaults`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+from msgspec import Meta, Struct
+
+from cluster.machine.access.tenant_task_names import named
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
+from cluster.machine.base.sorted_dict import Ordered
+from cluster.schedule_plan import Count, Ms
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+DEFINITION_BYTES_MAX = 16 << 10  # before encryption
+
+
+class Declaration(Struct, array_like=True, frozen=True, gc=False):
+    """The declared options of one task of one tenant. `name` comes from `row_name`. `definition` is
+    JSON that only the API reads. It is encrypted for tenants with a key, because follow-up jobs
+    have payloads."""
+
+    name: Name
+    definition: Annotated[bytes, Meta(max_length=4 * DEFINITION_BYTES_MAX)]
+    version: Count = 0
+    changed_ms: Ms = 0
+
+
+def row_name(tenant: str, task: str) -> str:
+    """Return the row name for a tenant's task. Task names may contain dots, so a colon separates
+    the task `red.charge`, which belongs to no tenant, from the task `charge` of tenant `red`."""
+    return f"{tenant}.:{task}" if tenant else f":{task}"
+
+
+def _settings_name(name: str) -> str:
+    """Return the name that pauses and limits use for the task of this row."""
+    prefix, _, task = name.partition(":")
+    return named(prefix.removesuffix("."), task) if prefix else task
+
+
+class PutDeclaration(Put[Declaration], array_like=True, frozen=True, gc=False, tag=218):
+    pass
+
+
+class DeleteDeclaration(Delete, array_like=True, frozen=True, gc=False, tag=219):
+    pass
+
+
+class Declarations(NamedRows[Declaration]):
+    """The table of declarations. `tasks` maps the names that pauses and limits use to row names, so
+    that one list can show all three. `writes` is a local counter by which the leader detects
+    changes."""
+
+    section, row, rows_max = "declarations", Declaration, 10_000
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tasks = Ordered[str, str]()
+        self.writes = 0
+
+    def put(self, row: Any) -> None:
+        super().put(row)
+        self.tasks[_settings_name(row.name)] = row.name
+        self.writes += 1
+
+    def drop(self, name: str) -> None:
+        super().drop(name)
+        self.tasks.pop(_settings_name(name), None)
+        self.writes += 1
+
+
+def declarations(state: State) -> Declarations:
+    return state.tables[Declarations]
+
+
+def _shown(row: Declaration) -> dict[str, int]:
+    return {"version": row.version}
+
+
+NOUN = named_noun(
+    "declaration",
+    ISOLATION,
+    Declarations,
+    PutDeclaration,
+    DeleteDeclaration,
+    shown=_shown,
+    sealed={PutDeclaration: ("definition",)},
+)

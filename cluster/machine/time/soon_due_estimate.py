@@ -1,0 +1,85 @@
+"""Estimates the jobs that will become due soon: delayed jobs and the next runs of schedules."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.jobs.keys.limit_key_table import Asks, KeyRow, asks_of
+from cluster.machine.time.replicated_timers import BLOCK_DUE, DUE, SCHEDULE, TimerGroup
+from cluster.machine.workers.job_requirements import Wants
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+PORTION = 500  # timers between yields
+LOOKED_AT = 10  # members of a timer to inspect for one that still waits
+SPAN_MS = 5_000  # the width of the time buckets in which jobs are counted
+
+
+class Kind(NamedTuple):
+    """The properties of a job that decide which workers may take it and which limits apply."""
+
+    queue: str
+    name: str
+    asks: Asks = ()
+    wants: Wants | None = None
+
+    @classmethod
+    def of(cls, lane: tuple[str, str], row: KeyRow | None) -> Kind:
+        return cls(*lane) if row is None else cls(*lane, row.asks, row.wants)
+
+
+Coming = Counter[tuple[Kind, int]]  # job counts by kind and start of the time bucket
+
+
+def coming(state: State, until_ms: int) -> Steps[Coming]:
+    """Count the jobs that will be due by `until_ms`. The count is approximate: the state may change
+    at a yield, and jobs that share a timer are assumed to be like the first of them."""
+    found = Coming()
+    for timers in state.timers.wheel.near(until_ms):
+        for count, timer in enumerate(timers, 1):
+            if not count % PORTION:
+                yield
+            group = timer.payload
+            if timer.due_ms <= until_ms and isinstance(group, TimerGroup):
+                due_ms = timer.due_ms - timer.due_ms % SPAN_MS
+                for kind, jobs in _jobs(state, group, until_ms):
+                    found[kind, due_ms] += jobs
+    return found
+
+
+def _jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[Kind, int]]:
+    tables = state.tables
+    if group.kind == SCHEDULE:
+        for schedule_id in group.members:
+            yield from _runs(state, str(schedule_id), until_ms)
+    elif group.kind == BLOCK_DUE:
+        for entry in tables.jobs.due_in_bulk(group.members):
+            yield Kind.of(entry.kind.lane, tables.job_keys.jobs.get(entry.id)), entry.live
+    elif group.kind == DUE:
+        some = cast(Sequence[int], group.members)[:LOOKED_AT]
+        first = next(iter(tables.jobs.rows_of(some)), None)
+        if first is not None:
+            yield Kind.of(first.kind.lane, tables.job_keys.jobs.get(first.id)), group.live
+
+
+def _runs(state: State, schedule_id: str, until_ms: int) -> Iterator[tuple[Kind, int]]:
+    """Estimate a schedule's runs until `until_ms` from the interval between its last and next
+    run. Of a workflow, only the first steps count."""
+    row = state.tables.schedules.get(schedule_id)
+    if row is None:
+        return
+    every_ms = row.next_fire_ms - row.last_fire_ms if row.last_fire_ms else 0
+    more = (until_ms - row.next_fire_ms) // every_ms if every_ms > 0 else 0
+    jobs = [(row.spec, state.tables.schedule_links.find(schedule_id).needs)]
+    if (workflow := state.tables.schedule_workflows.find(schedule_id)) is not None:
+        jobs = [
+            (each.spec, each.needs) for each in workflow.steps if each.has_job and not each.after
+        ]
+    for spec, needs in jobs:
+        keys = needs.keys if needs is not None else None
+        asks, wants = (asks_of(keys.keys), keys.wants) if keys is not None else ((), None)
+        yield Kind(spec.queue, spec.name, asks, wants), 1 + max(more, 0)

@@ -1,0 +1,129 @@
+"""Corrects all timestamps in the state when replicated time is set back after running ahead.
+
+The correction depends on when a timestamp was recorded. One recorded before the clock went wrong
+stays, and a job that became due only through the jump waits again unless it has started. One
+recorded while the clock was wrong moves back with the clock, so a delay, retry or limit keeps its
+remaining duration. A job that was submitted for a whole second keeps that time, because a user
+probably chose it.
+
+Schedules treat the wrong period as an outage. They resume from its start, and occurrences that ran
+early do not run again. All timers are recreated, because the timer wheel only moves forward.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.machine.base.levels import RELAYS
+from cluster.machine.jobs import lifecycle
+from cluster.machine.state import State
+from cluster.machine.tables import JobEntry
+from cluster.machine.time.forward_jumps import LEAP_MS, until, with_leap
+from cluster.machine.time.schedule_set_back import set_schedule_back
+from cluster.machine.time.timer_rebuild import Rearmed
+from cluster.machine.time.timestamp_shift import Shift, is_named, set_extra_back
+
+POSTPONE = lifecycle.transitions("postpone")
+POSTPONE_RETRY = lifecycle.transitions("postpone_retry")
+
+
+def set_back(state: State, to_ms: int) -> None:
+    """Set replicated time back to `to_ms`, which must be earlier than the current time."""
+    leaps, since_ms = until(state.leaps, to_ms)
+    shift = Shift(state.now_ms, to_ms, since_ms, state.leaps)
+    state.leaps = with_leap(leaps, since_ms, to_ms) if to_ms - since_ms >= LEAP_MS else leaps
+    state.now_ms = to_ms
+    state.setbacks += 1
+    timers = Rearmed(state)
+    if state.level >= RELAYS:
+        _set_links_back(state, shift)
+    for entry in state.tables.jobs.entries():
+        _set_job_back(state, entry, shift)
+    for job in state.tables.jobs.all_rows():
+        job.started_ms = shift.past(job.started_ms)
+        timers.wait(job)
+    for schedule in state.tables.schedules.values():
+        set_schedule_back(state, schedule, shift)
+        timers.wait_schedule(schedule)
+    _set_others_back(state, shift)
+    timers.arm()
+
+
+class Fate(NamedTuple):
+    """How setting time back affects a job's due time."""
+
+    waits_again: bool  # it became due only because time jumped
+    moves: bool  # its due time moves back, which keeps the remaining delay
+
+
+def judge(entry: JobEntry, shift: Shift) -> Fate:
+    if entry.state == lifecycle.RUNNING or entry.run_at_ms <= shift.to_ms:
+        return Fate(False, False)
+    decided_at_wrong_time = _decided_ms(entry, shift) > shift.to_ms
+    if entry.state == lifecycle.READY:
+        return Fate(not decided_at_wrong_time, False)
+    keeps = entry.state == lifecycle.SCHEDULED and is_named(entry.run_at_ms)
+    return Fate(False, decided_at_wrong_time and not keeps)
+
+
+def _decided_ms(entry: JobEntry, shift: Shift) -> int:
+    """Return when the job's due time was decided."""
+    if not entry.attempt:
+        return entry.created_ms
+    attempts = entry.extra.attempts if entry.extra is not None else None
+    if entry.failures and attempts and not _is_suspended(entry):
+        return attempts[-1].ended_ms
+    return shift.from_ms  # released or replayed at a time that was not recorded
+
+
+def _is_suspended(entry: JobEntry) -> bool:
+    """Return whether the job is a suspended durable function. Suspending records no attempt."""
+    attempts = entry.extra.attempts if entry.extra is not None else None
+    number = attempts[-1].number if attempts else 0
+    return entry.state != lifecycle.RUNNING and number < entry.attempt
+
+
+def _set_job_back(state: State, entry: JobEntry, shift: Shift) -> None:
+    fate, decided_ms = judge(entry, shift), _decided_ms(entry, shift)
+    if fate.waits_again:
+        _postpone(state, entry)
+    elif fate.moves:
+        entry.run_at_ms = shift.due(entry.run_at_ms, decided_ms)
+    elif entry.state in (lifecycle.READY, lifecycle.RUNNING):
+        entry.run_at_ms = shift.past(entry.run_at_ms)
+    if entry.extra is not None:
+        attempts = entry.extra.attempts
+        waits_since_ms = attempts[-1].ended_ms if attempts else entry.created_ms
+        if _is_suspended(entry):
+            waits_since_ms = shift.from_ms
+        set_extra_back(entry.extra, entry.created_ms, waits_since_ms, shift)
+    entry.created_ms = shift.past(entry.created_ms)
+
+
+def _set_links_back(state: State, shift: Shift) -> None:
+    """Correct the due times of jobs that wait for dependencies."""
+    table, live = state.tables.dependents, state.tables.jobs
+    for row in [row for row in table.rows() if row.run_at_ms > shift.to_ms]:
+        ids = range(row.first, row.first + row.count)
+        job = next((live[job_id] for job_id in ids if job_id in live), None)
+        if job is not None and not is_named(row.run_at_ms):
+            table.put(replace(row, run_at_ms=shift.due(row.run_at_ms, job.created_ms)))
+
+
+def _postpone(state: State, entry: JobEntry) -> None:
+    after = (POSTPONE_RETRY if entry.failures else POSTPONE)[entry.state]
+    state.tables.count_kind(entry.kind, entry.state, -entry.live)
+    entry.state = after
+    state.tables.count_kind(entry.kind, after, entry.live)
+
+
+def _set_others_back(state: State, shift: Shift) -> None:
+    tables = state.tables
+    for table in tables.standalone.values():
+        table.set_back(shift)
+    for request in tables.requests.values():
+        request.expires_ms = shift.due(request.expires_ms, shift.from_ms)
+    for unique in tables.uniques.values():
+        unique.expires_ms = shift.due(unique.expires_ms, shift.from_ms)

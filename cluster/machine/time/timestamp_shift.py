@@ -1,0 +1,69 @@
+"""Computes the corrected value of a single timestamp when replicated time is set back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.machine.time.forward_jumps import Leap
+
+if TYPE_CHECKING:
+    from cluster.machine.jobs.storage.rows import JobExtra
+    from cluster.machine.shared_value_types import Attempt
+
+SECOND_MS = 1_000
+
+
+def is_named(at_ms: int) -> bool:
+    """Guess whether a timestamp is an absolute time that a user chose, which is assumed for whole
+    seconds. One delay in a thousand also ends on a whole second; that job runs late rather than
+    early."""
+    return at_ms % SECOND_MS == 0
+
+
+def unnamed(at_ms: int) -> int:
+    """Move the end of a duration off a whole second, so that `is_named` does not take it for an
+    absolute time. A job that waits for other jobs then gets the full duration when its turn
+    comes."""
+    return at_ms + 1 if at_ms and is_named(at_ms) else at_ms
+
+
+class Shift(NamedTuple):
+    """A correction of the clock from `from_ms` back to `to_ms`. According to `leaps`, the clock has
+    been wrong since `since_ms`. The timestamp 0 means none and is never changed."""
+
+    from_ms: int
+    to_ms: int
+    since_ms: int = 0
+    leaps: tuple[Leap, ...] = ()
+
+    def past(self, at_ms: int) -> int:
+        """Correct the timestamp of a past event. It moves back only if it now lies in the
+        future."""
+        return self._back(at_ms) if at_ms > self.to_ms else at_ms
+
+    def due(self, due_ms: int, said_ms: int) -> int:
+        """Correct a due time that was decided at `said_ms`. It moves back if the clock was wrong
+        then."""
+        return self._back(due_ms) if due_ms and said_ms > self.to_ms else due_ms
+
+    def _back(self, at_ms: int) -> int:
+        return max(at_ms - (self.from_ms - self.to_ms), 1)
+
+
+def set_extra_back(extra: JobExtra, created_ms: int, waits_since_ms: int, shift: Shift) -> None:
+    if not is_named(extra.expires_at_ms):
+        extra.expires_at_ms = shift.due(extra.expires_at_ms, waits_since_ms)
+    extra.deadline_ms = shift.due(extra.deadline_ms, created_ms)
+    extra.stop_by_ms = shift.due(extra.stop_by_ms, shift.from_ms)
+    if extra.attempts is not None:
+        extra.attempts = _attempts(extra.attempts, shift)
+
+
+def _attempts(attempts: Iterable[Attempt], shift: Shift) -> list[Attempt]:
+    return [
+        replace(each, started_ms=shift.past(each.started_ms), ended_ms=shift.past(each.ended_ms))
+        for each in attempts
+    ]

@@ -1,0 +1,90 @@
+"""Stores the before-image of a deleted schedule, and restores the schedule from it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import astuple
+
+from cluster.machine.command_results import Rejected
+from cluster.machine.schedules.commands import Omissions, ScheduledWorkflow
+from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
+from cluster.machine.schedules.recent_history import record
+from cluster.machine.schedules.run_options_and_workflow import ScheduleLinks
+from cluster.machine.schedules.run_outcome_tracking import catch_up_after_deletion
+from cluster.machine.schedules.runs_by_occurrence import ScheduleRuns
+from cluster.machine.schedules.snapshot_conversion import schedule_entry, schedule_row
+from cluster.machine.schedules.snapshot_format import ScheduleEntry
+from cluster.machine.time.replicated_timers import BACKFILL, SCHEDULE
+from cluster.machine.undo.log import UndoLog, UndoPage
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+    from cluster.machine.tables import ScheduleRow
+
+
+class ScheduleBeforeImage(Struct, array_like=True, gc=False):
+    entry: ScheduleEntry
+    links: ScheduleLinks
+    omissions: Omissions | None = None
+    workflow: ScheduledWorkflow | None = None
+    runs: ScheduleRuns | None = None
+
+
+# A page that needs none of the later fields leaves them out, so that old logs give the same bytes.
+EARLIER_FIELDS = ScheduleEntry.__struct_fields__.index("starts")
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(ScheduleBeforeImage).decode
+
+
+def keep_schedule(state: State, undo_id: int, row: ScheduleRow) -> None:
+    """Write a schedule's before-image to the undo log before the schedule is deleted."""
+    log, links = state.tables[UndoLog], state.tables.schedule_links.find(row.id)
+    log.writes_to = undo_id
+    entry, omissions = schedule_entry(row), state.tables[ScheduleOmissionTable].find(row.id)
+    workflow = state.tables.schedule_workflows.find(row.id)
+    runs = state.tables.run_index.by_id.get(row.id)
+    if workflow or runs or entry.starts or entry.backfill_runs:
+        data = _encode(ScheduleBeforeImage(entry, links, omissions, workflow, runs))
+    else:
+        short = astuple(entry)[:EARLIER_FIELDS]
+        data = _encode((short, links, omissions) if omissions else (short, links))
+    log.write_page(UndoPage(0, 0, "schedule", 1, data))
+
+
+def schedule_of(data: bytes) -> ScheduleEntry:
+    return _decode(data).entry
+
+
+def return_schedule(state: State, data: bytes, effects: Effects) -> Rejected | None:
+    """Restore a deleted schedule. The leader decides about the occurrences it has missed."""
+    former = _decode(data)
+    row, calendars = schedule_row(former.entry), state.tables.calendars
+    if row.id in state.tables.schedules:
+        return Rejected.CONFLICT
+    if any(name not in calendars for name in row.plan.calendars):
+        return Rejected.UNKNOWN_CALENDAR
+    row.version, row.changed_ms = max(row.version + 1, state.first_version), state.now_ms
+    state.tables.schedules[row.id] = row
+    state.tables.schedule_links.put(former.links)
+    state.tables[ScheduleOmissionTable].store(row.id, former.omissions)
+    state.tables.schedule_workflows.store(row.id, former.workflow)
+    catch_up_after_deletion(state, row, former.runs)
+    for name in row.plan.calendars:
+        calendars[name].users[row.id] = None
+    if row.next_fire_ms > state.now_ms:
+        row.timer = state.timers.add(row.next_fire_ms, SCHEDULE, (row.id,))
+    elif row.next_fire_ms:
+        state.due_schedules[row.id] = None
+        effects.schedules_due.append((row.id, row.next_fire_ms))
+    for backfill in row.waiting.backfills.values() if row.waiting is not None else ():
+        if backfill.next_ms:
+            backfill.next_ms = max(backfill.next_ms, state.now_ms + 1)
+            backfill.timer = state.timers.add(backfill.next_ms, BACKFILL, [row.id])
+    state.schedules_freed[row.id] = None
+    record(state, row, effects, "changed", reason="its deletion was undone")
+    return None

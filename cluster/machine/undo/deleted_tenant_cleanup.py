@@ -1,0 +1,81 @@
+"""Removes a deleted tenant's jobs and schedules from the undo log.
+
+An entry belongs to the tenant of whoever made the change. An admin's entry belongs to no tenant and
+can hold jobs of many, so every page of every entry is checked. Otherwise an undo would hand a
+deleted tenant's jobs to the next tenant of that name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import repeat
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from cluster.machine.base.levels import ISOLATION
+from cluster.machine.command_results import Rejected
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.undo.before_image import queues_in
+from cluster.machine.undo.log import APART, UndoLog, UndoPage
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+
+
+class _ScheduleHead(msgspec.Struct, array_like=True, gc=False):
+    """The first fields of a `ScheduleEntry`, which cannot be imported here without a cycle."""
+
+    id: str
+    spec: JobSpec
+
+
+class _FormerScheduleHead(msgspec.Struct, array_like=True, gc=False):
+    entry: _ScheduleHead
+
+
+_decode_schedule = msgspec.msgpack.Decoder(_FormerScheduleHead).decode
+
+
+def forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    """Remove a tenant's data from the undo log, yielding after each unit of work."""
+    log = state.tables[UndoLog]
+    for entry in [entry for entry in log.entries.values() if entry.tenant == tenant]:
+        log.drop(entry.id)
+        yield
+    if state.level >= ISOLATION:
+        yield from remove_queues(log, (f"{tenant}.",))
+
+
+def remove_queues(log: UndoLog, prefixes: tuple[str, ...]) -> Iterator[None]:
+    """Remove the jobs and schedules whose names have any of these prefixes from all entries."""
+    for undo_id in sorted(log.pages):
+        yield from _remove_from_entry(log, undo_id, prefixes)
+
+
+def _remove_from_entry(log: UndoLog, undo_id: int, prefix: tuple[str, ...]) -> Iterator[None]:
+    is_changed = False
+    for number in sorted(log.pages.get(undo_id, ())):
+        page = log.pages.get(undo_id, {}).get(number)  # it may have been evicted meanwhile
+        if page is None or page.kind in APART:
+            continue
+        if _has_any(page, prefix):
+            is_changed = True
+            if page.kind == "schedule":
+                log.remove_schedule(page)
+            else:
+                log.remove_queues(page, prefix, int(Rejected.TENANT_DELETED))
+        yield from repeat(None, page.jobs)
+    left = log.open_pages(undo_id)
+    if is_changed and left and all(page.kind == "followed" for page in left):
+        # No job can come back, so the jobs that followed from their ends must not be cancelled.
+        for page in left if not log.entries[undo_id].undone else ():
+            log.take(undo_id, page.number)
+
+
+def _has_any(page: UndoPage, prefix: tuple[str, ...]) -> bool:
+    if page.kind != "schedule":
+        return any(queue.startswith(prefix) for queue in queues_in(page.data))
+    schedule = _decode_schedule(page.data).entry
+    return schedule.id.startswith(prefix) or schedule.spec.queue.startswith(prefix)

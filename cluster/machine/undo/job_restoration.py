@@ -1,0 +1,379 @@
+"""Applies `Undo`: restores cancelled, purged and replayed jobs that nobody has changed since.
+
+A restored job counts as submitted again in the totals, as a clone would.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from cluster.machine.base.levels import BILLS
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.command_results import Numbered, Rejected, Result, Undone
+from cluster.machine.durable.step_journal import BROKEN
+from cluster.machine.durable.steps_kept_on_retry import repeat
+from cluster.machine.effects import UNDONE, Finished
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.cost_accounting import with_spent
+from cluster.machine.jobs.create_cancel_expire import cancel_one
+from cluster.machine.jobs.ending.outcome_encoding import status_in
+from cluster.machine.jobs.ending.side_data_for_history import with_needs
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique, release_unique
+from cluster.machine.jobs.links.tables import CALLBACKS
+from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
+from cluster.machine.time.timestamp_shift import is_named, unnamed
+from cluster.machine.undo.before_image import SKIPPED, due_again_ms
+from cluster.machine.undo.deleted_schedules import return_schedule
+from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog
+from cluster.machine.undo.unrestorable_reasons import (
+    NOT_YET,
+    SideData,
+    why_not_restorable,
+    why_replay_not_revertible,
+)
+from cluster.machine.undo.workflow_reattachment import have_begun, reattach_dead_letter, rejoin
+
+if TYPE_CHECKING:
+    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.durable.step_journal import Function
+    from cluster.machine.effects import Effects
+    from cluster.machine.jobs.dead_letters.table import DeadJob
+    from cluster.machine.jobs.links.tables import Dependents
+    from cluster.machine.state import State
+    from cluster.machine.tables import Job, JobExtra
+    from cluster.machine.undo.log import UndoPage
+
+AT_ONCE = 100  # jobs handled before yielding to the event loop
+RETURN = lifecycle.transitions("undo")
+RETURN_LATER = lifecycle.transitions("undo_later")
+EXPIRED = lifecycle.transitions("expire")
+
+
+@reduces(BeginUndo)
+def begin_undo(state: State, command: BeginUndo, effects: Effects) -> Result:
+    undo_id = state.next_job_id
+    state.next_job_id += 1  # Undo entries take their ids from the sequence of job ids.
+    entry = UndoEntry(undo_id, state.now_ms, command.action, command.by, command.tenant)
+    state.tables[UndoLog].open(state, entry)
+    state.timers.expire_key(f"{PREFIX}{undo_id}", state.now_ms + KEPT_MS)
+    return Numbered(undo_id)
+
+
+@reduces(Undo)
+def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
+    log = state.tables[UndoLog]
+    page = log.take(command.undo_id, command.page)
+    if page is None or page.kind == "left":
+        if page is not None:
+            log.restore(page)
+        return Rejected.UNKNOWN
+    if page.kind == "schedule":
+        refused = return_schedule(state, page.data, effects)
+        if refused:
+            log.restore(page)
+        log.count_undone(page.undo_id, not refused)
+        return refused or Undone([], [])
+    if page.kind == "followed":
+        codes = yield from _stop_followers(state, page.named(), effects)
+        return _result_of(log, page, codes)
+    before_image = page.former()
+    if page.kind == "cancelled":
+        effects.jobs_returning = effects.jobs_returning.union(before_image.letters.jobs.ids)
+        if ids := bulk_fast_paths.restore(state, before_image, effects):
+            log.count_undone(page.undo_id, len(ids))
+            return Undone(ids, [0] * len(ids))
+    side_data = SideData.of(state, page, before_image, command.completed)
+    return (yield from _one_by_one(state, page, side_data, effects))
+
+
+def _one_by_one(
+    state: State, page: UndoPage, side_data: SideData, effects: Effects
+) -> Steps[Result]:
+    log, before_image, restorer = state.tables[UndoLog], side_data.former, _RESTORERS[page.kind]
+    codes, letters = dict[int, int](), sorted(before_image.jobs(), key=lambda letter: letter.job.id)
+    if restorer is _revert_replay and state.level >= BILLS:
+        gone = {letter.job.id for letter in letters if letter.job.id not in state.tables.jobs}
+        if gone:
+            side_data.cancelled.update((yield from log.cancelled(gone)))
+    if restorer is _restore_cancelled and bulk_fast_paths.restore_rows(
+        state, before_image, letters, effects
+    ):
+        codes, letters = {letter.job.id: 0 for letter in letters}, []
+    for letter in letters:
+        codes[letter.job.id] = int(restorer(state, letter, side_data, effects) or 0)
+        if side_data.needless:
+            yield from _stop_followers(state, side_data.needless, effects)
+            side_data.needless.clear()
+        if len(codes) % AT_ONCE == 0:
+            yield
+    _report_undone(page, codes, effects)
+    left = {job_id for job_id, code in codes.items() if code in NOT_YET}
+    undone = [*codes.values()].count(0)
+    log.count_undone(page.undo_id, undone, len(codes) - undone - len(left))
+    if left:
+        log.put_back(page, before_image, left)
+    return _result_of(log, page, codes | dict.fromkeys(side_data.begun, int(Rejected.NOT_READY)))
+
+
+def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> None:
+    """Report the undone ends of restored jobs in the effects, using fresh copies of their rows."""
+    for letter in page.former().jobs() if page.kind == "cancelled" else ():
+        job = letter.job
+        if codes[job.id]:
+            continue
+        if job.state == lifecycle.RUNNING:
+            job.started_ms = 0  # this attempt did take place
+        if job.run_at_ms == lifecycle.FOR_JOBS_MS:
+            job.run_at_ms = letter.finished_ms
+        is_skipped = letter.error_type == SKIPPED
+        job.state = lifecycle.SKIPPED if is_skipped else lifecycle.CANCELLED
+        effects.jobs_undone.append(Finished(job, letter.finished_ms, error_type=UNDONE))
+
+
+def _result_of(log: UndoLog, page: UndoPage, codes: dict[int, int]) -> Undone:
+    gone = {job_id: code for job_id, code in codes.items() if code and code not in NOT_YET}
+    log.name_left(page.undo_id, gone)
+    return Undone([*codes], [*codes.values()])
+
+
+def _stop_followers(state: State, ids: list[int], effects: Effects) -> Steps[dict[int, int]]:
+    """Cancel the follow-up jobs that have not started, without triggering their callbacks."""
+    codes = dict[int, int]()
+    for job_id in ids:
+        if have_begun(state, (job_id,)):
+            codes[job_id] = int(Rejected.NOT_READY)
+        else:
+            own = state.own(job_id)
+            assert own is not None
+            _forget_callbacks(state, job_id)
+            cancel_one(state, own, "what it followed was undone", effects)
+            codes[job_id] = 0
+        if len(codes) % AT_ONCE == 0:
+            yield
+    return codes
+
+
+def _forget_callbacks(state: State, job_id: int) -> None:
+    table = state.tables.callbacks
+    for watcher in state.tables.watched.of(job_id):
+        if watcher.kind == CALLBACKS:
+            row = table.get(watcher.id)
+            table.put(replace(row, left=row.left - 1))
+
+
+# -- cancelled jobs --------------------------------------------------------------------------------
+
+
+def _restore_cancelled(
+    state: State, letter: DeadJob, side_data: SideData, effects: Effects
+) -> Rejected | None:
+    job, tables = letter.job, state.tables
+    wait = side_data.wait_of(state, job)
+    if refused := why_not_restorable(state, letter, side_data):
+        return refused
+    gone_ms = state.now_ms - letter.finished_ms
+    due_ms = job.run_at_ms if job.state != lifecycle.RUNNING else state.now_ms
+    if due_ms == lifecycle.FOR_JOBS_MS:  # It waited for a lock or for other jobs.
+        due_ms = wait.run_at_ms if wait is not None else 0
+    function = side_data.functions.get(job.id)
+    if function is not None and function.waits and function.away == job.attempt:
+        due_ms = 0  # It was suspended, and only its next attempt can reopen its waits.
+    since_ms = due_again_ms(state, _due_since_ms(state, job, gone_ms)) if due_ms else state.now_ms
+    if wait is not None:
+        wait = _wait_again(state, wait)
+    kind = tables.intern(job.kind.spec)
+    kind.jobs += 1
+    job.kind, job.worker_id, job.started_ms = kind, 0, 0
+    state.totals.submitted += 1
+    if letter.error_type == SKIPPED:
+        state.totals.unskipped += 1
+    else:
+        state.totals.uncancelled += 1
+    if job.extra is not None:
+        _restore_timers(state, job, job.extra, gone_ms)
+    job.state = lifecycle.CANCELLED
+    tables.jobs.add_restored(job)
+    _restore_side_tables(state, job.id, side_data)
+    if wait is not None or due_ms > state.now_ms:
+        job.state = RETURN_LATER[job.state]
+        job.run_at_ms = lifecycle.FOR_JOBS_MS if wait is not None else due_ms
+        job.timer = state.timers.add_due(job.run_at_ms, job.id)
+    else:
+        job.state, job.run_at_ms = RETURN[job.state], since_ms
+        effects.jobs_ready.append(job)
+    tables.count(job, job.state, +1)
+    return None
+
+
+def _due_since_ms(state: State, job: Job, gone_ms: int) -> int:
+    """Return the time since which a restored job counts as due. The queue timeout is derived from
+    this time and the expiry, so both move together."""
+    due_ms, extra = job.run_at_ms, job.extra
+    if extra is not None and extra.expires_at_ms and not is_named(extra.expires_at_ms):
+        due_ms = state.now_ms if job.state == lifecycle.RUNNING else due_ms + gone_ms
+    return min(due_ms, state.now_ms)
+
+
+def _is_held_behind(state: State, key: str, job_id: int) -> bool:
+    record = state.tables.uniques.get(key)
+    return record is not None and record.job_id in state.tables.dependents.behind(job_id)
+
+
+def _wait_again(state: State, wait: Dependents) -> Dependents | None:
+    """Restore a dependency row and return it. Return None if all dependencies have ended."""
+    table = state.tables.dependents
+    if table.of(wait.first) is not None:
+        return wait
+    still = tuple(job_id for job_id in wait.open if job_id in state.tables.jobs)
+    if still:
+        table.put(replace(wait, open=still))
+        return wait
+    return None
+
+
+def _restore_timers(state: State, job: Job, extra: JobExtra, gone_ms: int) -> None:
+    """Restore a job's timers, unique key and schedule run. Timeouts are extended by the time that
+    the job was cancelled, but an expiry that was given as a timestamp stays."""
+    extra.stop_by_ms = 0
+    expires_ms, has_begun = extra.expires_at_ms, job.state == lifecycle.RUNNING
+    if expires_ms and not is_named(expires_ms):
+        waits_since_ms = state.now_ms - job.run_at_ms if has_begun else gone_ms
+        expires_ms = unnamed(max(expires_ms + waits_since_ms, state.now_ms + 1))
+        extra.expires_at_ms = expires_ms
+    if expires_ms > state.now_ms:
+        extra.expire_timer = state.timers.add(expires_ms, EXPIRE, [job.id])
+    if extra.deadline_ms:
+        extra.deadline_ms = max(extra.deadline_ms + gone_ms, state.now_ms + 1)
+        extra.deadline_timer = state.timers.add(extra.deadline_ms, DEADLINE, [job.id])
+    if (key := extra.unique_key) and not _is_held_behind(state, key, job.id):
+        hold_unique(state, key, job.id)
+    if extra.schedule_id:
+        state.tables.add_run(extra.schedule_id, job.id)
+
+
+def _records_before(function: Function, since_ms: int | None) -> int:
+    """Return how many records a restored function keeps. Records of calls that the same operation
+    cancelled are dropped, so that the function makes those calls again."""
+    count = len(function.records)
+    while count and since_ms is not None:
+        last = function.records[count - 1]
+        if (
+            last.kind != BROKEN
+            or last.at_ms < since_ms
+            or status_in(bytes(last.value)) != "cancelled"
+        ):
+            break
+        count -= 1
+    return count
+
+
+def _restore_side_tables(state: State, job_id: int, side_data: SideData) -> None:
+    """Restore a job's side-table data, which left the state with the job."""
+    tables, before_image = state.tables, side_data.former
+    if (needs := before_image.needs.get(job_id)) is not None:
+        if needs.keys is not None:
+            tables.job_keys.put(job_id, needs.keys)
+        tables.job_notes.put(job_id, needs.notes)
+        if needs.locks:
+            tables.turns.add(job_id, needs.locks)
+    if (spent := before_image.spent.get(job_id)) is not None:
+        tables.spending[job_id] = spent
+    if (checkpoint := side_data.checkpoints.get(job_id)) is not None:
+        tables.checkpoints.put(state, checkpoint)
+    function = side_data.functions.get(job_id)
+    tables.mailboxes.bring_back(job_id, () if function is None else function.records)
+    if function is not None:
+        function.waits = ()  # The next attempt reopens them.
+        function.size = sum(record.size for record in function.records)
+        tables.functions.load([function])
+        repeat(state, job_id, _records_before(function, side_data.since_ms))
+    if (caller := side_data.callers.get(job_id)) is not None:
+        side_data.needless.extend(state.tables.undo_log.undos_of(job_id))
+        tables.callers.put(caller)
+    if (row := side_data.callbacks.get(job_id)) is not None:
+        known = tables.callbacks.find(row.first)
+        left = known.left if known is not None else 0
+        tables.callbacks.put(replace(row, left=left + 1))
+    if job_id in before_image.steps:
+        needless, begun = rejoin(state, job_id, *before_image.steps[job_id])
+        side_data.needless.extend(needless)
+        side_data.begun.extend(begun)
+
+
+# -- dead letters ----------------------------------------------------------------------------------
+
+
+def _restore_purged(
+    state: State, letter: DeadJob, side_data: SideData, effects: Effects
+) -> Rejected | None:
+    """Restore a purged dead letter."""
+    job_id, tables = letter.job.id, state.tables
+    if job_id in tables.jobs or job_id in tables.dead:
+        return Rejected.STALE_VERSION
+    step = side_data.former.steps.pop(job_id, None)
+    if step is not None and not reattach_dead_letter(state, job_id, *step):
+        return Rejected.UNDONE
+    tables.dead.add(letter)
+    _restore_side_tables(state, job_id, side_data)
+    return None
+
+
+def _revert_replay(
+    state: State, letter: DeadJob, side_data: SideData, effects: Effects
+) -> Rejected | None:
+    """Turn a replayed job back into its dead letter, without triggering callbacks."""
+    job_id, tables = letter.job.id, state.tables
+    if refused := why_replay_not_revertible(state, letter, side_data):
+        return refused
+    job = tables.jobs.row(job_id)
+    assert job is not None
+    effects.jobs_withdrawn.append(job)
+    state.timers.release(job)
+    extra = job.extra
+    if extra is not None:
+        state.timers.release_extra(extra)
+        if extra.unique_key:
+            release_unique(state, extra, job_id)
+        if extra.schedule_id:
+            state.runs_ended.append(job)
+    tables.count(job, job.state, -1)
+    job.state = EXPIRED[job.state]
+    tables.jobs.remove(job_id)
+    tables.release_spec(job.kind)
+    state.totals.revived -= 1
+    tables.job_keys.drop(job_id)
+    tables.checkpoints.drop(job_id)
+    tables.functions.drop(job_id)
+    tables.job_notes.take(job_id)
+    tables.turns.forget(job_id)
+    tables.dead.add(letter)
+    _restore_side_tables(state, job_id, side_data._replace(callbacks={}))
+    _report_dead_again(state, letter, effects)
+    return None
+
+
+def _report_dead_again(state: State, letter: DeadJob, effects: Effects) -> None:
+    """Report the original failure to the history again.
+
+    The history may hold a later end of the job, which was undone too. The failure must be its last
+    row again, because readers see that row once the dead letter is purged.
+    """
+    failure = Finished(
+        letter.job, letter.finished_ms, None, letter.error_type, letter.error_message, letter.log,
+        is_repeat=True,
+    )  # fmt: skip
+    failure = with_spent(state.tables, with_needs(state.tables, failure), is_dead=True)
+    if not isinstance(effects.jobs_dead_again, list):
+        effects.jobs_dead_again = []
+    effects.jobs_dead_again.append((len(effects.jobs_finished), failure))
+
+
+_RESTORERS: dict[str, Callable[[State, DeadJob, SideData, Effects], Rejected | None]] = {
+    "cancelled": _restore_cancelled,
+    "purged": _restore_purged,
+    "replayed": _revert_replay,
+}

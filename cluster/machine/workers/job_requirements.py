@@ -1,0 +1,144 @@
+"""A job's placement requirements: worker labels, and resources that it reserves while it runs.
+
+Workers announce resources as labels, such as `resource.gpu` = "2", so workers of any release or
+language can do so. Amounts may be fractional, and are counted in thousandths because integers add
+up identically on every node.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from typing import Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from cluster.machine.limits.table import Name, Value
+from cluster.schedule_plan import COUNT_MAX, Count
+from quorate.wire.parsing import size_limits as limits
+from quorate.wire.parsing.app_release_label import RELEASE
+
+RESOURCE = "resource."  # prefix of the labels that announce resources
+PARTS = 1_000
+AMOUNT_MAX = limits.AMOUNT_MAX
+WANTS_MAX = limits.WANTS_MAX
+
+_AMOUNT = re.compile(r"(\d{1,9})(?:\.(\d{1,3}))?", re.ASCII)
+
+Amounts = Annotated[tuple[tuple[Name, Count], ...], Meta(max_length=WANTS_MAX)]
+Labels = Annotated[tuple[tuple[Name, Value], ...], Meta(max_length=WANTS_MAX)]
+
+
+class Wants(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
+    """A job's requirements of its worker, each sorted by name. The worker must have the
+    `resources`, all labels in `requires` and none in `avoids`. A worker with the labels in
+    `prefers` is chosen if one is free."""
+
+    resources: Amounts = ()
+    requires: Labels = ()
+    avoids: Labels = ()
+    prefers: Labels = ()
+
+
+def release_of(wants: Wants | None) -> str:
+    """Return the release that the job requires of its worker, or "" for any."""
+    for name, value in wants.requires if wants is not None else ():
+        if name == RELEASE:
+            return value
+    return ""
+
+
+def with_release(wants: Wants | None, release: str) -> Wants | None:
+    """Return the requirements with the required release replaced. "" removes that requirement."""
+    wants = wants or Wants()
+    others = {name: value for name, value in wants.requires if name != RELEASE}
+    asked = {**others, RELEASE: release} if release else others
+    changed = replace(wants, requires=tuple(sorted(asked.items())))
+    return changed if changed != Wants() else None
+
+
+@lru_cache(maxsize=1_000)
+def amount_of(text: str) -> int:
+    """Parse an amount into thousandths. Returns 0 for invalid text."""
+    found = _AMOUNT.fullmatch(text)
+    if found is None:
+        return 0
+    return min(int(found[1]) * PARTS + int((found[2] or "").ljust(3, "0")), COUNT_MAX)
+
+
+def amount_text(amount: int) -> str:
+    """Format an amount in thousandths as a decimal number."""
+    return f"{amount // PARTS}.{amount % PARTS:03d}".rstrip("0").rstrip(".")
+
+
+def has(labels: Mapping[str, str], resource: str) -> int:
+    """Return the amount of a resource that a worker with these labels offers."""
+    return amount_of(labels.get(RESOURCE + resource, ""))
+
+
+def suits(labels: Mapping[str, str], wants: Wants) -> bool:
+    """Return whether an idle worker with these labels meets the requirements."""
+    return (
+        all(labels.get(name) == value for name, value in wants.requires)
+        and not any(labels.get(name) == value for name, value in wants.avoids)
+        and all(has(labels, name) >= amount for name, amount in wants.resources)
+    )
+
+
+def covers(more: Amounts, less: Amounts) -> bool:
+    """Return whether `more` has at least as much of each resource. Both list the same names in
+    order."""
+    return all(most >= least for (_, most), (_, least) in zip(more, less, strict=True))
+
+
+def pleases(labels: Mapping[str, str], wants: Wants) -> int:
+    """How many of the job's preferences a worker with these labels meets."""
+    return sum(labels.get(name) == value for name, value in wants.prefers)
+
+
+class Bookings:
+    """The resources that running jobs have reserved on each worker."""
+
+    def __init__(self) -> None:
+        self._taken: dict[tuple[int, str], int] = {}
+        # Workers on which resources were freed, tracked if the leader sets this. Not replicated.
+        self.freed: set[int] | None = None
+
+    def taken(self, worker_id: int, name: str) -> int:
+        return self._taken.get((worker_id, name), 0)
+
+    def book(self, worker_id: int, wants: Wants, sign: int) -> None:
+        if self.freed is not None and sign < 0 and wants.resources:
+            self.freed.add(worker_id)
+        for name, amount in wants.resources:
+            place = worker_id, name
+            left = self._taken.get(place, 0) + sign * amount
+            if left:
+                self._taken[place] = left
+            else:
+                self._taken.pop(place, None)
+
+    def room(self, worker_id: int, labels: Mapping[str, str], wants: Wants) -> int:
+        """Return how many jobs with these requirements fit into the worker's free resources."""
+        rooms = (
+            (has(labels, name) - self._taken.get((worker_id, name), 0)) // amount
+            for name, amount in wants.resources
+            if amount
+        )
+        return max(min(rooms, default=COUNT_MAX), 0)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Bookings) and self._taken == other._taken
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+def booked(held: Iterable[tuple[int, Wants | None]]) -> Bookings:
+    """The resources taken by these pairs of worker and requirements."""
+    bookings = Bookings()
+    for worker_id, wants in held:
+        if wants is not None:
+            bookings.book(worker_id, wants, +1)
+    return bookings

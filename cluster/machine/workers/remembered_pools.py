@@ -1,0 +1,95 @@
+"""Remembers worker pools (workers that are scaled together) after their workers have left.
+
+An autoscaler that scaled a pool to zero must know which jobs need it, although no worker offers
+their tasks. The state therefore keeps the registration of each pool's last worker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.tenant_table_shares import prefix_owner
+from cluster.machine.shared_value_types import WorkerSpec
+from cluster.schedule_plan import Ms
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+POOL = "pool"  # the worker label that names its pool
+PAST_MAX = 100  # users choose the names, so the longest absent pool is evicted
+PAST_SHARE = 5  # pools that each tenant keeps beyond that limit
+
+PoolKey = tuple[str, tuple[str, ...], tuple[str, ...]]
+
+
+def pool_of(spec: WorkerSpec) -> PoolKey:
+    """Return the key of a worker's pool: its pool label and its tenant-prefixed queues. Tasks may
+    change with each release, so they are included only without a label. Scaling merges keys with
+    the same label (`LabelledPools`)."""
+    name = spec.labels.get(POOL, "")
+    return name, spec.queues, () if name else spec.tasks
+
+
+class PastPool(Struct, array_like=True, frozen=True, gc=False):
+    """The registration of the worker that most recently left a pool."""
+
+    spec: WorkerSpec
+    left_ms: Ms
+
+
+class PastPools(Rows[PoolKey, PastPool]):
+    """The pools from which a worker has left, most recent last. A pool may still have other
+    workers."""
+
+    section = "past_pools"
+    row = PastPool
+    moments = ("left_ms",)
+
+    def put(self, row: PastPool) -> None:
+        key = pool_of(row.spec)
+        self._rows.pop(key, None)
+        self._rows[key] = row
+
+    def make_room(self, state: State) -> None:
+        """If there are too many pools, the tenant that has the most loses the one that left first.
+        Each tenant keeps a few, however many tenants there are."""
+        if len(self._rows) <= PAST_MAX:
+            return
+        if state.level < ISOLATION:
+            del self._rows[next(iter(self._rows))]
+            return
+        tenants, of_tenant = state.tables.keys.tenants, dict[str, list[PoolKey]]()
+        for key in self._rows:
+            owner = prefix_owner(key[1][0]) if key[1] else ""
+            of_tenant.setdefault(owner if owner in tenants else "", []).append(key)
+        if len(most := max(of_tenant.values(), key=len)) > PAST_SHARE:
+            del self._rows[most[0]]
+
+    def forget_where(self, is_gone: Callable[[str], bool]) -> None:
+        """Forget the pools for whose first queue `is_gone` is true."""
+        for key in [key for key in self._rows if key[1] and is_gone(key[1][0])]:
+            del self._rows[key]
+
+    def forget_tenant(self, tenant: str) -> None:
+        for key in [key for key in self._rows if key[1] and key[1][0].startswith(f"{tenant}.")]:
+            del self._rows[key]
+
+
+def have_served(state: State, queue: str, name: str) -> bool:
+    """Return whether a current worker or a remembered pool serves this queue and task."""
+    return state.tables.workers.force.offers(queue, name) or any(
+        name in spec.tasks and (queue in spec.queues or "*" in spec.queues)
+        for spec in (row.spec for row in state.tables[PastPools].rows())
+    )
+
+
+def remember(state: State, spec: WorkerSpec) -> None:
+    """Record the pool of a worker that has left."""
+    if state.level >= RELAYS:
+        state.tables[PastPools].put(PastPool(spec, state.now_ms))
+        state.tables[PastPools].make_room(state)

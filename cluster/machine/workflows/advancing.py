@@ -1,0 +1,495 @@
+"""Advances running workflows. The log entry that ends a job starts the steps that waited for it."""
+
+from __future__ import annotations
+
+from heapq import heappop, heappush
+
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.effects import Effects, Finished
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.dead_letters.table import forget_dead
+from cluster.machine.jobs.ending.outcome_encoding import JobEnd, encode_outcome, outcome_json
+from cluster.machine.jobs.links.dependencies_and_callbacks import create_later, follow
+from cluster.machine.jobs.links.job_end_watchers import (
+    RETRY_VETOES,
+    Watcher,
+    on_end,
+    on_purge,
+    on_revival,
+)
+from cluster.machine.jobs.storage.submit_commands import JobGroup
+from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION
+from cluster.machine.schedules.run_outcome_tracking import workflow_ended, workflow_reopened
+from cluster.machine.state import State
+from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.compensation import (
+    create_undo,
+    keep_for_undo,
+    leave_run,
+    tagged,
+    undo_ended,
+    undo_items,
+)
+from cluster.machine.workflows.ending import (
+    REASON_CHARACTERS_MAX,
+    TOO_LATE,
+    end_nested_workflow,
+    end_step,
+    is_told,
+)
+from cluster.machine.workflows.failure_handling import (
+    NOT_NEEDED,
+    failures,
+    has_begun_without,
+    is_idle,
+)
+from cluster.machine.workflows.map_item_payloads import copy_unread_items, lay_out, take_payloads
+from cluster.machine.workflows.step_outputs import items_output
+from cluster.machine.workflows.step_readiness import (
+    StepError,
+    Verdict,
+    check_nesting_depth,
+    judge,
+    judge_with_nesting,
+    payload_of,
+)
+from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
+from cluster.machine.workflows.unique_keys import hold_key, leave_key
+from cluster.machine.workflows.wait_steps import arm_pause_deadline, begin_waiting
+
+UNBOUNDED = 1 << 62
+# Limits the payloads of steps that start together, as each gets a copy of its inputs.
+GIVEN_BYTES_MAX = 64 << 20
+OPEN_MAX = 10_000  # unfinished jobs per map step
+CREATED_AT_ONCE = 1_000  # Jobs are created in bulk so that they are stored in blocks.
+ERRORS_KEPT = 10
+
+COMPLETED, FAILED = lifecycle.COMPLETED, lifecycle.FAILED
+
+
+def advance(
+    state: State, flow: Workflow, effects: Effects, moved: int | None = None
+) -> Steps[None]:
+    """Start the steps that are ready, skip those that can never start, and end a finished workflow.
+
+    If only one step has changed, pass it as `moved`, so that only its dependents are evaluated.
+    """
+    yield from _advance(state, flow, effects, moved)
+    if flow.rerun_limit and flow.state != RUNNING:
+        yield from start_queued_reruns(state, flow.schedule_id, effects)
+
+
+def start_queued_reruns(state: State, schedule_id: str, effects: Effects) -> Steps[None]:
+    """Start the queued reruns of a schedule, earliest date first, as far as their limits allow."""
+    by_id = state.tables.workflows.by_id
+    while True:
+        runs = filter(None, map(by_id.get, state.tables.runs.get(schedule_id, ())))
+        reruns = [flow for flow in runs if flow.rerun_limit]
+        active = sum(not flow.is_queued for flow in reruns)
+        due = [flow for flow in reruns if flow.is_queued and active < flow.rerun_limit]
+        if not due:
+            return
+        flow = min(due, key=lambda each: (each.logical.nominal_ms if each.logical else 0, each.id))
+        flow.paused_ms = 0
+        leave_queue(state, flow)
+        for place, step in enumerate(flow.steps):  # A dead letter may have been retried meanwhile.
+            if step.state == RUNNING and flow.plans[place].is_group:
+                yield from create_items(state, flow, place, effects)
+        yield from _advance(state, flow, effects, None)
+
+
+def leave_queue(state: State, flow: Workflow) -> None:
+    """End a rerun's wait for its turn, if it waits. Its timeout starts now."""
+    if flow.is_queued:
+        flow.is_queued = False
+        start_clock(state, flow)
+
+
+def _advance(state: State, flow: Workflow, effects: Effects, moved: int | None) -> Steps[None]:
+    room = GIVEN_BYTES_MAX if state.level >= CORRECTIONS else UNBOUNDED
+    graph = state.tables.workflows.graphs[flow.id]
+    if moved is None or flow.unjudged or flow.cancelled is not None or state.level < CORRECTIONS:
+        flow.unjudged = False
+        for place in range(len(flow.steps)):
+            room -= yield from _judge(state, flow, place, room, effects)
+    else:
+        room -= yield from _follow(state, flow, moved, room, effects)
+    may_skip = state.level >= HOLDS
+    while may_skip and graph.waits:
+        may_skip, needed = False, set[int]()
+        for place in graph.waits:
+            if is_idle(state.level, flow, graph, place, needed):
+                end_step(state, flow, place, lifecycle.SKIPPED, NOT_NEEDED)
+                room -= yield from _follow(state, flow, place, room, effects)
+                # That may have ended an included workflow, against which an earlier wait raced.
+                may_skip = state.level >= ISOLATION
+    _close(state, flow, effects)
+
+
+def _follow(state: State, flow: Workflow, moved: int, room: int, effects: Effects) -> Steps[int]:
+    """Evaluate the dependents of a changed step. Return the payload bytes of the started steps."""
+    followers, given = state.tables.workflows.graphs[flow.id].followers, 0
+    concerned = [*followers[moved]]  # sorted, and therefore a valid heap
+    while concerned:
+        place = heappop(concerned)
+        if flow.steps[place].state != WAITING:
+            continue
+        given += yield from _judge(state, flow, place, room - given, effects)
+        if flow.steps[place].is_over:
+            for later in followers[place]:
+                heappush(concerned, later)
+    return given
+
+
+def _judge(state: State, flow: Workflow, place: int, room: int, effects: Effects) -> Steps[int]:
+    """Start, skip, fail or cancel a step if its state calls for it. Return the payload bytes of its
+    new jobs. `room` is the remaining byte budget."""
+    plan, step = flow.plans[place], flow.steps[place]
+    is_late = state.level >= HOLDS and _is_too_late(flow, plan, state.now_ms)
+    if step.state == RUNNING and (flow.cancelled is not None or is_late):
+        if plan.is_group:
+            if not step.open:  # The workflow was paused.
+                _end_group(state, flow, place)
+        elif plan.wait is not None and flow.cancelled is not None:
+            end_step(state, flow, place, lifecycle.CANCELLED, flow.cancelled)
+    if step.state != WAITING:
+        return 0
+    if flow.cancelled is not None:
+        end_step(state, flow, place, lifecycle.CANCELLED, flow.cancelled)
+        return 0
+    try:
+        if state.level >= HOLDS:
+            graph = state.tables.workflows.graphs[flow.id]
+            verdict, cause = judge_with_nesting(state.level, flow, graph, place)
+        else:
+            verdict, cause = judge(flow, plan)
+    except StepError as error:
+        end_step(state, flow, place, FAILED, str(error))
+        return 0
+    if verdict is Verdict.SKIP:
+        end_step(state, flow, place, lifecycle.SKIPPED, cause)
+    elif verdict is Verdict.START and is_late:
+        end_step(state, flow, place, FAILED, TOO_LATE)
+    elif verdict is Verdict.START and not (flow.paused_ms or state.tables.stopping.are_of(flow.id)):
+        return (yield from _start(state, flow, place, room, effects))
+    return 0
+
+
+# -- steps ---------------------------------------------------------------------------------------
+
+
+def _start(state: State, flow: Workflow, place: int, room: int, effects: Effects) -> Steps[int]:
+    """Start a step and return the payload bytes of its jobs. `room` is the remaining budget."""
+    yield
+    plan, step = flow.plans[place], Step(RUNNING, started_ms=state.now_ms)
+    flow.steps[place] = step
+    if plan.wait is not None:
+        begin_waiting(state, flow, place)
+        return 0
+    try:
+        if room <= 0:
+            told = f"the steps that begin with it are given over {GIVEN_BYTES_MAX} bytes"
+            raise StepError(f"{told}: return references to large results")
+        if plan.is_group:
+            size = yield from lay_out(state.level, flow, place)
+            yield from create_items(state, flow, place, effects)
+            if not step.total:
+                _end_group(state, flow, place)
+            return size
+        payload = payload_of(state.level, flow, plan)
+        if state.level >= CORRECTIONS:
+            check_nesting_depth(plan, [payload])
+        if plan.is_whole:
+            end_nested_workflow(state, flow, place, payload)
+            return len(payload)
+    except StepError as error:
+        end_step(state, flow, place, FAILED, str(error))
+        return 0
+    (step.job_id,) = _create(state, flow, plan, [payload], effects)
+    state.tables.watched.add(step.job_id, Watcher(WORKFLOWS, flow.id, place))
+    return len(payload)
+
+
+def start_clock(state: State, flow: Workflow) -> None:
+    """Set the workflow's deadline to its full timeout from now."""
+    flow.deadline_ms = state.now_ms + flow.timeout_ms if flow.timeout_ms else 0
+    arm_pause_deadline(state, flow)
+
+
+def _is_too_late(flow: Workflow, plan: StepPlan, now_ms: int) -> bool:
+    """Whether the workflow's deadline forbids this step. Failure handlers may still start."""
+    return flow.is_late(now_ms) and all(edge.on == "success" for edge in plan.after)
+
+
+def _deadline_ms(state: State, flow: Workflow, plan: StepPlan) -> int:
+    """Return the deadline for the jobs of a step, or 0 for none."""
+    own_ms = state.now_ms + plan.total_timeout_ms if plan.total_timeout_ms else 0
+    if flow.is_late(state.now_ms) and not _is_too_late(flow, plan, state.now_ms):
+        return own_ms
+    return min(own_ms or flow.deadline_ms, flow.deadline_ms or own_ms)
+
+
+def _create(
+    state: State, flow: Workflow, plan: StepPlan, payloads: list[bytes], effects: Effects
+) -> range:
+    now_ms, wait_ms = state.now_ms, plan.queue_timeout_ms
+    group = JobGroup(
+        tagged(plan.spec, flow, plan),
+        payloads,
+        expires_at_ms=now_ms + wait_ms if wait_ms else 0,
+        deadline_ms=_deadline_ms(state, flow, plan),
+    )
+    return create_later(state, group, plan.needs, effects, flow.logical)
+
+
+@on_end(WORKFLOWS)
+def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> Steps[None]:
+    flow, place, job = state.tables.workflows.by_id[watcher.id], watcher.place, finished.job
+    if job.state != FAILED:  # A dead letter can be retried, so it stays watched.
+        state.tables.watched.drop(job.id, watcher)
+    told = flow.plans[place] if place >= 0 else flow.plans[~place].undo
+    if told is not None and (told.on_success or told.on_failure):
+        follow(state, told, finished, effects)
+    if place < 0:
+        if flow.plans[~place].is_group:
+            undo_ended(state, flow, ~place, job, effects)
+        else:
+            flow.steps[~place].undo = job.state
+        _close(state, flow, effects)
+        if flow.rerun_limit and flow.state != RUNNING:
+            yield from start_queued_reruns(state, flow.schedule_id, effects)
+        return
+    if flow.undoes:
+        return  # The job was retried after its workflow was undone.
+    step = flow.steps[place]
+    if flow.plans[place].is_group:
+        yield from _item_ended(state, flow, place, finished, effects)
+        if step.state == RUNNING and step.completed not in flow.plans[place].told_at:
+            return
+    elif job.id == step.job_id:
+        if is_told(state, flow, place):
+            step.outcome = outcome_json(finished)
+        reason = "" if job.state == COMPLETED else _error_of(flow, finished)
+        end_step(state, flow, place, job.state, reason)
+    yield from advance(state, flow, effects, place)
+
+
+def _error_of(flow: Workflow, finished: Finished) -> str:
+    kind, message, extra = finished.error_type, finished.error_message, finished.job.extra
+    if (
+        flow.is_late(finished.finished_ms)
+        and extra is not None
+        and extra.deadline_ms == flow.deadline_ms
+    ):
+        return TOO_LATE
+    return f"{kind}: {message}" if kind and message and kind != "cancelled" else message or kind
+
+
+# -- a step for each item ------------------------------------------------------------------------
+
+
+def create_items(state: State, flow: Workflow, place: int, effects: Effects) -> Steps[None]:
+    """Create jobs for a map step's next items, up to its parallelism limit. With a high limit, wait
+    until a whole batch fits."""
+    plan, step, watched = flow.plans[place], flow.steps[place], state.tables.watched
+    if flow.paused_ms or state.tables.stopping.are_of(flow.id):
+        return
+    if state.level >= HOLDS and _is_too_late(flow, plan, state.now_ms):
+        return
+    limit = min(plan.max_parallel or OPEN_MAX, OPEN_MAX)
+    while step.unbegun:
+        count = min(limit - step.open, step.unbegun, CREATED_AT_ONCE)
+        if count < min(step.unbegun, CREATED_AT_ONCE, max(limit // 10, 1)):
+            return
+        payloads = take_payloads(state.level, flow, place, count)
+        ids = _create(state, flow, plan, payloads, effects)
+        watched.add_run(ids[0], count, Watcher(WORKFLOWS, flow.id, place))
+        step.runs[ids[0]] = (count, count)
+        step.open += count
+        yield
+
+
+def _item_ended(
+    state: State, flow: Workflow, place: int, finished: Finished, effects: Effects
+) -> Steps[None]:
+    step, job, watched = flow.steps[place], finished.job, state.tables.watched
+    if job.id not in step.bad:
+        leave_run(state, step.runs, job.id)
+    step.open -= 1
+    if job.state == COMPLETED:
+        step.bad.pop(job.id, None)
+        step.completed += 1
+        keep_for_undo(flow.plans[place], step, finished)
+    else:
+        step.bad[job.id] = b"" if job.state == FAILED else job.payload
+        if job.state == FAILED:
+            watched.add(job.id, Watcher(WORKFLOWS, flow.id, place))
+        if len(step.errors) < ERRORS_KEPT:
+            step.errors.append((job.id, _error_of(flow, finished)[:REASON_CHARACTERS_MAX]))
+    is_last = flow.cancelled is not None or (
+        state.level >= HOLDS and _is_too_late(flow, flow.plans[place], state.now_ms)
+    )
+    if not is_last:
+        yield from create_items(state, flow, place, effects)
+    if not step.open and (is_last or not step.unbegun):
+        _end_group(state, flow, place)
+
+
+def _end_group(state: State, flow: Workflow, place: int) -> None:
+    step = flow.steps[place]
+    failed = step.total - step.completed
+    after, reason = COMPLETED, ""
+    if flow.cancelled is not None and failed:
+        after, reason = lifecycle.CANCELLED, flow.cancelled
+    elif failed:
+        after = FAILED
+        reason = f"{failed} of {step.total} items failed"
+        if step.errors:
+            reason += f", the first by {step.errors[0][1]}"
+        elif step.unbegun:
+            reason = TOO_LATE
+    if is_told(state, flow, place):
+        output = items_output(state.level, flow, place, failed)
+        name, status = flow.plans[place].id, lifecycle.STATUS[after]
+        step.outcome = encode_outcome(JobEnd("", name, status, 0, None, reason or None, output))
+    end_step(state, flow, place, after, reason)
+
+
+# -- the end, and the way back -------------------------------------------------------------------
+
+
+def _close(state: State, flow: Workflow, effects: Effects) -> None:
+    if flow.state != RUNNING or not all(step.is_over for step in reversed(flow.steps)):
+        return
+    after = COMPLETED
+    if flow.cancelled is not None:
+        after = lifecycle.CANCELLED
+    elif failures(state, flow):
+        after = FAILED
+    if after != COMPLETED and _is_undoing(state, flow, effects):
+        return
+    flow.state, flow.ended_ms, flow.paused_ms = after, max(state.now_ms, 1), 0
+    flow.is_queued = False
+    leave_key(state, flow)
+    state.tables.workflows.end(flow)
+    effects.others_ended.append(flow.id)
+    if flow.schedule_id:
+        workflow_ended(state, flow, effects)
+
+
+def _is_undoing(state: State, flow: Workflow, effects: Effects) -> bool:
+    """Start undoing the latest completed step that is not undone yet. Return whether the workflow
+    is still undoing."""
+    if any(step.undo == RUNNING for step in flow.steps):
+        return True
+    has_all = state.level < HOLDS  # Older levels also undo map steps without items.
+    done = [
+        (step.order, place)
+        for place, step in enumerate(flow.steps)
+        if (step.done or (step.state == COMPLETED and (has_all or not flow.plans[place].is_group)))
+        and step.undo == WAITING
+        and flow.plans[place].undo is not None
+    ]
+    if not done:
+        return False
+    flow.undoes = True
+    if state.tables.stopping.are_of(flow.id):
+        return True  # Attempts that still run may use what would be undone.
+    _, place = max(done)
+    plan, step = flow.plans[place], flow.steps[place]
+    if plan.is_group:
+        step.undo = COMPLETED
+        undo_items(state, flow, place, effects)
+        return _is_undoing(state, flow, effects)
+    (step.undo_id,) = create_undo(state, flow, plan, [step.outcome], effects)
+    step.undo = RUNNING
+    state.tables.watched.add(step.undo_id, Watcher(WORKFLOWS, flow.id, ~place))
+    return True
+
+
+def _was_undone(state: State, watcher: Watcher) -> bool:
+    """Veto the retry of a step in an undone workflow: a refunded order must not be shipped. The
+    undo jobs themselves may be retried."""
+    return watcher.place >= 0 and state.tables.workflows.by_id[watcher.id].undoes
+
+
+RETRY_VETOES[WORKFLOWS] = _was_undone
+
+
+@on_revival(WORKFLOWS)
+def job_revived(state: State, watcher: Watcher, job_id: int) -> None:
+    """Reopen a step whose dead letter was retried, so that its dependents wait for it again."""
+    flow, place = state.tables.workflows.by_id[watcher.id], watcher.place
+    if place < 0:
+        flow.steps[~place].undo = RUNNING
+        flow.steps[~place].undo_open += flow.plans[~place].is_group
+    elif flow.undoes:
+        return
+    else:
+        step = flow.steps[place]
+        if flow.plans[place].is_group:
+            step.open += 1
+            step.errors = [error for error in step.errors if error[0] != job_id]
+        if step.state != RUNNING:
+            step.state, step.reason, step.ended_ms = RUNNING, "", 0
+            _reset_dependents(state, flow, place)
+    reopen(state, flow)
+
+
+def _reset_dependents(state: State, flow: Workflow, first: int) -> None:
+    """Reset the finished steps that depend on this one, so that they wait again."""
+    again = {first}
+    for place, plan in enumerate(flow.plans):
+        if not flow.steps[place].is_over or not any(edge.step in again for edge in plan.after):
+            continue
+        if state.level >= HOLDS and has_begun_without(flow, place, again):
+            continue
+        begin_anew(state, flow, place)
+        again.add(place)
+        flow.unjudged = True
+    if state.level >= HOLDS:
+        reset_skipped_waits(state, flow)
+
+
+def reset_skipped_waits(state: State, flow: Workflow) -> None:
+    """Reset the skipped wait steps, because after a retry they may be needed again."""
+    for place in state.tables.workflows.graphs[flow.id].waits:
+        if flow.steps[place].state == lifecycle.SKIPPED and not flow.steps[place].marked:
+            begin_anew(state, flow, place)
+            flow.unjudged = True
+
+
+def begin_anew(state: State, flow: Workflow, place: int) -> None:
+    """Reset a step to waiting, and remove its failed jobs from the dead letters."""
+    for job_id in state.tables.workflows.leave_jobs(flow, place):
+        forget_dead(state, job_id)
+    if place in state.tables.workflows.graphs[flow.id].lists:
+        copy_unread_items(state.level, flow, place)
+    if flow.steps[place].started_ms and state.level >= ISOLATION:
+        flow.reruns[place] = flow.reruns.get(place, 0) + 1
+    flow.steps[place] = Step()
+
+
+def reopen(state: State, flow: Workflow) -> None:
+    """Mark a workflow as running. If it had ended or timed out, its timeout starts again."""
+    if flow.state != RUNNING or flow.is_late(state.now_ms):
+        start_clock(state, flow)
+    if flow.state != RUNNING:
+        flow.rerun_limit, flow.was_reopened = 0, False
+    state.tables.workflows.reopen(flow)
+    flow.state, flow.ended_ms = RUNNING, 0
+    if flow.schedule_id:
+        workflow_reopened(state, flow)
+    hold_key(state, flow)
+
+
+@on_purge(WORKFLOWS)
+def dead_letter_purged(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
+    """Keep the payload of a purged item, which a retry of the workflow needs."""
+    flow = state.tables.workflows.by_id[watcher.id]
+    if watcher.place < 0:
+        flow.steps[~watcher.place].undo_bad.pop(job_id, None)
+    elif job_id in flow.steps[watcher.place].bad:
+        flow.steps[watcher.place].bad[job_id] = payload
+        state.tables.workflows.weigh(flow)
+    state.tables.watched.drop(job_id, watcher)

@@ -1,0 +1,155 @@
+"""Delivers events to waiting workflow steps and durable functions, and times out waiting steps."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import DONE, Delivered, DeliveredBefore, Rejected, Result
+from cluster.machine.durable import event_retention as retention
+from cluster.machine.durable.wakeups import deliver_event
+from cluster.machine.effects import Effects
+from cluster.machine.events import PREFIX as EVENT
+from cluster.machine.events import Event, MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, KeyRecord
+from cluster.machine.levels import HOLDS, ISOLATION, RELAYS
+from cluster.machine.state import State
+from cluster.machine.workflows.advancing import advance
+from cluster.machine.workflows.ending import complete
+from cluster.machine.workflows.pausing import end_pause
+from cluster.machine.workflows.table import AWAITED, PAUSE, RUNNING
+from cluster.machine.workflows.wait_steps import end_timed_out_wait
+from cluster.schedule_plan import key_bucket
+
+DELIVERED_AT_ONCE = 500
+LATE_MS = 3_000  # A timer this late indicates an outage, during which no event could be sent.
+LAST_CHANCE_MS = 60_000  # extra time for an event to arrive after an outage
+# Prefix of an event's idempotency key. The bare key is used for the jobs that the event's rules
+# create. Users' keys are printable, so they cannot collide with this prefix.
+RECEIPT = "\x1devent "
+
+
+@reduces(SendEvent)
+def send_event(state: State, command: SendEvent, effects: Effects) -> Steps[Result]:
+    if command.ttl_ms or state.level < RELAYS:
+        refused = yield from _make_room(state, command.name, len(command.payload))
+        if refused is not None:
+            return refused
+    return (yield from _deliver(state, command, effects))
+
+
+@reduces(PublishEvent)
+def publish_event(state: State, command: PublishEvent, effects: Effects) -> Steps[Result]:
+    key = command.request_key
+    if key and (answered := answered_before(state, key, command.fingerprint)) is not None:
+        return answered
+    result = yield from (_deliver if command.job_ids else send_event)(state, command, effects)
+    if key and isinstance(result, Delivered):
+        expires_ms = max(state.now_ms + command.request_ttl_ms, 1)
+        state.tables.requests[RECEIPT + key] = KeyRecord(
+            command.fingerprint,
+            result.expires_ms,
+            result.count,
+            command.job_ids or None,
+            expires_ms,
+        )
+        state.timers.expire_key(REQUEST + RECEIPT + key, expires_ms)
+    return result
+
+
+def answered_before(state: State, key: str, fingerprint: int) -> DeliveredBefore | Rejected | None:
+    """Return the stored result for this idempotency key, a rejection if the key was used for a
+    different request, or None. In the stored receipt, `first` holds the event's expiry time."""
+    requests = state.tables.requests
+    receipt = requests.get(RECEIPT + key)
+    if any(each and each.fingerprint != fingerprint for each in (receipt, requests.get(key))):
+        return Rejected.KEY_MISMATCH
+    if receipt is None:
+        return None
+    return DeliveredBefore(receipt.count, receipt.first, receipt.ids or [])
+
+
+@reduces(MakeRoomForEvent)
+def make_room(state: State, command: MakeRoomForEvent, effects: Effects) -> Steps[Result]:
+    return (yield from _make_room(state, command.name, command.payload_bytes)) or DONE
+
+
+def has_room(state: State, name: str, payload_bytes: int) -> bool:
+    """Whether an event can be kept without dropping another one."""
+    return state.tables.events.has_room(state, name, payload_bytes) and (
+        state.level < ISOLATION or retention.has_room(state, name, payload_bytes)
+    )
+
+
+def _make_room(state: State, name: str, payload_bytes: int) -> Steps[Rejected | None]:
+    fits = state.tables.events.has_room(state, name, payload_bytes)
+    if state.level < ISOLATION:
+        return None if fits else Rejected.FULL
+    if not fits and not _receivers(state, name)[1]:  # an event that a step consumes is not kept
+        return Rejected.FULL
+    return (yield from retention.make_room(state, name, payload_bytes))
+
+
+def _deliver(state: State, command: SendEvent, effects: Effects) -> Steps[Result]:
+    events, name = state.tables.events, command.name
+    row = Event(name, command.payload, state.now_ms, state.now_ms + command.ttl_ms)
+    waiting, is_taken = _receivers(state, name)
+    if is_taken:
+        events.drop(name)
+    elif command.ttl_ms:
+        events.put(row)
+        state.timers.expire_key(EVENT + name, row.expires_ms)
+    for count, (workflow_id, place) in enumerate(waiting, 1):
+        if count % DELIVERED_AT_ONCE == 0:
+            yield
+        flow = state.tables.workflows.by_id.get(workflow_id)
+        if flow is None or flow.steps[place].state != RUNNING:
+            continue  # An earlier delivery in this loop has ended the step.
+        complete(state, flow, place, command.payload)
+        yield from advance(state, flow, effects, place)
+    kept = row
+    if is_taken and state.level >= ISOLATION and not retention.is_asked_for(state, name):
+        # `Events` does not limit consumed events, so they must not fill the backlogs for their ttl
+        # unless functions want them, too. They are still kept while there is room.
+        kept = replace(row, expires_ms=state.now_ms)
+    heard = yield from deliver_event(state, kept, command.ttl_ms, effects)
+    return Delivered(len(waiting) + heard, row.expires_ms)
+
+
+def _receivers(state: State, name: str) -> tuple[list[tuple[int, int]], bool]:
+    """Return the steps that an event reaches, and whether one of them consumes it. Among the
+    consuming steps, only the one that has waited longest gets the event."""
+    by_id, reached, takers = state.tables.workflows.by_id, [], []
+    for workflow_id, place in state.tables.workflows.waiting_for(name):
+        flow = by_id[workflow_id]
+        wait = flow.plans[place].wait
+        if wait is not None and wait.takes:
+            takers.append((flow.steps[place].started_ms, workflow_id, place))
+        else:
+            reached.append((workflow_id, place))
+    if takers:
+        reached.append(min(takers)[1:])
+    return reached, bool(takers)
+
+
+def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Steps[None]:
+    """Timer: end a step's wait or a workflow's pause, unless the timer is out of date."""
+    workflow_id, place = map(int, key.split("/"))
+    flow = state.tables.workflows.by_id.get(workflow_id)
+    if place == PAUSE:
+        if flow is not None and state.level >= HOLDS:
+            yield from end_pause(state, flow, effects)
+        return
+    wait = flow.plans[place].wait if flow is not None else None
+    if flow is None or wait is None:
+        return
+    step = flow.steps[place]
+    if step.state != RUNNING or key_bucket(step.due_ms) != due_ms:
+        return
+    if wait.event and state.now_ms - step.due_ms > LATE_MS:
+        step.due_ms = state.now_ms + LAST_CHANCE_MS
+        state.timers.expire_key(AWAITED + key, step.due_ms)
+        return
+    end_timed_out_wait(state, flow, place)
+    yield from advance(state, flow, effects, place)

@@ -1,0 +1,70 @@
+"""Unique keys of workflows. As with jobs, a workflow holds its key while it runs and for a ttl
+after its end, even if its row has been evicted by then."""
+
+from __future__ import annotations
+
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    UniqueRecord,
+    expire_unique,
+    hold_unique,
+)
+from cluster.machine.levels import HOLDS
+from cluster.machine.state import State
+from cluster.machine.workflows.table import RUNNING, Workflow
+
+RESULTS_MAX = 100
+TTL_MS = 86_400_000  # for workflows submitted below level HOLDS
+
+
+def stored_key(key: str) -> str:
+    """Return the key's name in the table of unique keys. The second newline prevents a collision
+    with the keys of jobs, which have a task name after one newline."""
+    return f"{key}\n\n"
+
+
+def holder(state: State, key: str) -> int:
+    """Return the id of the workflow that holds this key, or 0."""
+    if not key:
+        return 0
+    if state.level < HOLDS:
+        return state.tables.workflows.by_key.get(key, 0)
+    record = state.tables.uniques.get(stored_key(key))
+    return 0 if record is None else record.job_id
+
+
+def hold_key(state: State, flow: Workflow) -> None:
+    """Take the key for a workflow that starts or reopens, unless another workflow holds it."""
+    if flow.key and state.level >= HOLDS and holder(state, flow.key) in (0, flow.id):
+        hold_unique(state, stored_key(flow.key), flow.id)
+
+
+def leave_key(state: State, flow: Workflow) -> None:
+    """Record a finished workflow's result under its key, and start the key's ttl."""
+    if flow.key and state.level >= HOLDS and holder(state, flow.key) == flow.id:
+        key = stored_key(flow.key)
+        record = UniqueRecord(flow.id, 0, flow.state, _results(state, flow))
+        state.tables.uniques[key] = record
+        expire_unique(state, key, record, flow.ended_ms + (flow.key_ttl_ms or TTL_MS))
+
+
+def _results(state: State, flow: Workflow) -> tuple[tuple[str, int], ...]:
+    """Return the step id and job id of each completed step after which no other step ran."""
+    followers = state.tables.workflows.graphs[flow.id].followers
+    ends = [
+        (plan.id, step.job_id)
+        for place, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True))
+        if step.state == lifecycle.COMPLETED
+        and all(flow.steps[later].state == lifecycle.SKIPPED for later in followers[place])
+    ]
+    return tuple(ends) if len(ends) <= RESULTS_MAX else ()
+
+
+def give_keys(state: State) -> None:
+    """Move workflow keys into the table of unique keys when the cluster reaches level HOLDS."""
+    for flow in state.tables.workflows.rows():  # their order is the same on every member
+        if not flow.key:
+            continue
+        hold_key(state, flow)
+        if flow.state != RUNNING:
+            leave_key(state, flow)

@@ -1,0 +1,84 @@
+"""Load shedding: an overloaded cluster gives up work in stages, the least urgent first.
+
+Load is measured by how long commands wait for their log entry, because all work passes through the
+log. The stage changes one step at a time, and only after the wait has stayed long or short for a
+while. This hysteresis ignores bursts and prevents oscillation.
+"""
+
+from __future__ import annotations
+
+from quorate.wire.load_shedding import STAGE_MAX
+
+STAGES = (
+    "everything runs",
+    "jobs of priority 8 to 10 do not start",
+    "queries of finished jobs are slowed down",
+    "new jobs are refused",
+)
+HELD_FROM = 8  # the most urgent priority that is held back
+REACHED_S, LEFT_S = 3.0, 5.0  # how long the load must persist to enter or leave a stage
+LEFT_SHARE = 0.5  # A stage is left below this fraction of the wait that triggers it.
+SLOW_FROM, SLOW_S = 2, 0.5  # from this stage on, each query is delayed by this time
+RETRY_MIN_S, RETRY_MAX_S = 5, 60
+
+
+class Overload:
+    """Tracks the current load-shedding stage.
+
+    A wait of `wait_s` leads to the first stage, twice that to the second, and so on. 0 disables the
+    measurement. `forced` is a stage set by an operator, and overrides the measured one.
+    """
+
+    def __init__(self, wait_s: float) -> None:
+        self.forced: int | None = None
+        self._wait_s = wait_s
+        self._reached = 0
+        self._high_since_s: float | None = None
+        self._low_since_s = 0.0
+        self._waited_s = 0.0
+
+    @property
+    def stage(self) -> int:
+        return self._reached if self.forced is None else self.forced
+
+    @property
+    def waited_s(self) -> float:
+        """How long the last command waited."""
+        return self._waited_s
+
+    @property
+    def retry_after_s(self) -> int:
+        """The Retry-After for refused jobs. No stage can be left sooner."""
+        return min(max(round(LEFT_S + self._waited_s), RETRY_MIN_S), RETRY_MAX_S)
+
+    def note(self, waited_s: float, now_s: float) -> bool:
+        """Record how long a command waited. Return whether the stage has changed."""
+        self._waited_s = waited_s
+        if not self._wait_s:
+            return False
+        if waited_s >= self._wait_s * (self._reached + 1):
+            self._low_since_s = now_s
+            if self._high_since_s is None:
+                self._high_since_s = now_s
+            if now_s - self._high_since_s >= REACHED_S and self._reached < STAGE_MAX:
+                self._reached += 1
+                self._high_since_s = now_s
+                return True
+            return False
+        self._high_since_s = None
+        if waited_s > self._wait_s * self._reached * LEFT_SHARE:
+            self._low_since_s = now_s
+        elif self._reached and now_s - self._low_since_s >= LEFT_S:
+            self._reached -= 1
+            self._low_since_s = now_s
+            return True
+        return False
+
+    def warnings(self) -> list[str]:
+        """Return the warning for operators while load is being shed."""
+        measures = "; ".join(STAGES[1 : self.stage + 1])
+        return [f"the cluster has too much to do and sheds load: {measures}"] if self.stage else []
+
+    def clear(self) -> None:
+        """Reset the stage when this node stops leading."""
+        self.forced, self._reached, self._high_since_s = None, 0, None

@@ -1,0 +1,274 @@
+"""Reads settings from a TOML file, the environment and flags, and converts them to their types.
+
+The caller passes in the struct that defines the settings. The name of each flag, variable and TOML
+key is derived from a field of that struct.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import re
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any, NoReturn, get_args
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import FieldInfo
+
+from quorate.wire.parsing.booleans import parse_switch
+from quorate.wire.parsing.durations import parse_duration
+from quorate.wire.parsing.env_value_cleanup import bare
+from quorate.wire.parsing.sizes import parse_size
+from quorate.wire.parsing.text_encodings import decode_text
+
+from .addresses import SettingsError
+from .url_credential_masking import HIDDEN
+
+ENVIRONMENT_PREFIX = "QUORATE_"
+CONFIG_VARIABLE = "QUORATE_CONFIG"
+# Variables of the CLI and workers that would otherwise look like misspelled node settings.
+OTHERS_VARIABLES = frozenset(
+    {"QUORATE_ALERT_FOR", "QUORATE_HTTP_TO", "QUORATE_JSON", "QUORATE_NO_HTTP"}
+)
+
+_WORDS = {
+    int: "a whole number",
+    float: "a number",
+    bool: "true or false",
+    Path: "a path",
+    tuple[str, ...]: "addresses like 127.0.0.1:7001",
+}
+_UNFILLED = re.compile(r"\$[\w{(]|%\w+%")
+
+
+# Maps a name's suffix to its parser and to the size of its unit, in seconds or bytes.
+_UNITS: dict[str, tuple[Callable[[str], float], float]] = {
+    "seconds": (parse_duration, 1.0),
+    "ms": (parse_duration, 0.001),
+    "days": (parse_duration, 86_400.0),
+    "bytes": (parse_size, 1.0),
+    "mb": (parse_size, 1024.0**2),
+}
+
+
+class Layers:
+    """Reads the values for a settings struct from a TOML file, the environment and flags."""
+
+    def __init__(self, table: type[msgspec.Struct]) -> None:
+        self._fields = {info.name: info for info in msgspec.structs.fields(table)}
+
+    def merged(self, argv: Sequence[str], environ: Mapping[str, str]) -> dict[str, Any]:
+        """Return all explicitly set values. Flags override variables, which override the file.
+        Raises SettingsError."""
+        flags = vars(self._parser().parse_args(list(argv)))
+        config = flags.pop("config", None) or bare(environ.get(CONFIG_VARIABLE, ""))
+        values = self.of_toml(Path(config)) if config else {}
+        values |= self._of_environment(environ)
+        return values | {k: self._convert(k, text, flag_of(k)) for k, text in flags.items()}
+
+    def of_toml(self, path: Path) -> dict[str, Any]:
+        """Return the values in a TOML file. Raises SettingsError."""
+        values = {}
+        for key, value in _document(path).items():
+            if key not in self._fields:
+                known = list(self._fields)
+                hint = did_you_mean(key, known) or ": see config/dev.toml for all keys"
+                raise SettingsError(f"{path}: unknown key {key!r}{hint}")
+            try:
+                values[key] = self._convert(key, value, "TOML")
+            except SettingsError as error:
+                raise SettingsError(f"{path}: {error}") from None
+        return values
+
+    def _of_environment(self, environ: Mapping[str, str]) -> dict[str, Any]:
+        """Return the values in the environment. An unknown QUORATE_ variable may belong to a
+        client, so it is an error only if it closely resembles a setting."""
+        variables = {variable_of(key): key for key in self._fields}
+        values = {}
+        for variable, text in environ.items():
+            if key := variables.get(variable):
+                values[key] = self._convert(key, text, variable)
+            elif (
+                variable.startswith(ENVIRONMENT_PREFIX)
+                and variable != CONFIG_VARIABLE
+                and variable not in OTHERS_VARIABLES
+            ):
+                hint = did_you_mean(variable, list(variables), cutoff=0.88)
+                if hint:
+                    raise SettingsError(f"unknown variable {variable}{hint}")
+        return values
+
+    def _convert(self, key: str, value: object, source: str) -> object:
+        """Convert a TOML value, or the text of a flag or variable, to the field's type."""
+        info = self._fields[key]
+        base = _base(info.type)
+        from_text = isinstance(value, str) and source != "TOML"
+        given, why = value, ""
+        if isinstance(value, str) and not is_secret(info):  # Secrets are never trimmed.
+            plain = bare(value) if from_text else value
+            # Keep quotes in the name of an existing folder, because it may hold a node's data.
+            if plain != value and not (base is Path and Path(value).exists()):
+                value = plain
+            if base is Path and value:
+                if from_text and " #" in value and not Path(value).exists():
+                    raise SettingsError(
+                        f"{key} = {given!r} ({source}) ends with a comment, which would "
+                        "become part of the path: remove the comment, or create the "
+                        "folder first"
+                    )
+                if _UNFILLED.search(value) and not Path(value).exists():
+                    raise SettingsError(
+                        f"{key} = {given!r} ({source}) names a variable, but variables "
+                        "are not expanded here: write the path itself"
+                    )
+                return Path(value).expanduser()
+            try:
+                value = _read(key, base, value)
+            except ValueError as error:  # The conversion below rejects the unchanged value.
+                why = f" ({error})"
+        try:
+            return msgspec.convert(value, info.type, strict=not from_text or base == str | None)
+        except msgspec.ValidationError:
+            shown = HIDDEN if is_secret(info) else repr(given)
+            origin = f"{key} = {shown}" if source == "TOML" else f"{key} = {shown} ({source})"
+            default = info.default
+            example = f", for example {default}" if isinstance(default, int | float | Path) else ""
+            raise SettingsError(
+                f"{origin} is refused: write {_expected(info.type)}{example}{why}"
+            ) from None
+
+    def _parser(self) -> argparse.ArgumentParser:
+        parser = _Parser(
+            prog="node.py" if Path(sys.argv[0]).name == "node.py" else "quorate node",
+            description="Runs one node. Every flag has an environment variable (QUORATE_HTTP for"
+            " --http) and a TOML key (http); flags win over variables, variables over the file.",
+            allow_abbrev=False,
+            argument_default=argparse.SUPPRESS,
+        )
+        parser.known = [flag_of(key) for key in self._fields]
+        parser.add_argument("--config", metavar="FILE", help="TOML file with any of these settings")
+        for key, info in self._fields.items():
+            base, *metas = _base(info.type), *get_args(info.type)[1:]
+            text = next(meta.description for meta in metas if getattr(meta, "description", None))
+            if info.default not in ("", (), None) and base is not bool:
+                text += f" ({info.default})"
+            flag = flag_of(key)
+            if base is bool:
+                parser.add_argument(flag, action=argparse.BooleanOptionalAction, help=text)
+            else:
+                parser.add_argument(flag, metavar=_metavar(key, base), help=text.replace("%", "%%"))
+        return parser
+
+
+def _read(key: str, base: Any, text: str) -> object:
+    """Parse text as a list, switch or number with a unit, depending on the field. Raises
+    ValueError."""
+    if base == tuple[str, ...]:
+        return [part.strip() for part in text.split(",") if part.strip()]
+    if key == "log_level":
+        return text.lower()
+    if base is bool:
+        return parse_switch(text)
+    return in_unit_of(key, text) if base in (int, float) else text
+
+
+class _Parser(argparse.ArgumentParser):
+    """An argument parser that raises SettingsError instead of printing and exiting."""
+
+    known: Sequence[str] = ()
+
+    def error(self, message: str) -> NoReturn:
+        for word in message.split():
+            if word.startswith("--") and "unrecognized" in message:
+                flag = word.partition("=")[0]
+                hint = did_you_mean(flag, self.known)
+                raise SettingsError(f"unknown flag {flag}{hint or ': see --help'}")
+        raise SettingsError(f"{message}: see --help")
+
+
+def flag_of(key: str) -> str:
+    return "--" + key.replace("_", "-")
+
+
+def variable_of(key: str) -> str:
+    return ENVIRONMENT_PREFIX + key.upper()
+
+
+def is_secret(info: FieldInfo) -> bool:
+    """Return whether the field is marked as a secret."""
+    metas = get_args(info.type)[1:]
+    return any(isinstance(meta, Meta) and (meta.extra or {}).get("secret") for meta in metas)
+
+
+@cache
+def secret_names(table: type[Struct]) -> list[str]:
+    """Return the names of the secret fields. This is cached because logs are masked line by
+    line."""
+    return [info.name for info in msgspec.structs.fields(table) if is_secret(info)]
+
+
+def _document(path: Path) -> dict[str, Any]:
+    import tomllib
+
+    try:
+        return tomllib.loads(decode_text(path.read_bytes()))
+    except OSError as error:
+        raise SettingsError(
+            f"config = {str(path)!r} cannot be read ({error.strerror}): check the path"
+        ) from None
+    except ValueError as error:
+        raise SettingsError(f"config = {str(path)!r} is not valid TOML: {error}") from None
+
+
+def _base(annotation: Any) -> Any:
+    """Return a field's type without annotations. `Path | None` becomes `Path`."""
+    base = get_args(annotation)[0]
+    return Path if base == Path | None else base
+
+
+def did_you_mean(word: str, known: Sequence[str], cutoff: float = 0.6) -> str:
+    """Return a ": did you mean ...?" suffix with the closest known word, or "" if none is close."""
+    from difflib import get_close_matches
+
+    close = get_close_matches(word, known, n=1, cutoff=cutoff)
+    return f": did you mean {close[0]}?" if close else ""
+
+
+def _expected(annotation: Any) -> str:
+    """Describe a field's type and range in words, for error messages."""
+    args = get_args(annotation)
+    base, metas = _base(annotation), [meta for meta in args[1:] if isinstance(meta, Meta)]
+    if choices := [choice for choice in get_args(base) if isinstance(choice, str)]:
+        return "one of " + ", ".join(choices)
+    if get_args(base) and isinstance(get_args(base)[0], Meta):
+        metas += get_args(base)
+    low = next((meta.ge for meta in metas if meta.ge is not None), None)
+    high = next((meta.le for meta in metas if meta.le is not None), None)
+    words = _WORDS.get(base, "text")
+    if low is not None:
+        words += f" from {low}" + (f" to {high:.10g}" if high is not None else " up")
+    return words
+
+
+def _metavar(key: str, base: Any) -> str:
+    """Return the placeholder for a flag's value in `--help`."""
+    if key.endswith("_seconds"):
+        return "SECONDS"
+    return {int: "N", float: "N", Path: "PATH"}.get(base, "TEXT")
+
+
+def in_unit_of(key: str, text: str) -> str | float | int:
+    """Convert text such as `5min` or `2GiB` to the unit at the end of the setting's name. Return
+    other text unchanged. Raises ValueError."""
+    unit = _UNITS.get(key.rpartition("_")[2])
+    if unit is None or not text[-1:].isalpha() or text.lower().endswith(("nan", "inf", "infinity")):
+        return text
+    read, one = unit
+    if read is parse_size:  # Round up, so that a small size does not become 0 MiB.
+        return math.ceil(read(text) / one)
+    number = round(read(text) / one, 6)  # Remove floating-point error, so that 75ms gives 75.
+    return int(number) if number.is_integer() else number

@@ -1,0 +1,204 @@
+"""Keeps large step results of durable functions on disk instead of in memory.
+
+The state machine stores each step record with its value, as it appears in the log. This store later
+writes the value to a scratch file and replaces it in the record with a `Spilled` of the same
+content. The state machine and snapshots see the same length and bytes either way. Replicas
+therefore stay equal whichever values each has spilled, and snapshot and journal remain the only
+durable copies.
+
+Values are written as they appear in the log, so an encrypted tenant's values stay encrypted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster.machine.durable.step_journal import LARGE_VALUE_BYTES, Function, Record, Value
+from cluster.machine.durable.table import Functions
+from cluster.scratch_files import Scratch, Spilled
+
+log = logging.getLogger("quorate.steps")
+
+# Values are written once this many bytes have accumulated. Results of functions that finish before
+# then never reach the disk, and a small cluster writes none.
+RESIDENT_BYTES = 8 << 20
+BACKLOG_BYTES_MAX = 48 << 20  # If more than this waits for the disk, the log waits too.
+UNWRITTEN_BYTES_MAX = 1 << 30  # Memory limit while a snapshot is loaded and disk writes fail.
+GARBAGE_BYTES_MIN = 128 << 20  # Files are compacted only above this much garbage.
+RECORDS_AT_ONCE = 2_000
+RETRY_SECONDS = 10.0
+
+
+# A record whose value is to be written: its function, its position there, and the record.
+_Move = tuple[Function, int, Record]
+
+
+def _is_resident(value: Value) -> bool:
+    return isinstance(value, bytes) and len(value) >= LARGE_VALUE_BYTES
+
+
+def _is_in_sparse_file(value: Value) -> bool:
+    return isinstance(value, Spilled) and value.is_in_sparse_file
+
+
+def _moves(row: Function | None, first: int, wanted: Callable[[Value], bool]) -> list[_Move]:
+    if row is None:
+        return []
+    places = enumerate(row.records[first:], first)
+    return [(row, place, record) for place, record in places if wanted(record.value)]
+
+
+def _swap(moves: Sequence[_Move], written: Sequence[Spilled]) -> None:
+    """The machine may have changed a row while its values were written. A record is replaced only
+    if it is still the same object in the same place."""
+    current, records = None, list[Record]()
+    for (row, place, record), value in zip(moves, written, strict=True):
+        if row is not current:  # The moves of one row are next to each other.
+            if current is not None:
+                current.records = tuple(records)
+            current, records = row, [*row.records]
+        if place < len(records) and records[place] is record:
+            records[place] = replace(record, value=value)
+    if current is not None:
+        current.records = tuple(records)
+
+
+async def with_values(records: Sequence[Record]) -> list[Record]:
+    """Return the records with spilled values read back, in a thread. Raises ScratchError."""
+    if not any(isinstance(record.value, Spilled) for record in records):
+        return [*records]
+    return await asyncio.to_thread(
+        lambda: [replace(record, value=bytes(record.value)) for record in records]
+    )
+
+
+class StepStore:
+    """Spills large step results to scratch files and compacts those files. `on_broken(why)` is
+    called, from any thread, when a value cannot be read back."""
+
+    def __init__(
+        self, folder: Path | None = None, on_broken: Callable[[str], object] = lambda why: None
+    ) -> None:
+        self._scratch = Scratch(folder, on_broken)
+        self._task: asyncio.Task[None] | None = None
+        self._is_failing = False
+        self._garbage_left = 0  # Garbage bytes that the last compaction left.
+
+    # -- a state that no event loop uses ---------------------------------------------------------
+
+    def spill_now(self, table: Functions) -> None:
+        """Spill values in the calling thread, if enough have accumulated. If the write fails, they
+        stay in memory; above UNWRITTEN_BYTES_MAX, this raises OSError."""
+        if table.fresh_bytes < RESIDENT_BYTES:
+            return
+        try:
+            self._spill_all(table)
+        except OSError as error:
+            if table.fresh_bytes > UNWRITTEN_BYTES_MAX:
+                raise OSError(self._write_fault(error)) from error
+            self._note_failure(error)
+
+    def _spill_all(self, table: Functions) -> None:
+        moves: list[_Move] = []
+        for job_id, first in table.fresh.items():
+            moves += _moves(table.find(job_id), first, _is_resident)
+        _swap(moves, self._scratch.write([record.value for _, _, record in moves]))
+        table.fresh, table.fresh_bytes = {}, 0
+        self._is_failing = False
+
+    # -- the state of a running node -------------------------------------------------------------
+
+    def after_entry(self, table: Functions) -> None:
+        """Start spilling or compaction if it is due. Call this on the event loop, between
+        entries."""
+        if table.fresh_bytes >= BACKLOG_BYTES_MAX and not self._is_failing:
+            try:  # A replay can be faster than the disk.
+                self._spill_all(table)
+            except OSError as error:
+                self._note_failure(error)
+        if self._task is None and (table.fresh_bytes >= RESIDENT_BYTES or self._has_garbage(table)):
+            self._task = asyncio.get_running_loop().create_task(self._work(table))
+
+    def _has_garbage(self, table: Functions) -> bool:
+        if table.freed_bytes < GARBAGE_BYTES_MIN // 8:
+            return False
+        table.freed_bytes = 0
+        size, garbage = self._scratch.usage()
+        self._garbage_left = min(self._garbage_left, garbage)
+        return garbage * 2 > size and garbage - self._garbage_left >= GARBAGE_BYTES_MIN
+
+    async def _work(self, table: Functions) -> None:
+        try:
+            if table.fresh_bytes < RESIDENT_BYTES:
+                await self._move(dict.fromkeys(table.by_job, 0), table, _is_in_sparse_file)
+                self._garbage_left = self._scratch.usage()[1]
+            while table.fresh_bytes >= RESIDENT_BYTES:
+                await self._spill_fresh(table)
+        except OSError as error:
+            self._note_failure(error)
+            await asyncio.sleep(RETRY_SECONDS)
+        finally:
+            self._task = None
+
+    async def _spill_fresh(self, table: Functions) -> None:
+        fresh, size = table.fresh, table.fresh_bytes
+        table.fresh, table.fresh_bytes = {}, 0
+        try:
+            await self._move(fresh, table, _is_resident)
+        except OSError:
+            table.fresh |= dict.fromkeys(fresh, 0)
+            table.fresh_bytes += size
+            raise
+
+    async def _move(
+        self, firsts: Mapping[int, int], table: Functions, wanted: Callable[[Value], bool]
+    ) -> None:
+        moves, seen = list[_Move](), 0
+        for job_id, first in firsts.items():
+            row = table.find(job_id)
+            moves += _moves(row, first, wanted)
+            seen += 1 if row is None else 1 + len(row.records[first:])
+            if seen >= RECORDS_AT_ONCE:
+                await self._write(moves)
+                moves, seen = [], 0
+        await self._write(moves)
+
+    async def _write(self, moves: list[_Move]) -> None:
+        if not moves:
+            await asyncio.sleep(0)
+            return
+        values = [record.value for _, _, record in moves]
+        _swap(moves, await asyncio.to_thread(self._scratch.write, values))
+        if self._is_failing:
+            self._is_failing = False
+            log.info("Step results are written to disk again")
+
+    async def idle(self) -> None:
+        """Returns when no write is under way."""
+        while self._task is not None:
+            await asyncio.wait([self._task])
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    # -- reports ---------------------------------------------------------------------------------
+
+    def _note_failure(self, error: OSError) -> None:
+        if not self._is_failing:
+            log.error(
+                "%s. They stay in memory meanwhile, and none is lost", self._write_fault(error)
+            )
+        self._is_failing = True
+
+    def _write_fault(self, error: OSError) -> str:
+        where = self._scratch.folder or "the temporary folder"
+        return f"Step results cannot be written to {where} ({error}). Free space or check that disk"
+
+    def gauges(self) -> dict[str, float]:
+        return {"quorate_step_results_disk_bytes": self._scratch.usage()[0]}

@@ -1,0 +1,190 @@
+"""A watchdog for the event loop: it measures timer lag and logs where a blocked loop is stuck.
+
+On the loop, it observes a timer that fires anyway. A watchdog thread sleeps until the loop would
+have been silent for too long, so it wakes about twice a second. Only another thread can capture the
+stack of a blocked loop, and even that fails while a call holds the GIL.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import time
+from collections.abc import Callable
+
+from .stack_dumps import stack_line
+
+log = logging.getLogger("quorate.vitals")
+
+CHORES_S = 1.0
+FRESH_S = 1.0  # `stood_s` reports a stall for this long after it ends.
+BUSY_S = 0.5  # The load is averaged over about this period.
+# This share of a core counts as full load, as nodes often share cores with workers.
+FULL_SHARE = 0.3
+OVERSLEPT_SHARE = 0.5  # If the thread wakes late by this share of `warn_ms`, it was paused too.
+
+
+class LoopWatch:
+    """Detects and reports stalls of the event loop.
+
+    `observe_ms` receives the lag of every timer. A stall of `warn_ms` is logged. After a stall of
+    `exit_s`, the watchdog thread calls `on_stuck(why)` once. A value of 0 disables either check.
+    The thread also calls `chores()` about once a second.
+    """
+
+    def __init__(
+        self,
+        observe_ms: Callable[[int], None],
+        warn_ms: int,
+        exit_s: float,
+        on_stuck: Callable[[str], None] | None,
+        chores: Callable[[], None] = lambda: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.stalls_total = 0
+        self.longest_s = 0.0
+        self._observe_ms = observe_ms
+        self._warn_s = warn_ms / 1000
+        self._exit_s = exit_s if on_stuck is not None else 0.0
+        self._on_stuck = on_stuck
+        self._chores = chores
+        self._chores_at = 0.0
+        self._clock = clock
+        self._thread: threading.Thread | None = None
+        self._ended = threading.Event()
+        self._loop_thread = 0
+        self._cpu_clock: int | None = None
+        self._started_s = 0.0
+        # Written by the loop, read by the thread.
+        self._beat_s = 0.0
+        self._beat_cpu_s = 0.0
+        # Written by the thread, read by the loop.
+        self._reported_beat_s = 0.0  # The last beat whose following stall was reported.
+        # Used only by the loop.
+        self._late_s = 0.0  # The worst lag within FRESH_S.
+        self._late_at_s = 0.0
+        self._busy = 0.0  # The share of time that the loop spends on the CPU.
+        # Used only by the thread.
+        self._excused_s = 0.0  # Silence before this time does not count as a stall.
+        self._wakes_s = 0.0
+
+    @property
+    def is_watching(self) -> bool:
+        return self._thread is not None
+
+    def load(self) -> float:
+        """Return the loop's recent load, from 0 (idle) to 1 (saturated)."""
+        return min(self._busy / FULL_SHARE, 1.0)
+
+    # -- life ------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Start the watchdog. Call this on the loop, once its timers fire. Earlier lag is
+        ignored."""
+        self._loop_thread = threading.get_ident()
+        if hasattr(time, "pthread_getcpuclockid"):
+            self._cpu_clock = time.pthread_getcpuclockid(self._loop_thread)
+        self._beat_s, self._beat_cpu_s = self._clock(), time.thread_time()
+        self._started_s = self._beat_s
+        self._thread = threading.Thread(target=self._run, name="loopwatch", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the watchdog. Call this before the loop's timers stop."""
+        self._ended.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    # -- on the loop -----------------------------------------------------------------------------
+
+    def on_timer(self, due_s: float) -> None:
+        """Record that a timer due at `due_s` has just fired."""
+        if self._thread is None:
+            return
+        now_s = self._clock()
+        # Lag from before the watchdog started does not count.
+        late_s = max(now_s - max(due_s, self._started_s), 0.0)
+        before_s, before_cpu_s = self._beat_s, self._beat_cpu_s
+        self._beat_s, self._beat_cpu_s = now_s, time.thread_time()
+        took_s, worked_s = now_s - before_s, self._beat_cpu_s - before_cpu_s
+        self._busy = (self._busy * BUSY_S + worked_s) / (BUSY_S + took_s)
+        self._observe_ms(int(late_s * 1000))
+        self.longest_s = max(self.longest_s, late_s)
+        if late_s > self._late_s or now_s - self._late_at_s > FRESH_S:
+            self._late_s, self._late_at_s = late_s, now_s
+        if self._warn_s and late_s >= self._warn_s and self._reported_beat_s != before_s:
+            self.stalls_total += 1
+            log.warning(
+                "the event loop stood still for %.2f s (%.2f s of it on the CPU) and no "
+                "stack was captured: either one long call outside of Python blocked it, "
+                "or the whole process was paused",
+                late_s,
+                worked_s,
+            )
+
+    def stood_s(self) -> float:
+        """Return the length of the current or most recent stall. I/O callbacks may run before
+        timers after a stall, so this also counts the time since the last timer."""
+        if self._thread is None:
+            return 0.0
+        now_s = self._clock()
+        is_fresh = now_s - self._late_at_s <= FRESH_S
+        return max(now_s - self._beat_s, self._late_s if is_fresh else 0.0)
+
+    # -- the thread ------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        pause_s = self._warn_s or CHORES_S
+        self._wakes_s = self._clock() + pause_s
+        while not self._ended.wait(pause_s):
+            pause_s = self.check(self._clock())
+
+    def check(self, now_s: float) -> float:
+        """Run one check, and return the seconds to sleep until the next."""
+        if now_s - self._chores_at >= CHORES_S:
+            self._chores_at = now_s
+            self._chores()
+        pause_s = self._watch(now_s) if self._warn_s else CHORES_S
+        self._wakes_s = self._clock() + pause_s
+        return pause_s
+
+    def _watch(self, now_s: float) -> float:
+        beat_s = self._beat_s
+        is_reported = self._reported_beat_s == beat_s
+        overslept_s = now_s - self._wakes_s
+        if overslept_s > self._warn_s * OVERSLEPT_SHARE:
+            # The whole process was paused, so restart the measurement. If the loop is already known
+            # to be stuck, subtract only the time that this thread missed.
+            self._excused_s = self._since(beat_s) + overslept_s if is_reported else now_s
+        stood_s = now_s - self._since(beat_s)
+        if stood_s < self._warn_s:
+            return self._warn_s - stood_s
+        if not is_reported:
+            self._reported_beat_s = beat_s
+            self.stalls_total += 1
+            log.warning("%s", self._describe_stall(now_s - beat_s))
+        if self._exit_s and stood_s >= self._exit_s:
+            self._give_up(now_s - beat_s)
+        return min(self._warn_s, CHORES_S)
+
+    def _since(self, beat_s: float) -> float:
+        return max(beat_s, self._excused_s)
+
+    def _describe_stall(self, stood_s: float) -> str:
+        frame = sys._current_frames().get(self._loop_thread)
+        return (
+            f"the event loop has stood still for {stood_s:.2f} s{self._on_cpu()}: "
+            f"{stack_line(frame)}"
+        )
+
+    def _on_cpu(self) -> str:
+        if self._cpu_clock is None:
+            return ""
+        cpu_s = time.clock_gettime(self._cpu_clock) - self._beat_cpu_s
+        return f" ({cpu_s:.2f} s of it on the CPU)"
+
+    def _give_up(self, stood_s: float) -> None:
+        self._exit_s = 0.0
+        assert self._on_stuck is not None
+        self._on_stuck(self._describe_stall(stood_s))

@@ -1,0 +1,205 @@
+"""Describes a failed attempt: the message, type and traceback of its exception."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import traceback
+from asyncio import CancelledError
+from collections import deque
+from collections.abc import Iterator
+from concurrent import futures
+from contextlib import suppress
+from itertools import islice
+from math import isnan
+from pathlib import Path
+from types import TracebackType
+
+from ...aliases import stored_name
+from ...clients.durations import pause_seconds
+from ...clients.texts import safe
+from ...clients.texts.secret_masking import Mask, masked
+from ...errors import PayloadInvalid, RetryLater
+from ..context import LOG_BYTES_MAX
+
+TRACEBACK_FRAMES = 6
+MESSAGE_CHARS_MAX = 2000  # of the exception message that is sent to the cluster
+# Of chained and grouped exceptions. Python needs a second to format a few thousand.
+EXCEPTIONS_MAX = 100
+EXCEPTIONS_SHOWN = 10  # how many are listed if there are more than EXCEPTIONS_MAX
+RECORD_CHARS_MAX = 64 * 1024  # of a traceback in the worker's own log
+RETRY_AFTER_SECONDS_MAX = 86_400
+HERE = str(Path(__file__).parents[2])
+BUILT_IN = ("quorate.executors.", "quorate.worker.", "quorate.delegation.")
+THREADS = str(Path(futures.__file__).parent)
+
+NO_MASK = Mask()
+
+
+class ReportedRemoteError(Exception):
+    """Stands in for an exception that another process raised and has already logged. Code must
+    check the class, because a user's exception may have attributes with the same names."""
+
+    error_type = ""
+    traceback_text = ""
+    postpones = False
+
+
+def text_of(error: BaseException) -> str:
+    """Returns the exception's message, cut to the cluster's limit. Never raises."""
+    try:
+        return str(error)[:MESSAGE_CHARS_MAX]
+    except BaseException as broken:  # A user's class may have a broken __str__.
+        return f"{type(error).__name__} (its text cannot be made: {type(broken).__name__})"
+
+
+def is_built_in(error: BaseException) -> bool:
+    """Whether a built-in task raised it, not a function of the user."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_next is not None:
+        trace = trace.tb_next
+    name = trace.tb_frame.f_globals.get("__name__", "") if trace is not None else ""
+    return stored_name(str(name)).startswith(BUILT_IN)
+
+
+def type_name(error: BaseException) -> str:
+    """Returns the class name of the exception, or of the original in another process."""
+    return (isinstance(error, ReportedRemoteError) and error.error_type) or type(error).__name__
+
+
+def is_postponed(error: BaseException) -> bool:
+    """Whether the exception defers the job (`RetryLater`) instead of failing it."""
+    return isinstance(error, RetryLater) or (
+        isinstance(error, ReportedRemoteError) and error.postpones
+    )
+
+
+def trace_of(error: BaseException) -> str:
+    """Returns the traceback for the job's log. It is empty for invalid payloads and built-in tasks,
+    whose messages are enough."""
+    if isinstance(error, PayloadInvalid):
+        return ""
+    if isinstance(error, ReportedRemoteError):
+        return error.traceback_text
+    return "" if is_built_in(error) else short_traceback(error)
+
+
+def retry_after_ms(error: BaseException) -> int | None:
+    """Returns the retry delay that the exception asks for in `retry_after_seconds`, if any."""
+    try:
+        seconds = pause_seconds(getattr(error, "retry_after_seconds", None))  # type: ignore
+    except Exception:  # The attribute is missing, or a user's `__getattr__` failed.
+        return None
+    if isnan(seconds):
+        return None
+    return round(min(max(seconds, 0), RETRY_AFTER_SECONDS_MAX) * 1000)
+
+
+def short_traceback(error: BaseException) -> str:
+    """The end of the traceback, without the frames of this package at its beginning."""
+    return _formatted(error, -TRACEBACK_FRAMES)[:LOG_BYTES_MAX]
+
+
+def _formatted(error: BaseException, frames: int | None = None) -> str:
+    """Formats the exception as Python does, in bounded time however many exceptions are related."""
+    trace, related = own_trace(error), list(islice(_related(error), EXCEPTIONS_MAX + 1))
+    if len(related) <= EXCEPTIONS_MAX:
+        with suppress(Exception):  # A user's `__getattr__` may fail when Python reads `__notes__`.
+            return "".join(traceback.format_exception(type(error), error, trace, frames)).rstrip()
+    lines = ["Traceback (most recent call last):\n", *traceback.format_tb(trace, frames)]
+    lines += [f"{type(each).__name__}: {text_of(each)}\n" for each in related[:EXCEPTIONS_SHOWN]]
+    if len(related) > EXCEPTIONS_MAX:
+        lines.append(
+            f"[more than {EXCEPTIONS_MAX} exceptions are chained or grouped with this one]"
+        )
+    return "".join(lines).rstrip()
+
+
+def _related(error: BaseException) -> Iterator[BaseException]:
+    """Yields the exception and, recursively, its causes, contexts and group members."""
+    seen, rest = {id(error)}, deque([error])
+    while rest:
+        each = rest.popleft()
+        yield each
+        parts = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        for other in (each.__cause__, each.__context__, *islice(parts, EXCEPTIONS_MAX)):
+            if other is not None and id(other) not in seen:
+                seen.add(id(other))
+                rest.append(other)
+
+
+def own_trace(error: BaseException) -> TracebackType | None:
+    """Returns the traceback without its leading frames of Quorate and of the thread pool."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_code.co_filename.startswith((HERE, THREADS)):
+        trace = trace.tb_next
+    return trace
+
+
+def stack_of(thread: threading.Thread) -> str:
+    """Formats the current stack of a thread, without Quorate's frames. The result may be empty."""
+    frame = sys._current_frames().get(thread.ident or 0)
+    frames = traceback.extract_stack(frame)[-TRACEBACK_FRAMES:] if frame is not None else []
+    own = [each for each in frames if each.filename != "<string>"]
+    lines = traceback.format_list([each for each in own if not each.filename.startswith(HERE)])
+    return "".join(["Stopped here:\n", *lines]).rstrip() if lines else ""
+
+
+def log_failure(
+    key: tuple[int, int],
+    task: str,
+    error_type: str,
+    message: str,
+    error: BaseException | None,
+    mask: Mask = NO_MASK,
+) -> None:
+    """Logs a failed attempt at level ERROR. A pool process logs its own failures, because the
+    worker receives only the text of the exception."""
+    if isinstance(error, ReportedRemoteError):
+        return
+    try:
+        _log_failure(key, task, error_type, message, error, mask)
+    except Exception:  # A user's log filter or handler failed. That must not affect the job.
+        traceback.print_exc()
+
+
+def _log_failure(
+    key: tuple[int, int],
+    task: str,
+    error_type: str,
+    message: str,
+    error: BaseException | None,
+    mask: Mask,
+) -> None:
+    logger = logging.getLogger(f"quorate.task.{task}")
+    if not logger.isEnabledFor(logging.ERROR):
+        return
+    job_id, attempt = key
+
+    def sanitized(text: str) -> str:
+        return masked(safe(mask(text)))
+
+    shown = _exc_info(error)
+    record = logger.makeRecord(
+        *(logger.name, logging.ERROR, __file__, 0, "job %d (%s) failed at attempt %d: %s: %s"),
+        (job_id, task, attempt, error_type, sanitized(message)),
+        shown,
+        extra={"job_id": str(job_id), "task": task, "attempt": attempt},
+    )
+    if shown is not None:
+        # Formatters use this masked, encodable text instead of formatting the exception again.
+        record.exc_text = sanitized(_formatted(shown[1])[:RECORD_CHARS_MAX])
+    logger.handle(record)
+
+
+def _exc_info(
+    error: BaseException | None,
+) -> tuple[type[BaseException], BaseException, TracebackType | None] | None:
+    """Returns `exc_info` for the log record, or None if the message is enough. After a timeout, the
+    traceback shows where the function was stopped."""
+    if isinstance(error, CancelledError) and error.__cause__ is not None:
+        error = error.__cause__
+    if error is None or isinstance(error, PayloadInvalid) or is_built_in(error):
+        return None
+    return type(error), error, own_trace(error)

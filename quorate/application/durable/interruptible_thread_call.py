@@ -1,0 +1,82 @@
+"""An interruptible call of a plain function in a thread.
+
+Python cannot stop a thread, but it can raise an exception in one. The exception is delivered at the
+next bytecode instruction, so a long call into C is not interrupted.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from ..attempts.forked_child_exit import end_child
+
+
+class ThreadStopped(BaseException):
+    """Raised in a plain function whose job has to end. `except Exception` does not catch it."""
+
+
+class ThreadCall:
+    """Calls `function` once. `interrupt`, from another thread, raises `kind` inside the call."""
+
+    __slots__ = ("_function", "_kind", "_lock", "_stopped", "_thread_id")
+
+    def __init__(
+        self, function: Callable[[], Any], kind: type[BaseException] = ThreadStopped
+    ) -> None:
+        self._function = function
+        self._kind = kind
+        self._lock = threading.Lock()
+        self._thread_id = 0  # set while the function runs
+        self._stopped = False
+
+    def __call__(self) -> Any:
+        with self._lock:
+            if self._stopped:
+                raise self._kind
+            self._thread_id = threading.get_ident()
+        try:
+            return self._function()
+        except StopIteration as error:  # A future rejects it, so the job would never end.
+            raise RuntimeError("the task raised StopIteration") from error
+        finally:
+            end_child(sys.exception())
+            self._leave()
+
+    def _leave(self) -> None:
+        """Consumes a late interrupt, so that it cannot hit the next job of this thread.
+
+        The interrupt is not withdrawn instead. Python 3.11 keeps checking for a withdrawn
+        exception, which makes a later profiler or debugger hang.
+        """
+        is_over = False
+        while not is_over:
+            is_sent = False
+            try:
+                with self._lock:
+                    self._thread_id = 0
+                is_sent = self._stopped
+                while is_sent:
+                    is_sent = _raise_in(threading.get_ident(), self._kind)
+                is_over = True
+            except self._kind:  # At most one is pending, because each replaces the previous one.
+                is_over = is_sent
+
+    def interrupt(self) -> None:
+        """Interrupts the call, or prevents it from starting."""
+        with self._lock:
+            self._stopped = True
+            if self._thread_id:
+                _raise_in(self._thread_id, self._kind)
+
+
+def _raise_in(thread_id: int, kind: type[BaseException]) -> bool:
+    """Raises `kind` in the thread. Returns False if the interpreter does not support that."""
+    raise_in = getattr(ctypes.pythonapi, "PyThreadState_SetAsyncExc", None)
+    if raise_in is None:
+        return False
+    raise_in(ctypes.c_ulong(thread_id), ctypes.py_object(kind))
+    return True

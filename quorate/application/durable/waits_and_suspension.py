@@ -1,0 +1,201 @@
+"""Tracks the waits of a durable function, and suspends the function when it is idle.
+
+A waiting function frees its slot. When it has been idle for a while, it leaves its worker: the
+cluster first records when to resume it, and only then is the coroutine dropped. A later attempt
+replays the saved steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from contextvars import Context as Variables
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from ...errors import QuorateError
+from .idle_detection import BUSY, SEEN_SECONDS, TIMED, WAITING, state_of, tasks_of
+from .step_store_interface import LOST, StepMove, Store
+
+if TYPE_CHECKING:
+    from ..context import Context
+    from .function_attempt import Function
+
+AWAY_SECONDS_MAX = 10 * 365 * 86_400.0
+PAUSES_MAX = 10  # the longest interval between idle checks, as a multiple of `stay_seconds`
+
+TURNS = 5
+
+Waited = asyncio.Future[None]
+
+
+class Suspension(NamedTuple):
+    """A possible suspension: how long it lasts, and which asyncio tasks it ends."""
+
+    away_seconds: float
+    tasks: list[asyncio.Task[Any]]
+
+
+class Waits:
+    """The open waits of one attempt. All times are on the store's clock."""
+
+    def __init__(self, context: Context, function: Function, store: Store) -> None:
+        self._context = context
+        self._function = function
+        self._store = store
+        self._by_key: dict[bytes, Waited] = {}
+        self._until: dict[Waited, float] = {}
+        self._late: list[Waited] = []  # waits that ended while the function was leaving
+        self._is_leaving = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+        # when half of the job's timeout has passed, on the monotonic clock
+        self._half_at = math.inf
+        if context.stop_at:
+            now = time.monotonic()
+            self._half_at = now + (context.stop_at - now) / 2
+        self.has_left = False
+        self.holds = False
+
+    async def until(self, due: float, key: bytes | None = None) -> None:
+        """Returns at the time `due`, or when `wake` is called with `key`."""
+        loop = asyncio.get_running_loop()
+        future: Waited = loop.create_future()
+        after = due - self._store.time()
+        if after <= 0 and not self._is_leaving:
+            return
+        timer = None
+        if after < math.inf:
+            timer = loop.call_later(after, self._end, future, context=Variables())
+        self._until[future] = due
+        if key is not None:
+            self._by_key[key] = future
+        self._context.waits(+1)
+        self._plan()
+        try:
+            await future
+        finally:
+            del self._until[future]
+            self._by_key.pop(key or b"", None)
+            self._context.waits(-1)
+            if timer is not None:
+                timer.cancel()
+            if not self._until and self._timer is not None:
+                self._timer.cancel()
+
+    def wake(self, key: bytes) -> None:
+        """Wakes the wait with this key."""
+        if (future := self._by_key.get(key)) is not None:
+            self._end(future)
+
+    def wake_due(self) -> None:
+        """Wakes the waits that are due, in case the clock has jumped."""
+        now = self._store.time()
+        for future in [future for future, due in self._until.items() if due <= now]:
+            self._end(future)
+
+    def _end(self, future: Waited) -> None:
+        if self._is_leaving:
+            self._late.append(future)
+        elif not future.done():
+            future.set_result(None)
+
+    def is_all_waiting(self, others: Iterable[Waited]) -> bool:
+        """Whether only durable waits and these futures could make the function go on."""
+        joined = self._context.joined()
+        if joined is None or self._function.timers.are_hidden:
+            return False
+        return state_of(tasks_of(self._context), [*self._until, *joined, *others]) == WAITING
+
+    # -- leaving ---------------------------------------------------------------------------------
+
+    @property
+    def _is_pressed(self) -> bool:
+        """Whether the function should leave soon, as others need its resources or the worker
+        stops."""
+        return self.holds or self._context.shutdown_requested or self._context.is_full
+
+    def _plan(self, pause: float = 0.0) -> None:
+        """Schedules the next idle check, at least `pause` seconds from now."""
+        if self._timer is not None:
+            self._timer.cancel()
+        timeouts = self._store.suspend_timeouts
+        stay = timeouts.stay_seconds
+        if self._is_pressed:
+            stay = min(stay, timeouts.held_seconds)
+        until_half = max(self._half_at - time.monotonic(), timeouts.held_seconds)
+        # Jitter spreads the checks of functions that began to wait together.
+        seconds = max(min(stay, until_half), pause) * random.uniform(1.0, 1.1)
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(seconds, self.consider, pause, context=Variables())
+
+    def consider(self, paused: float = 0.0) -> None:
+        """Starts the suspension if the function is idle, and otherwise schedules another check."""
+        if self._is_leaving or self.has_left or not self._until:
+            return
+        if self._ready(asyncio.get_running_loop().time() - SEEN_SECONDS) is None:
+            stay, held, _ = self._store.suspend_timeouts
+            longest = 0.0 if self._context.shutdown_requested else stay * PAUSES_MAX
+            self._plan(min(max(paused * 2, held), longest))
+            return
+        self._is_leaving = True
+        self._task = asyncio.get_running_loop().create_task(self._leave(), context=Variables())
+
+    def _ready(self, since: float) -> Suspension | None:
+        """Returns the possible suspension, or None if the function is busy or its wait is short.
+
+        The tasks come from a snapshot taken after `since`. During a shutdown, a function that waits
+        under its own timers is also released, and resumes at once on another worker.
+        """
+        context, is_stopping = self._context, self._context.shutdown_requested
+        away_seconds = max(min(self._until.values(), default=0.0) - self._store.time(), 0.0)
+        joined = context.joined()
+        if context.is_stopped or not self._until or joined is None or self._function.is_busy:
+            return None
+        if away_seconds < self._store.suspend_timeouts.away_seconds_min and not is_stopping:
+            return None
+        tasks = tasks_of(context, since)
+        state = state_of(tasks, [*self._until, *joined])
+        if self._function.timers.are_hidden:
+            state = min(state, TIMED)
+        if state == TIMED and not is_stopping:
+            self._store.stays(tasks, away_seconds)
+        if state == BUSY or (state == TIMED and not is_stopping):
+            return None
+        return Suspension(0.0 if state == TIMED else min(away_seconds, AWAY_SECONDS_MAX), tasks)
+
+    async def _leave(self) -> None:
+        """Suspends the function. No wait ends meanwhile, or the code after it would run twice."""
+        considered_at, pause = (
+            asyncio.get_running_loop().time(),
+            self._store.suspend_timeouts.held_seconds,
+        )
+        with suppress(QuorateError):  # The next call of the function gets this error, too.
+            await self._function.save_decisions()
+        await asyncio.sleep(pause)  # Functions that leave together share one task snapshot.
+        for _ in range(TURNS):  # A task that has just ended may be about to wake others.
+            await asyncio.sleep(0)
+        ready = self._ready(considered_at)
+        # The cluster would not know about waits that have ended meanwhile.
+        if ready is not None and not self._late and not self._function.has_unsaved_decisions:
+            move = StepMove("leave", known=self._function.ended_waits, seconds=ready.away_seconds)
+            try:
+                code = (await self._store.send_move(move)).code
+            except QuorateError as error:
+                code = error.code
+            if code in ("", *LOST):
+                self.has_left = True
+                self._context.leave(ready.tasks)
+                return
+            if code != "news":
+                pause = self._store.suspend_timeouts.stay_seconds
+        self._is_leaving = False
+        late, self._late = self._late, []
+        for future in late:
+            self._end(future)
+        await self._function.poll()
+        if self._until:
+            self._plan(pause)

@@ -1,0 +1,274 @@
+"""Reads the signature of a task's function, and turns the arguments of `submit` into a payload.
+
+The meaning of a call depends only on the function and on how the call is written. It never depends
+on the values, which may be untrusted input.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+from types import NoneType
+from typing import Any
+
+import msgspec
+from msgspec import UNSET
+
+from ..clients import payloads
+from ..clients.requests import SubmitOptions
+from ..errors import TaskDefinitionError
+from ..wire.parsing.payload_whitespace_flags import ALONE, NAMED, marked
+from .context import Context
+from .lazy_annotations import header_of
+from .payload_binding import Bind, bind, is_ended_job, members_of
+
+logger = logging.getLogger("quorate")
+
+# `outbox` was added later, so existing functions may have a parameter with that name.
+OPTIONS = frozenset(SubmitOptions.__annotations__) - {"outbox", "cache"}
+BATCH_RULE = (
+    "the function of a batch has one parameter, which receives the list of its jobs' payloads"
+)
+
+
+class Signature(msgspec.Struct, frozen=True):
+    """How one function takes its arguments.
+
+    Attributes:
+        context: The parameter that receives the Context, if any.
+        bind: Decodes a payload at a worker.
+        check: Validates a payload at submission.
+        check_early: Like `check`, but without the `job: EndedJob` that the cluster adds later.
+        names: The parameters, without the context.
+        positional: How many of `names` may be passed by position.
+        is_named: The payload holds the arguments by name.
+        is_told_alone: One argument is enough, and it could be mistaken for the whole payload.
+        needs_names: A single object cannot be one argument, so it must be the whole payload.
+        does_with_one: At most one argument is required.
+        needed: The parameters without a default.
+        asks_for_nothing: The function needs no payload, and cannot take the cluster's report of
+            other jobs.
+        read_all: See `Binding`.
+        read_one: See `Binding`.
+    """
+
+    context: str | None
+    bind: Bind
+    check: Bind
+    check_early: Bind
+    returns: Any
+    names: tuple[str, ...] = ()
+    positional: int = 0
+    is_named: bool = False
+    is_told_alone: bool = False
+    needs_names: bool = False
+    does_with_one: bool = False
+    needed: tuple[str, ...] = ()
+    asks_for_nothing: bool = False
+    read_all: payloads.Decoder | None = None
+    read_one: payloads.Decoder | None = None
+
+    def marked(self, payload: bytes) -> bytes:
+        """Marks the payload as one argument or as named arguments, for workers of other
+        releases."""
+        if not self.names:  # The payload is empty, and old workers recognise that only as `{}`.
+            return payload
+        return marked(payload, NAMED if self.is_named else ALONE)
+
+    def split(
+        self, args: Sequence[Any], given: Mapping[str, Any], owner: str
+    ) -> tuple[Any, dict[str, Any]]:
+        """Splits the arguments of `submit` into the payload and the job options. Raises TypeError
+        if they do not fit the function."""
+        if len(args) == 1 and not self.is_named and not (given and given.keys() & self.names):
+            return args[0], dict(given)  # most submissions
+        if "payload" in given and "payload" not in self.names:
+            return self._whole(args, given, owner)
+        named = {name: value for name, value in given.items() if name in self.names}
+        if not args and not named:
+            return UNSET, dict(given)
+        if self._is_whole(args, named, owner):
+            return args[0], dict(given)
+        if len(args) > self.positional:
+            raise TypeError(
+                f"{owner} takes {self.positional} arguments by position, but {len(args)} were given"
+            )
+        options = {name: value for name, value in given.items() if name not in self.names}
+        for name, value in zip(self.names, args, strict=False):
+            if name in named:
+                if name not in OPTIONS:
+                    raise TypeError(f"{owner} got two values for {name}")
+                options[name] = named[name]  # The argument came by position, so this is the option.
+            named[name] = value
+        for name in named:
+            if name in OPTIONS and name not in self.names[: len(args)]:
+                place = f"in payload={{{name!r}: ...}}" if self.is_named else "by position"
+                raise TypeError(
+                    f"{owner}: {name} is both an argument and an option of the job: give "
+                    f"the argument {place}, and the option as with_options({name}=...)"
+                )
+        if not self.is_named:
+            return named[self.names[0]], options
+        if self.is_told_alone and self.might_be_all(args):
+            _warn(owner, self.names[0])
+        return {name: named[name] for name in self.names if name in named}, options
+
+    def _whole(
+        self, args: Sequence[Any], given: Mapping[str, Any], owner: str
+    ) -> tuple[Any, dict[str, Any]]:
+        options = {name: value for name, value in given.items() if name != "payload"}
+        others = sorted(options.keys() & set(self.names) - OPTIONS)
+        if args or others:
+            raise TypeError(
+                f"{owner}: payload= holds all arguments, so do not pass any others "
+                f"({', '.join(others) or 'by position'})"
+            )
+        return given["payload"], options
+
+    def _is_whole(self, args: Sequence[Any], named: Mapping[str, Any], owner: str) -> bool:
+        is_alone = self.needs_names and len(args) == 1 and named.keys() <= OPTIONS
+        is_whole = is_alone and _is_object(args[0])
+        if is_whole and self.does_with_one:
+            _warn_of_whole(owner, self.names[0])
+        return is_whole
+
+    def might_be_all(self, args: Sequence[Any]) -> bool:
+        """Whether earlier releases would have treated the first argument as the whole payload."""
+        value = args[0] if args else None
+        return (
+            isinstance(value, Mapping)
+            and self.is_named
+            and "payload" not in self.names
+            and len(value) > 0
+            and all(name in value for name in self.needed)
+            and all(name in self.names for name in value)
+        )
+
+    def given(self, payload: Any) -> Any:
+        """Returns the payload for a request. A mapping is encoded and marked (see `marked`)."""
+        if not isinstance(payload, Mapping):
+            return payload
+        return msgspec.Raw(self.marked(payloads.encode(payload)))
+
+    def handed(self, value: Any) -> Any:
+        """Returns the payload that passes `value`, perhaps a reference to a job's result, as the
+        first argument. UNSET means that the value itself is the payload."""
+        is_needed = self.is_named and self.is_told_alone
+        return self.given({self.names[0]: value}) if is_needed else UNSET
+
+
+def _is_object(value: Any) -> bool:
+    """Whether the value encodes to a JSON object, as a mapping, dataclass or model does."""
+    if isinstance(value, (str, int, float, list, tuple, NoneType)):
+        return False  # most values
+    return isinstance(value, Mapping) or payloads.encode(value).lstrip()[:1] == b"{"
+
+
+@cache
+def _warn_of_whole(owner: str, name: str) -> None:
+    """Warns, once per task, about a style from before `payload=`. If the value is untrusted, its
+    author controls the other arguments too."""
+    logger.warning(
+        "task %s: the submitted object is treated as the whole payload, because %s "
+        "cannot be an object. Pass it as payload=... to make that explicit, and validate "
+        "untrusted input",
+        owner,
+        name,
+    )
+
+
+@cache
+def _warn(owner: str, name: str) -> None:
+    """Warns only once per task, because untrusted values could otherwise flood the log."""
+    logger.warning(
+        "task %s: the submitted mapping is passed as the argument %s, although it looks "
+        "like the whole payload. To pass all arguments as one mapping, use payload=...",
+        owner,
+        name,
+    )
+
+
+def parameters_of(function: Callable[..., Any], name: str) -> list[inspect.Parameter]:
+    """Returns the parameters. Raises TaskDefinitionError if one cannot be passed by name."""
+    parameters = list(header_of(function).parameters.values())
+    for parameter in parameters:
+        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+            raise TaskDefinitionError(
+                f"task {name}: parameter {parameter} cannot be filled from a payload"
+            )
+    return parameters
+
+
+def read_signature(function: Callable[..., Any], name: str) -> Signature:
+    hints = _hints_of(function, name)
+    parameters = parameters_of(function, name)
+    context = next((p.name for p in parameters if is_context(p.name, hints)), None)
+    takes = [p for p in parameters if p.name != context]
+    binding = early = bind(takes, hints, f"task {name}")
+    ended_jobs = [
+        p for p in takes if is_ended_job(hints.get(p.name))
+    ]  # The cluster fills these in.
+    if any(p.name == "job" for p in ended_jobs):
+        takes_early = [p.replace(default=None) if p.name == "job" else p for p in takes]
+        early = bind(takes_early, hints, f"task {name}")
+    own = [p for p in takes if p not in ended_jobs]
+    needed = tuple(p.name for p in own if p.default is p.empty)
+    is_named = len(takes) > 1 or bool(ended_jobs)
+    takes_any = any(p.name == "job" for p in takes) or (binding.takes_object and not is_named)
+    returns = hints.get("return", Any)
+    positional = sum(p.kind is p.POSITIONAL_OR_KEYWORD for p in takes)
+    return Signature(
+        context,
+        binding.read,
+        binding.check,
+        early.check,
+        returns if payloads.is_readable(returns) else Any,
+        names=tuple(p.name for p in takes),
+        positional=positional,
+        is_named=is_named,
+        is_told_alone=len(needed) < 2 and binding.takes_object and bool(own),
+        needs_names=len(needed) > 1 or (is_named and not (binding.takes_object and positional)),
+        does_with_one=len(needed) < 2 and bool(own),
+        needed=needed,
+        asks_for_nothing=not (needed or ended_jobs or takes_any),
+        read_all=binding.read_all,
+        read_one=binding.read_one,
+    )
+
+
+def _hints_of(function: Callable[..., Any], name: str) -> dict[str, Any]:
+    try:
+        return typing.get_type_hints(function)
+    except (NameError, TypeError) as error:
+        raise TaskDefinitionError(f"task {name}: cannot resolve its annotations: {error}") from None
+
+
+def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
+    """Returns the signature with which a batch task is submitted: one item of its list."""
+    whole = read_signature(function, name)
+    if whole.context is not None or len(whole.names) != 1:
+        raise TaskDefinitionError(f"task {name}: {BATCH_RULE}")
+    hints = typing.get_type_hints(function)
+    (parameter,) = header_of(function).parameters.values()
+    items = hints.get(parameter.name, list)
+    if items is not Any and typing.get_origin(items) not in (None, list, Sequence):
+        raise TaskDefinitionError(
+            f"task {name}: the parameter {parameter} of a batch must be a list"
+        )
+    hints[parameter.name] = (*typing.get_args(items), Any)[0]
+    binding = bind([parameter], hints, f"task {name}")
+    returns = (*typing.get_args(whole.returns), Any)[0] if whole.returns else None
+    return Signature(
+        None, binding.read, binding.check, binding.check, returns, whole.names, positional=1,
+        is_told_alone=binding.takes_object, read_all=binding.read_all,
+    )  # fmt: skip
+
+
+def is_context(name: str, hints: Mapping[str, Any]) -> bool:
+    if name not in hints:
+        return name == "ctx"
+    kinds = members_of(hints[name])
+    return any(isinstance(kind, type) and issubclass(kind, Context) for kind in kinds)

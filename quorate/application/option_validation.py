@@ -1,0 +1,210 @@
+"""Validates the options of tasks and schedules when they are declared.
+
+A mistake is thus reported at import time instead of at every submission. The limits are the same as
+on the nodes. Only the nodes check what depends on the cluster, such as calendars.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import re
+import typing
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ..clients import payloads
+from ..clients.app_release import require_release
+from ..clients.custom_codecs import has_pydantic_model
+from ..clients.requests import option_fields
+from ..clients.schedule_options import schedule_fields
+from ..errors import PayloadInvalid, TaskDefinitionError
+from ..wire.logical_time import SAMPLE_TIME
+from ..wire.parsing.app_release_label import ANY
+from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
+from ..wire.parsing.name_validation import is_label
+from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
+from .computed_keys import COMPUTED, named
+from .function_signatures import BATCH_RULE, is_context, parameters_of
+
+if TYPE_CHECKING:
+    from ..clients.resources.schedules import ScheduleSpec
+
+logger = logging.getLogger("quorate")
+
+SUCCESSORS = ("on_success", "on_failure")
+SCHEDULE_LINES = ("any_of", "except")
+_PLACE = re.compile(r" - at `(?:key` in `)?\$\.?([^`]*)`$")
+_decode_job = msgspec.json.Decoder(CallbackRequest).decode
+
+
+def check_task(name: str, options: Mapping[str, Any]) -> None:
+    """Validates the name and the job options of a task. Raises TaskDefinitionError."""
+    known = {option: value for option, value in options.items() if option != "release"}
+    try:
+        for option in COMPUTED:
+            if option in known:
+                values = named(known, option)
+                known[option] = {k: v for k, v in values.items() if not callable(v)}
+        require_release(options.get("release") or ANY)
+        _check(_decode_job, {"name": name, **_fields(known)})
+    except (PayloadInvalid, TypeError, ValueError) as error:
+        raise TaskDefinitionError(f"task {name}: {error}") from None
+
+
+def check_function(
+    function: Callable[..., Any], name: str, non_retryable: Iterable[Any], *, is_batch: bool
+) -> None:
+    """Validates a task's function as far as forward references allow. Raises
+    TaskDefinitionError."""
+    for each in non_retryable:
+        if not (isinstance(each, type) and issubclass(each, BaseException)):
+            raise TaskDefinitionError(
+                f"task {name}: non_retryable takes classes of exceptions, not {each!r}"
+            )
+    parameters = parameters_of(function, name)
+    if is_batch and len(parameters) != 1:
+        raise TaskDefinitionError(f"task {name}: {BATCH_RULE}")
+    if parameters and parameters[0].name == "self":
+        logger.warning(
+            "task %s: `self` is an ordinary argument, which every job has to supply. For "
+            "what Celery's bind=True provides, add a parameter `ctx: Context`",
+            name,
+        )
+    for annotation in _unreadable(function, parameters):
+        payloads.decoder_for(annotation, f"task {name}")
+
+
+def _unreadable(function: Callable[..., Any], parameters: Iterable[inspect.Parameter]) -> list[Any]:
+    """Returns the annotations that cannot be decoded, whatever is defined later."""
+    with suppress(Exception):  # an unfinished type may raise anything
+        hints = typing.get_type_hints(function)
+        kinds = [
+            hints[each.name]
+            for each in parameters
+            if each.name in hints and not is_context(each.name, hints)
+        ]
+        return [
+            kind for kind in kinds if not (payloads.is_common(kind) or has_pydantic_model(kind))
+        ]
+    return []
+
+
+def _fields(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the options under their names in the HTTP API. Follow-up tasks are skipped, because
+    their annotations may have forward references."""
+    fields: dict[str, Any] = {}
+    for name, value in options.items():
+        try:
+            fields |= {} if _is_task(name, value) else option_fields({name: value})
+        except ValueError as error:
+            raise ValueError(f"{name}: {error}") from None
+    return fields
+
+
+def _is_task(option: str, value: Any) -> bool:
+    return option in SUCCESSORS and hasattr(value, "job")
+
+
+def _check(decode: Any, fields: Mapping[str, Any]) -> LaterRequest:
+    """Validates the fields as a request. Raises ValueError or PayloadInvalid."""
+    request: LaterRequest = judged(decode, payloads.encode(fields))
+    return request
+
+
+def judged(decode: Callable[[bytes], Any], text: bytes) -> Any:
+    """Decodes a request and validates it by the rules that nodes apply. Raises ValueError."""
+    try:
+        request = decode(text)
+    except msgspec.ValidationError as error:
+        place = _PLACE.search(str(error))
+        message = _PLACE.sub("", str(error))
+        raise ValueError(f"{place[1]}: {message}" if place and place[1] else message) from None
+    if broken := request.RULES.broken(request):
+        raise ValueError(": ".join(filter(None, (broken[0].strip("/"), broken[1]))))
+    for place_of, label in _labels(request):
+        if not is_label(label):
+            raise ValueError(
+                f"{place_of} {label!r}: use only printable characters, without leading or "
+                "trailing spaces"
+            )
+    retry = request.retry
+    if retry is not None and retry.max_seconds < retry.base_seconds:
+        raise ValueError("retry: max_seconds is less than base_seconds")
+    return request
+
+
+def _labels(request: Any) -> Iterator[tuple[str, str]]:
+    yield from (("name", str(request.name)), ("queue", request.queue or "default"))
+    for name in ("tags", "locks", "keys", "requires", "avoids", "prefers"):
+        for text in getattr(request, name) or ():
+            yield name, text
+
+
+def check_schedule(schedule_id: str, spec: ScheduleSpec) -> None:
+    """Validates a declared schedule. Raises TaskDefinitionError."""
+    try:
+        followed = {k: v for k, v in spec.options.items() if not _is_task(k, v)}
+        check_definition(schedule_id, {"name": spec.name, **schedule_fields(followed)})
+    except (PayloadInvalid, ValueError) as error:
+        raise TaskDefinitionError(f"schedule {schedule_id}: {error}") from None
+
+
+def check_definition(schedule_id: str, body: Mapping[str, Any]) -> None:
+    """Validates a schedule request as far as is possible without a cluster. Raises ValueError or
+    PayloadInvalid."""
+    from ..wire.parsing.schedule_fields import SCHEDULE_ID, SCHEDULE_ID_RULE, ScheduleFields
+
+    if not re.match(SCHEDULE_ID, schedule_id):
+        raise ValueError(f"its id must have {SCHEDULE_ID_RULE}: set one with id=")
+    _check(msgspec.json.Decoder(ScheduleFields).decode, body)
+    check_timing(schedule_id, body)
+
+
+def check_timing(schedule_id: str, fields: Mapping[str, Any]) -> None:
+    """Validates cron expressions, time zone, windows, `start_at` and `end_at`. Raises
+    ValueError."""
+    from ..wire.parsing.cron.parse import parse
+    from ..wire.parsing.cron.window_times_of_day import time_of_day_s
+    from ..wire.parsing.cron.zones import zone
+    from ..wire.parsing.timestamps import parse_moment
+
+    if isinstance(fields.get("timezone"), str):
+        zone(fields["timezone"])
+    triggers = [fields, *(each for name in SCHEDULE_LINES for each in fields.get(name) or ())]
+    for trigger in triggers:
+        if isinstance(line := trigger.get("schedule"), str):
+            parse(line, schedule_id)
+    windows = fields.get("windows")
+    for window in windows if isinstance(windows, list) else ():
+        for text in (window.get("from"), window.get("to")):
+            if isinstance(text, str):
+                time_of_day_s(text)
+    start, end = fields.get("start_at"), fields.get("end_at")
+    if start and end and parse_moment(end) <= parse_moment(start):
+        raise ValueError("end_at: the time must come after start_at")
+
+
+def with_sample_time(payload: Any) -> Any:
+    """Returns a schedule's payload as a run would get it, so that its types can be checked."""
+    if not isinstance(payload, str | list | dict):
+        return payload
+    text = payloads.encode(payload)
+    filled = SAMPLE_TIME.filled(text)
+    return payload if filled == text else msgspec.json.decode(filled)
+
+
+def check_payload(task: Any, schedule_id: str, payload: Any) -> None:
+    """Raises PayloadInvalid if the task's function does not accept the schedule's payload."""
+    try:
+        task.request(with_sample_time(payload), {})
+    except PayloadInvalid as error:
+        if payload is not msgspec.UNSET and SECRET_MARK in payloads.encode(payload):
+            return  # Only the worker knows the value of a secret.
+        message = f"schedule {schedule_id}: {error}; pass the task's arguments as payload="
+        raise PayloadInvalid(message) from None
+    except TaskDefinitionError:
+        return  # The annotations have forward references. Workers check them later.

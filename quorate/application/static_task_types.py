@@ -1,0 +1,145 @@
+"""Types that show a task to type checkers and editors with the signature of its function.
+
+They do not exist at runtime, where every task is a plain `Task`. A submission takes the function's
+arguments plus job options. Callers never have to pass the context.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+    from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypedDict, TypeVar, overload
+
+    from ..clients.durations import Duration
+    from ..clients.handle import Handle
+    from ..clients.requests import JobRequest, Priority, Retry, Successor
+    from ..clients.sync import SyncHandle
+    from .context import Context
+    from .durable.sync_context import SyncContext
+    from .submit_type_overloads import Like
+    from .task_kinds import Kind
+    from .tasks import Task
+
+    A = TypeVar("A")
+    B = TypeVar("B")
+    C = TypeVar("C")
+    P = ParamSpec("P")
+    R = TypeVar("R")
+    X = TypeVar("X")
+    F_co = TypeVar("F_co", covariant=True)  # the function
+
+    class TypedTask(Task[R], Generic[R, F_co]):
+        """A task that is typed with the signature of its function."""
+
+        @overload
+        def __call__(
+            self: TypedTask[Any, Callable[P, X]], *args: P.args, **kwargs: P.kwargs
+        ) -> X: ...
+        @overload
+        def __call__(self: TypedTask[Any, Callable[[SyncContext], X]]) -> X: ...
+        @overload
+        def __call__(self: TypedTask[Any, Callable[[A, SyncContext], X]], first: A, /) -> X: ...
+        @overload
+        def __call__(
+            self: TypedTask[Any, Callable[[A, B, SyncContext], X]], first: A, second: B, /
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: TypedTask[Any, Callable[[A, B, SyncContext], X]], first: A, /, **named: Any
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: TypedTask[Any, Callable[[A, B, C, SyncContext], X]],
+            first: A,
+            /,
+            *rest: Any,
+            **named: Any,
+        ) -> X: ...
+        def __call__(self, *args: Any, **kwargs: Any) -> Any: ...  # type: ignore[misc]
+        @property
+        def submit(self) -> Like[F_co, Coroutine[Any, Any, Handle[R]]]: ...
+        @property
+        def submit_sync(self) -> Like[F_co, SyncHandle[R]]: ...
+        @property
+        def job(self) -> Like[F_co, JobRequest]: ...
+
+    class AwareTask(TypedTask[R, F_co], Generic[R, F_co]):
+        """A task whose first parameter is the context. F_co is its signature without the
+        context."""
+
+        def __call__(  # type: ignore[override]
+            self: AwareTask[Any, Callable[P, X]], ctx: Context, /, *args: P.args, **kwargs: P.kwargs
+        ) -> X: ...
+
+    class BatchTask(TypedTask[R, F_co], Generic[R, F_co]):
+        """A batch task, which is submitted with one item and called with a list of items."""
+
+        def __call__(self, items: Sequence[Any], /) -> Any: ...  # type: ignore[override]
+
+    class BatchDecorator(Protocol):
+        """The decorator that `app.task(batch=...)` returns."""
+
+        @overload
+        def __call__(
+            self, function: Callable[[list[A]], Coroutine[Any, Any, None]], /
+        ) -> BatchTask[None, Callable[[A], None]]: ...
+        @overload
+        def __call__(
+            self, function: Callable[[list[A]], Coroutine[Any, Any, list[R]]], /
+        ) -> BatchTask[R, Callable[[A], R]]: ...
+        @overload
+        def __call__(
+            self, function: Callable[[list[A]], None], /
+        ) -> BatchTask[None, Callable[[A], None]]: ...
+        @overload
+        def __call__(
+            self, function: Callable[[list[A]], list[R]], /
+        ) -> BatchTask[R, Callable[[A], R]]: ...
+
+    class TaskOptions(TypedDict, total=False):
+        """The keyword options of `app.task`."""
+
+        queue: str | None
+        priority: Priority | None
+        max_retries: int | None
+        retry: Retry | str | Mapping[str, Any] | None
+        timeout: Duration | None
+        total_timeout: Duration | None
+        queue_timeout: Duration | None
+        kind: Kind | None
+        runs_in: Mapping[str, Any] | None
+        tags: Sequence[str] | None
+        keys: Mapping[str, Any] | None
+        costs: Mapping[str, Any] | None
+        resources: Mapping[str, float] | None
+        requires: Mapping[str, str] | None
+        avoids: Mapping[str, str] | None
+        prefers: Mapping[str, str] | None
+        release: str | None
+        description: str | None
+        metadata: Mapping[str, str] | None
+        locks: Sequence[str] | None
+        non_retryable: type[BaseException] | Iterable[type[BaseException]]
+        on_success: Successor | None
+        on_failure: Successor | None
+        cache: Duration | None
+
+    class TaskDecorator(Protocol):
+        """The decorator that `app.task(...)` returns."""
+
+        @overload
+        def __call__(
+            self, function: Callable[Concatenate[SyncContext, P], Coroutine[Any, Any, R]], /
+        ) -> AwareTask[R, Callable[P, Coroutine[Any, Any, R]]]: ...
+        @overload
+        def __call__(
+            self, function: Callable[Concatenate[SyncContext, P], R], /
+        ) -> AwareTask[R, Callable[P, R]]: ...
+        @overload
+        def __call__(
+            self, function: Callable[P, Coroutine[Any, Any, R]], /
+        ) -> TypedTask[R, Callable[P, Coroutine[Any, Any, R]]]: ...
+        @overload
+        def __call__(self, function: Callable[P, R], /) -> TypedTask[R, Callable[P, R]]: ...

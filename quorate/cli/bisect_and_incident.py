@@ -1,0 +1,240 @@
+"""`quorate bisect` and `quorate incident`: investigate past problems by replaying the log."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ..wire.parsing.past_time_of_day import MomentError, past_moment
+from ..wire.self_cleaning_temp_folders import OwnFolder
+from .offline_commands import answer, offline
+from .options import Commands, UsageError, command, leaf, option, with_client
+from .output import print_json, wants_json
+from .progress import doing
+
+if TYPE_CHECKING:
+    from ..clients.client import Client
+
+PAST = "cluster.insight.replay"
+HOURS = (1, 24)
+HEEDED = ("--nodes", "--key-file", "--json")
+TIMES = "14:02 (UTC, within the last 24 hours) or RFC 3339"
+
+
+def add_bisect(parser: argparse.ArgumentParser) -> None:
+    """Adds the options of the command to its parser."""
+    command(parser, run_bisect, HEEDED)
+    _add_query_options(parser, "bisect")
+
+
+def add_incident(verbs: Commands) -> None:
+    """Adds the subcommands to the parser."""
+    text = "record some minutes of the log in a file that `incident run` replays as a test"
+    export = leaf(verbs, "export", run_export, text, HEEDED)
+    export.add_argument(
+        "file",
+        nargs="?",
+        help="the file to create, e.g. mail.incident (named after the current time)",
+    )
+    _add_query_options(export, "incident")
+    text = "do not mask payloads, keys, messages and user names"
+    option(export, "--open", scope="incident", action="store_true", help=text)
+    text = (
+        "replay a recording with the installed release; exit code 1 if its problem occurs. "
+        "Fixing the cluster does not change the result"
+    )
+    again = leaf(verbs, "run", run_incident, text, ("--json",))
+    again.add_argument("file")
+
+
+def _add_query_options(parser: argparse.ArgumentParser, scope: str) -> None:
+    """Adds the options that select the problem, the time range and the source of the log."""
+    option(
+        parser,
+        "--until",
+        scope=scope,
+        help=(
+            "the condition that describes the problem, e.g. 'oldest(mail) > 5m', "
+            "'waiting(mail) > 1000', 'failed(send) > 50', 'workers(mail) < 3', "
+            "'concurrency(mail) < 50', 'paused(mail)', 'schedule(nightly) is deleted'"
+        )
+        + ("" if scope == "bisect" else "; if omitted, the worst problem is chosen"),
+    )
+    option(
+        parser, "--from", scope=scope, dest="since", help=f"the start of the time range: {TIMES}"
+    )
+    option(parser, "--to", scope=scope, help="the end of the time range")
+    text = (
+        "read the log from a node's data folder (the node may be running), or from a "
+        "folder or URL of backups, which reach back further; if omitted, the log is "
+        "fetched from a node"
+    )
+    option(parser, "--data", scope=scope, help=text)
+
+
+def run_bisect(args: argparse.Namespace) -> int:
+    """Runs `quorate bisect`."""
+    if not args.until:
+        raise UsageError("describe the problem with --until, e.g. --until 'oldest(mail) > 5m'")
+    return _replay(args, show_bisect, "bisect")
+
+
+def run_export(args: argparse.Namespace) -> int:
+    """Runs `quorate incident export`."""
+    more = ["--open"] if args.open else []
+    file = args.file or f"{datetime.now(UTC):%Y%m%d-%H%M%S}.incident"
+    if Path(file).is_file():
+        raise UsageError(f"{file} exists: give another name, or remove it")
+    return _replay(args, _show_export, "export", "--into", file, *more)
+
+
+def run_incident(args: argparse.Namespace) -> int:
+    """Runs `quorate incident run`."""
+    return offline(args, PAST, show_replay, "run", args.file)
+
+
+def show_replay(result: dict[str, Any]) -> None:
+    """Prints the result of replaying an incident file."""
+    show_bisect(result)
+    if result["found"]:
+        print("\nThis is a replay of a recording. It does not show the cluster's current state.")
+
+
+def _show_export(result: dict[str, Any]) -> None:
+    masked = "masked" if result["masked"] else "with all payloads, not masked"
+    since, to = clock_of(result["since"]), clock_of(result["to"])
+    print(f"{result['to_file']}: {since} to {to}, {result['entries']} log entries, {masked}")
+    if not result["shows_it"]:
+        print(f"{result['until']} is never true in this recording: try another --from and --to")
+    else:
+        print(
+            f"`quorate incident run` fails on this recording because {result['until']} in it. "
+            "Fixing the cluster does not change that; only a fix in Quorate can."
+        )
+
+
+def _replay(args: argparse.Namespace, show: Callable[[Any], None], *words: str) -> int:
+    """Runs the log replay in a subprocess. Without --data, the log is first fetched from a node."""
+    flags = ("--until", args.until), ("--from", args.since), ("--to", args.to)
+    arguments = [*words, *(f"{flag}={value}" for flag, value in flags if value), "--"]
+    if args.data:
+        return offline(args, PAST, show, *arguments, args.data)
+    code, result = answer(PAST, *arguments)  # Validate the query before the download.
+    if code:
+        return code
+    for since in _start_times(args):
+        with OwnFolder("quorate-past-") as folder:
+            file = str(folder / "log.tar")
+            with doing("fetching the log"):
+                quiet = with_client(args, partial(_save_log, file, since))
+            code, result = answer(PAST, *arguments[:-1], *quiet, "--", file)
+        if (
+            result is None
+            or _is_found(result)
+            or datetime.fromisoformat(result["log_from"]) > since
+        ):
+            break
+    if result is not None:
+        (print_json if wants_json(args) else show)(result)
+    return code
+
+
+async def _save_log(file: str, since: datetime, client: Client) -> list[str]:
+    """Downloads the log. Returns the --quiet arguments, which give the period since the last log
+    entry, if that is known."""
+    from ..errors import QuorateError
+
+    quiet: list[str] = []
+    with suppress(QuorateError):  # The log is available even without a leader.
+        clock = await client.clock.get()
+        if clock.replicated is not None and clock.now is not None:
+            moments = clock.replicated, clock.now
+            quiet = ["--quiet", *(str(round(each.timestamp() * 1000)) for each in moments)]
+    await client.backups.save_log(file, since=since)
+    return quiet
+
+
+def _start_times(args: argparse.Namespace) -> list[datetime]:
+    """Returns the start times to try, latest first. Most problems are recent, and a node's whole
+    log may be gigabytes."""
+    try:
+        if args.since:
+            return [past_moment(args.since)]
+        to = past_moment(args.to) if args.to else datetime.now(UTC)
+    except MomentError as error:
+        raise UsageError(str(error)) from None
+    return [*(to - timedelta(hours=hours) for hours in HOURS), datetime.fromtimestamp(0, UTC)]
+
+
+def _is_found(result: dict[str, Any]) -> bool:
+    return bool(result["found"] if "found" in result else result["shows_it"])
+
+
+def show_bisect(result: dict[str, Any]) -> None:
+    """Prints the result of `quorate bisect` as text."""
+    if result.get("differs_from"):
+        print(
+            f"this release applies log entry {result['differs_from']} differently from "
+            f"{result['release']}, which made the file: the following may not be what "
+            "happened in that cluster"
+        )
+    problem = result["until"]
+    if not result["found"]:
+        _show_nothing(result)
+        return
+    for act in result["did"]:
+        print(line_of(act))
+    first = clock_of(result["first_at"])
+    again = f": the last of {result['times']} times since {first}" if result["times"] > 1 else ""
+    print(f"{clock_of(result['at'])}  {problem}, from log entry {result['index']} on{again}")
+    _show_acts("Before that, newest first:", result["before"])
+    if result["submitted"]:
+        print("\nSubmitted in the 10 minutes before:")
+    for each in result["submitted"]:
+        print(f"{each['jobs']} jobs {each['task']}, by {_person(each['by'])}")
+
+
+def _show_nothing(result: dict[str, Any]) -> None:
+    already, asked = result["already_at"], result.get("looked_from")
+    since = clock_of(asked or result["log_from"])
+    how = f"already true at {clock_of(already)}" if already else f"never true since {since}"
+    print(f"{result['until']}: {how}, where the {'search' if asked else 'log'} begins")
+    if result["alike"]:
+        print(
+            "Nothing has that name at the end of the log. Similar names: "
+            f"{', '.join(result['alike'])}"
+        )
+    elif already and asked:
+        print("Try an earlier --from")
+    elif already:
+        print("Try older backups with --data FOLDER")
+    _show_acts("Known changes, newest first:", result["before"])
+
+
+def _show_acts(title: str, acts: list[dict[str, Any]]) -> None:
+    if acts:
+        print(f"\n{title}")
+    for act in acts:
+        print(line_of(act))
+
+
+def line_of(act: dict[str, Any]) -> str:
+    """Formats one change as its time, its author and its description."""
+    return f"{clock_of(act['at'])}  {_person(act['by'])}: {act['what']}"
+
+
+def clock_of(at: str) -> str:
+    """Formats a timestamp. Within the last 24 hours it omits the date, as `--from` allows."""
+    day, _, time = at.partition("T")
+    is_recent = datetime.now(UTC) - datetime.fromisoformat(at) < timedelta(days=1)
+    return time[:8] if is_recent else f"{day} {time[:8]}Z"
+
+
+def _person(by: str | None) -> str:
+    """Returns the author's name without the key id that follows it."""
+    return by.rpartition(" (")[0] or by if by else "somebody without a key"

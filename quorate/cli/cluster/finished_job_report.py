@@ -1,0 +1,82 @@
+"""`quorate report`: success, durations, worker time and cost of the last day, week or month."""
+
+from __future__ import annotations
+
+import argparse
+from typing import get_args
+
+from ...wire.finished_job_report import By, Order, Span
+from ..options import command, option, with_client
+from ..output import complain, money, print_csv, print_rows, wants_json
+
+COLUMNS = (
+    "name", "completed", "failed", "success_rate", "worker_seconds", "median_seconds",
+    "p95_seconds", "wait_seconds",
+)  # fmt: skip
+
+MONEY = {
+    "cost": "cost_micros",
+    "waste": "waste_micros",
+    "million_jobs": "million_jobs_micros",
+    "saved_off_peak": "saved_off_peak_micros",
+    "saved_preemptible": "saved_preemptible_micros",
+}
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Adds the options of the command to its parser."""
+    command(parser, run)
+    for flag, kind, default, text in (
+        ("--by", By, "task", "what to group the rows by (task)"),
+        ("--span", Span, "day", "the period: the last 24 hours, 7 days or 30 days"),
+        ("--order", Order, None, "the sort order (jobs; with --cost: cost)"),
+    ):
+        choices = get_args(kind)
+        option(parser, flag, scope="report", choices=choices, default=default, help=text)
+    option(
+        parser,
+        "--cost",
+        scope="report",
+        action="store_true",
+        help=(
+            "show the cost of jobs, based on their workers' --price, and how much of it was "
+            "spent on failed or lost attempts"
+        ),
+    )
+    option(
+        parser,
+        "--limit",
+        scope="report",
+        type=int,
+        default=100,
+        help="the maximum number of rows (100)",
+    )
+    option(
+        parser, "--csv", scope="report", action="store_true", help="print CSV, for a spreadsheet"
+    )
+
+
+def run(args: argparse.Namespace) -> int:
+    """Runs `quorate report`."""
+    import msgspec
+
+    asked = {"span": args.span, "order": args.order or ("cost" if args.cost else "jobs")}
+    if args.csv:
+        text = with_client(args, lambda client: client.reports.csv(args.by, **asked))
+        print_csv(text)
+        return 0
+    asked["limit"] = args.limit
+    found = with_client(args, lambda client: client.reports.whole(args.by, **asked))
+    rows = msgspec.to_builtins(found.items)
+    if not args.cost or wants_json(args):
+        print_rows(args, rows, COLUMNS)
+        return 0
+    priced = [row for row in rows if row["priced"]]
+    if not priced:
+        complain("no job that ended has a cost: start workers with --price 0.12/h")
+        return 0
+    shown = ({**row, **{to: money(row[name]) for to, name in MONEY.items()}} for row in priced)
+    print_rows(args, shown, ("name", "priced", *MONEY))
+    for note in found.notes:
+        print(f"Note: {note}.")
+    return 0

@@ -1,0 +1,332 @@
+"""`quorate cluster switchover`, `failover`, `lease` and `lost`: the commands for a standby region.
+
+`switch_over` and `fail_over` are also what the drills run.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from argparse import Namespace
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ...errors import Conflict, NotCaughtUp, QuorateError, Unavailable
+from ...launch import command_of
+from ..command_helpers import Shown, ask, done
+from ..options import Commands, UsageError, leaf, option, seconds, with_client
+from ..output import complain, print_done, print_records, wants_json
+
+if TYPE_CHECKING:
+    from ...clients.client import Client
+
+View = dict[str, Any]
+
+POLL_SECONDS = 0.1
+# A lost region does not refuse connections, so the first round of probes is short.
+PROBE_SECONDS = (2.0, 15.0)
+FAILOVER_SECONDS = 60.0  # The time that a node may take for a failover, besides the lease.
+RESUBMITTED_BYTES_MAX = 1 << 20  # per request
+RESUBMITTED_JOBS_MAX = 500
+ACTIONS = {
+    "exported": "were accepted and had not finished: submit them again",
+    "finished": "were accepted and finished there; the new primary does not know them",
+    "runs_again": "ended there, but not in the new primary, which may run them again",
+    "recreated": "came from a schedule, a workflow or another job, which creates them again",
+    "manual": "have dependencies or follow-up jobs, and are not exported: submit them yourself",
+}
+
+
+def add(verbs: Commands) -> None:
+    """Adds the subcommands to the parser."""
+    planned = ask(
+        verbs, "switchover", run_switchover, "move the cluster to its standby region, without loss"
+    )
+    forced = ask(
+        verbs, "failover", run_failover, "make the standby the primary, because the primary is lost"
+    )
+    for parser in (planned, forced):
+        parser.add_argument("--to", required=True, metavar="REGION", help="the standby's region")
+    text = "how long to wait; the cluster continues the switchover afterwards (60)"
+    option(planned, "--timeout", scope="switchover", type=seconds, default=60.0, help=text)
+    forced.add_argument(
+        "--force",
+        action="store_true",
+        help="fail over although the standby lacks encryption keys, or although this command "
+        "still reaches the primary and there is no lease",
+    )
+    lease = ask(verbs, "lease", run_lease, "stop the primary whenever the standby falls behind")
+    lease.add_argument("period", help="how far the standby may fall behind, e.g. 30s; or off")
+    lost = leaf(verbs, "lost", run_lost, "list and recover the jobs that a failover has lost")
+    lost.add_argument(
+        "--data",
+        action="append",
+        required=True,
+        metavar="FOLDER",
+        help="the data folder of a node of the old primary; repeat it for every such folder",
+    )
+    lost.add_argument("--export", metavar="FILE", help="write the jobs to a new file, one per line")
+    lost.add_argument("--resubmit", action="store_true", help="submit the jobs to the cluster")
+    lost.add_argument(
+        "--with-finished",
+        action="store_true",
+        help="also export and submit the jobs that the old primary had finished",
+    )
+    option(lost, "--encryption-key-file", help="the nodes' file of keys, for encrypted payloads")
+
+
+# -- switchover ----------------------------------------------------------------------------------
+
+
+async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0) -> View:
+    """Starts a switchover and waits for its end. Returns the cluster's status."""
+    import asyncio
+
+    give_up_at = time.monotonic() + timeout_seconds
+    await client.transport.json("POST", "/v1/cluster/switchover", {"to": region})
+    while True:
+        try:
+            view = await client.cluster(consistency="leader")
+        except Unavailable:  # The leader has failed. The next one continues.
+            view = {}
+        regions = view.get("regions") or {}
+        if regions and regions["moving_to"] != region:
+            if regions["primary"] != region or regions["moving_to"]:
+                raise Conflict(f"another switchover has replaced the one to {region}")
+            return view
+        if time.monotonic() > give_up_at:
+            raise NotCaughtUp(
+                f"the switchover to {region} is not finished, and the cluster continues it: check "
+                "in `quorate cluster members` that all members of that region are connected"
+            )
+        await asyncio.sleep(POLL_SECONDS)
+
+
+async def run_switchover(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster switchover`."""
+    view = await switch_over(client, args.to, args.timeout)
+    return done(
+        f"{args.to} is the primary region, and {view['leader_id']} leads. Nothing was lost.",
+        {"primary": args.to, "leader_id": view["leader_id"]},
+    )
+
+
+# -- failover ------------------------------------------------------------------------------------
+
+
+def _client_of(client: Client, url: str) -> Client:
+    """Returns a client that asks only this node, and only once."""
+    from ...clients.client import Client
+
+    single = Client(url, retry_seconds=0, follow_members=False)
+    single.transport.credentials = client.transport.credentials
+    return single
+
+
+async def _view_of(client: Client, url: str, timeout_seconds: float) -> View | QuorateError:
+    import asyncio
+
+    async with _client_of(client, url) as single:
+        try:
+            async with asyncio.timeout(timeout_seconds):
+                return await single.cluster(consistency="stale")
+        except TimeoutError:
+            return Unavailable(f"{url} gave no answer")
+        except QuorateError as error:
+            return error
+
+
+async def _views(client: Client, is_wanted: Callable[[View], object] = bool) -> dict[str, View]:
+    """Returns the status of every node that answers. If the wanted one is not among them, it asks
+    again with a longer timeout."""
+    with suppress(Unavailable):
+        views = await _probe(client, PROBE_SECONDS[0])
+        if any(map(is_wanted, views.values())):
+            return views
+    return await _probe(client, PROBE_SECONDS[1])
+
+
+async def _probe(client: Client, timeout_seconds: float) -> dict[str, View]:
+    """Asks the client's nodes, and then all members that they name, for their status."""
+    import asyncio
+
+    found: dict[str, View | QuorateError] = {}
+    urls: Iterable[str] = client.transport.nodes
+    while fresh := [url for url in dict.fromkeys(urls) if url not in found]:
+        answers = await asyncio.gather(*(_view_of(client, url, timeout_seconds) for url in fresh))
+        found |= zip(fresh, answers, strict=True)
+        members = [m for view in answers if isinstance(view, dict) for m in view["members"]]
+        urls = [member["http"] for member in members if member["http"]]
+    views = {url: view for url, view in found.items() if isinstance(view, dict)}
+    if not views:
+        errors = [error for error in found.values() if isinstance(error, QuorateError)]
+        refusal = next((error for error in errors if not isinstance(error, Unavailable)), None)
+        raise refusal or Unavailable(
+            f"none of {', '.join(found)} answers: give a node of the standby in --nodes"
+        )
+    return views
+
+
+def _own_region(view: View) -> str | None:
+    return next((m.get("region") for m in view["members"] if m["id"] == view["node_id"]), None)
+
+
+async def fail_over(client: Client, region: str, *, force: bool = False) -> View:
+    """Makes the standby in `region` the primary, and returns the node's description of the loss.
+    Raises Conflict if that would be unsafe."""
+    views = await _views(client, lambda view: _own_region(view) == region)
+    standby = {url: view for url, view in views.items() if _own_region(view) == region}
+    if not standby:
+        known = sorted({m.get("region") or "" for v in views.values() for m in v["members"]} - {""})
+        raise Conflict(
+            f"no node of the region {region!r} answers; the members' regions are: "
+            f"{', '.join(known) or 'none'}"
+        )
+    url, view = max(standby.items(), key=lambda pair: pair[1]["term"])
+    lease_seconds = (view.get("regions") or {}).get("lease_seconds") or 0.0
+    leaders = [
+        each["node_id"]
+        for each in views.values()
+        if each["is_leader"] and each.get("generation", 0) >= view["generation"]
+        if _own_region(each) != region
+    ]
+    if leaders and not lease_seconds and not force:
+        raise Conflict(
+            f"the primary still answers: {leaders[0]} leads. If it reaches the standby, use "
+            f"`quorate cluster switchover --to {region}`. If not, stop its nodes first, or accept "
+            "with --force that both regions run jobs until the network is back"
+        )
+    async with _client_of(client, url) as single:
+        found: View = await single.transport.json(
+            "POST", "/v1/cluster/failover", {"to": region, "force": force},
+            replayable=False, answer_seconds=FAILOVER_SECONDS + 3 * lease_seconds,
+        )  # fmt: skip
+    return found
+
+
+async def run_failover(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster failover`."""
+    found = await fail_over(client, args.to, force=args.force)
+    failover = found["failover"]
+    lines = [
+        f"{args.to} is the primary region of generation {failover['generation']}, with the voters "
+        f"{', '.join(failover['voters'])}.",
+        f"It has the log up to entry {failover['last_index']}, and last heard the old primary "
+        f"{found['silent_seconds']:.1f} s ago.",
+        f"Writes that the old primary acknowledged after {found['replicated_until']} may be lost, "
+        "and jobs that it finished after that time may run again.",
+        "To recover them, run `quorate cluster lost --data FOLDER` on the old nodes' data folders.",
+    ]
+    if found["lease_lifted"]:
+        lines.append("The lease is off. Set it again when the cluster has a new standby.")
+    return done("\n".join(lines), found)
+
+
+async def run_lease(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster lease`."""
+    try:
+        period = 0.0 if args.period == "off" else seconds(args.period)
+    except Exception as error:
+        raise UsageError(f"{error}; write a period such as 30s, or off") from None
+    views = await _views(client, lambda view: view["role"] == "leader")
+    leaders = [(view["term"], url) for url, view in views.items() if view["role"] == "leader"]
+    if not leaders:
+        raise Unavailable("the cluster has no leader at the moment, so the lease is unchanged")
+    async with _client_of(client, max(leaders)[1]) as single:
+        view = await single.transport.json("POST", "/v1/cluster/lease", {"seconds": period})
+    text = f"the primary stops if the standby falls {period:g} s behind"
+    return done(text if period else "the lease is off", view)
+
+
+# -- lost jobs -----------------------------------------------------------------------------------
+
+
+def run_lost(args: Namespace) -> int:
+    """Runs `quorate cluster lost`. It needs the cluster only to submit jobs, or if no folder has
+    been fenced yet."""
+    import subprocess
+
+    from ...wire.self_cleaning_temp_folders import OwnFolder
+
+    arguments = [*args.data, *["--with-finished"] * args.with_finished]
+    if args.encryption_key_file:
+        arguments += ["--encryption-key-file", args.encryption_key_file]
+    if not any((Path(folder) / "fenced").is_file() for folder in args.data):
+        arguments += ["--foundings", json.dumps(with_client(args, _foundings))]
+    with OwnFolder("quorate-lost-") as scratch:
+        export = Path(args.export or scratch / "jobs.ndjson")
+        # Unlike the analyses of the log, a recovery does not run at a low priority.
+        command = command_of("cluster.lost_jobs", *arguments, "--export", str(export))
+        ended = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+        if ended.returncode:
+            return ended.returncode
+        found = json.loads(ended.stdout)
+        refused: list[str] = []
+        if args.resubmit:
+            exported = [job for job in found["jobs"] if job["action"] == "exported"]
+            refused = with_client(args, lambda client: _resubmit(client, export, exported))
+    if not wants_json(args) and found["jobs"]:
+        print_records(found["jobs"])
+    print_done(args, _losses_text(found, args), found)
+    if not found["complete"]:
+        refused.append(
+            f"the list is incomplete, because {found['folder']} has no log before entry "
+            f"{found['replayed_from']}: try the folder of another node"
+        )
+    for text in refused:
+        complain(text)
+    return 1 if refused else 0
+
+
+async def _foundings(client: Client) -> list[list[Any]]:
+    newest = max((await _views(client)).values(), key=lambda view: view.get("generation", 0))
+    return [
+        [each["term"], each["voters"], each["committed_index"], each["last_index"], each["tail"]]
+        for each in (newest.get("regions") or {}).get("failovers", ())
+    ]
+
+
+async def _resubmit(client: Client, export: Path, jobs: list[View]) -> list[str]:
+    """Submits the exported requests, and notes each new id in `jobs`. Returns the refusals."""
+    import asyncio
+
+    from ...wire.parsing import secret_references_in_requests as markers
+
+    lines = (await asyncio.to_thread(export.read_bytes)).splitlines()
+    refused, start = [], 0
+    while start < len(lines):
+        end, size = start + 1, len(lines[start])
+        while end < min(len(lines), start + RESUBMITTED_JOBS_MAX) and size < RESUBMITTED_BYTES_MAX:
+            end, size = end + 1, size + len(lines[end])
+        response = await client.transport.request(
+            "POST", "/v1/jobs/batch", b"[%b]" % b",".join(lines[start:end]),
+            headers={markers.HEADER: markers.VERBATIM},  # The payloads are in their stored form.
+        )  # fmt: skip
+        batch = response.json()
+        for job, new_id in zip(jobs[start:end], batch["ids"], strict=True):
+            job["new_job_id"] = new_id
+        for error in batch["errors"]:
+            job_id = jobs[start + error["index"]]["job_id"]
+            refused.append(f"job {job_id} was not submitted again: {error['detail']}")
+        start = end
+    return refused
+
+
+def _losses_text(found: View, args: Namespace) -> str:
+    if not found["entries"]:
+        return f"{found['folder']} has no write that the failover lost."
+    counts = Counter(job["action"] for job in found["jobs"])
+    lines = [f"The failover lost {found['entries']} log entries, {found['from']} to {found['to']}."]
+    lines += [f"{counts[name]} jobs {text}." for name, text in ACTIONS.items() if counts[name]]
+    if others := found["other_changes"]:
+        named = ", ".join(f"{name} ({count})" for name, count in sorted(others.items()))
+        lines.append(f"These other changes are lost, and are not exported: {named}.")
+    if args.resubmit:
+        submitted = sum(bool(job.get("new_job_id")) for job in found["jobs"])
+        lines.append(f"{submitted} jobs were submitted again.")
+    elif counts["exported"]:
+        lines.append("Nothing was submitted. Repeat the command with --resubmit to do that.")
+    return "\n".join(lines)

@@ -1,0 +1,159 @@
+"""Generates the standard subcommands of a resource type.
+
+`list`, `show`, `set` and `delete` are derived from the client resource of the same name. The
+options of `set` are derived from the fields of its request.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from .command_helpers import Shown, ask, done, item, rows
+from .options import Commands, UsageError, json_value, seconds
+
+if TYPE_CHECKING:
+    from msgspec import Struct
+    from msgspec.inspect import Field, Type
+
+    from ..clients.client import Client
+
+DURATION = "_seconds"  # The flag of such a field omits the suffix, and takes 30, 30s or 5min.
+
+
+def add(verbs: Commands, noun: str, columns: Sequence[str]) -> None:
+    """Adds each standard subcommand that the resource supports."""
+    module = import_module(f"quorate.clients.resources.{_attribute(noun)}")
+    resource = getattr(module, noun.title().replace("-", ""))
+    add_list(verbs, noun, columns, f"list the {noun}")
+    if hasattr(resource, "get"):
+        add_show(verbs, noun, f"show the details of one {singular(noun)}")
+    if hasattr(resource, "request"):
+        add_set(verbs, noun, resource.request)
+    if hasattr(resource, "delete"):
+        add_delete(verbs, noun, f"delete one {singular(noun)}")
+
+
+def add_list(verbs: Commands, noun: str, columns: Sequence[str], help: str) -> None:
+    """Adds a `list` subcommand that prints `columns`."""
+
+    async def run(client: Client, args: argparse.Namespace) -> Shown:
+        return rows(await _resource(client, noun).list(), columns)
+
+    ask(verbs, "list", run, help)
+
+
+def add_show(verbs: Commands, noun: str, help: str) -> None:
+    """Adds a `show` subcommand that prints one resource by name."""
+
+    async def run(client: Client, args: argparse.Namespace) -> Shown:
+        return item(await _resource(client, noun).get(args.name))
+
+    ask(verbs, "show", run, help).add_argument("name")
+
+
+def add_set(verbs: Commands, noun: str, request: type[Struct]) -> None:
+    """Adds a `set` subcommand with one flag for each field of `request`."""
+    text = f"create or replace one {singular(noun)}"
+    store = ask(verbs, "set", partial(_set, noun, request), text)
+    store.add_argument("name")
+    for flag, options in _flags(request).values():
+        store.add_argument(flag, **options)
+
+
+def add_delete(verbs: Commands, noun: str, help: str) -> None:
+    """Adds a `delete` subcommand that deletes one resource by name."""
+
+    async def run(client: Client, args: argparse.Namespace) -> Shown:
+        await _resource(client, noun).delete(args.name)
+        spec = f"{singular(noun)} {args.name} is deleted"
+        return done(spec, {"name": args.name, "deleted": True})
+
+    ask(verbs, "delete", run, help).add_argument("name")
+
+
+def singular(noun: str) -> str:
+    return noun.removesuffix("s")
+
+
+def _attribute(noun: str) -> str:
+    return noun.replace("-", "_")
+
+
+def _resource(client: Client, noun: str) -> Any:
+    return getattr(client, _attribute(noun))
+
+
+async def _set(noun: str, request: type[Struct], client: Client, args: argparse.Namespace) -> Shown:
+    import msgspec
+
+    parsed = {name: getattr(args, spec["dest"]) for name, (_, spec) in _flags(request).items()}
+    given = {name: value for name, value in parsed.items() if value is not None}
+    try:
+        body = msgspec.convert(given, request, strict=False)
+    except msgspec.ValidationError as error:
+        raise UsageError(str(error)) from None
+    fields = {name: getattr(body, name) for name in given}
+    view = await _resource(client, noun).set(args.name, **fields)
+    return done(f"{singular(noun)} {args.name} is set", view)
+
+
+def _flags(request: type[Struct]) -> dict[str, tuple[str, dict[str, Any]]]:
+    """Maps each field of the request to its flag and its argparse options."""
+    from msgspec.inspect import StructType, type_info
+
+    info = type_info(request)
+    assert isinstance(info, StructType)
+    return {field.name: _flag(field) for field in info.fields}
+
+
+def _flag(field: Field) -> tuple[str, dict[str, Any]]:
+    """Returns the flag and argparse options for a field. Most values stay strings here, and are
+    converted and validated with the whole request."""
+    from msgspec import inspect
+
+    kind, text = _described(field.type)
+    name = field.name
+    spec: dict[str, Any] = {"required": field.required, "help": text.replace("%", "%%")}
+    spec["dest"] = f"field {name}"  # The prefix keeps a field `version` apart from --version.
+    if name.endswith(DURATION):
+        name, spec["type"] = name.removesuffix(DURATION), seconds
+    elif isinstance(kind, inspect.BoolType):
+        spec["choices"] = ("true", "false")
+    elif isinstance(kind, inspect.LiteralType):
+        spec["choices"] = kind.values
+    elif isinstance(kind, inspect.ListType) and not _is_json(_described(kind.item_type)[0]):
+        spec |= {"action": "append", "help": f"{text} May be repeated.".lstrip()}
+    elif _is_json(kind):
+        spec |= {"type": json_value, "metavar": "JSON"}
+    if "choices" not in spec:
+        spec.setdefault("metavar", name.upper())
+    return f"--{name.replace('_', '-')}", spec
+
+
+def _described(kind: Type) -> tuple[Type, str]:
+    """Returns a field's type, without Optional and metadata, and its description."""
+    from msgspec import inspect
+
+    text = ""
+    while True:
+        if isinstance(kind, inspect.Metadata):
+            text = text or (kind.extra_json_schema or {}).get("description", "")
+            kind = kind.type
+            continue
+        if isinstance(kind, inspect.UnionType):
+            given = [each for each in kind.types if not isinstance(each, inspect.NoneType)]
+            if len(given) == 1:
+                kind = given[0]
+                continue
+        return kind, text
+
+
+def _is_json(kind: Type) -> bool:
+    from msgspec import inspect
+
+    several = (inspect.AnyType, inspect.DictType, inspect.ListType, inspect.StructType)
+    return isinstance(kind, (*several, inspect.UnionType))

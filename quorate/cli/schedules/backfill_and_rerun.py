@@ -1,0 +1,206 @@
+"""`quorate schedules backfill | backfills | stop-backfill | rerun | dates`: run past occurrences,
+and list the runs of a schedule by date."""
+
+from __future__ import annotations
+
+from argparse import ArgumentTypeError, Namespace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from ...clients.connection.url_paths import path_of
+from ..command_helpers import Shown, ask, done, rows
+from ..options import Commands, UsageError, leaf, option, with_client
+from ..output import print_done, print_json, wants_json
+from ..workflows import add_rerun_options, rerun_options, rerun_report
+from . import flags
+
+if TYPE_CHECKING:
+    from ...clients.client import Client
+
+SHOWN_MAX = 20
+POLL_SECONDS = 0.5
+PAGE = 1_000
+COUNTS = ("succeeded", "failed", "cancelled", "skipped", "running", "waiting")
+BACKFILL_COLUMNS = ("backfill_id", "status", "total", "launched", *COUNTS, "note")
+DATE_COLUMNS = ("date", "nominal_at", "status", "run", "runs", "started_at", "finished_at")
+STATUSES = ("running", "completed", "failed", "cancelled")
+FIRST = "the first date in the schedule's time zone, or an RFC 3339 time"
+LAST = "the last date (included), or an RFC 3339 time (excluded)"
+
+
+def date_or_time(text: str) -> str:
+    """Parses a bound of a range."""
+    from ...clients.durations import to_date_or_time
+
+    try:
+        return to_date_or_time(text)
+    except ValueError as error:
+        raise ArgumentTypeError(f"{error}; a date is written like 2026-03-01") from None
+
+
+def add(verbs: Commands) -> None:
+    """Adds the subcommands to the parser."""
+    backfill = leaf(verbs, "backfill", run_backfill, "run the occurrences of past dates")
+    backfill.add_argument("id")
+    backfill.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST)
+    backfill.add_argument("end", metavar="TO", type=date_or_time, help=LAST)
+    of_backfill = partial(option, backfill, scope="backfill")
+    of_backfill(
+        "--max-parallel",
+        type=int,
+        help="the maximum number of runs at a time (10; 1 for jobs between two timestamps)",
+    )
+    of_backfill("--newest-first", action="store_true", help="begin with the last date")
+    of_backfill(
+        "--skip-succeeded", action="store_true", help="leave out dates whose latest run completed"
+    )
+    of_backfill(
+        "--overlap", choices=flags.OVERLAPS, help="an overlap policy, instead of --max-parallel"
+    )
+    of_backfill("--per-minute", type=int, help="the maximum number of starts per minute")
+    of_backfill("--note", help="the reason for the backfill")
+    of_backfill("--dry-run", action="store_true", help="only list the runs")
+    of_backfill(
+        "--wait",
+        action="store_true",
+        help="show the progress until all runs have ended; exit with 1 if any did not succeed",
+    )
+    rerun = ask(verbs, "rerun", run_rerun, "rerun the workflows of past dates from a step")
+    rerun.add_argument("id")
+    rerun.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST)
+    rerun.add_argument("end", metavar="TO", type=date_or_time, help=LAST)
+    add_rerun_options(rerun)
+    rerun.add_argument("--max-parallel", type=int, help="the maximum number of runs at a time (10)")
+    listing = ask(verbs, "backfills", run_backfills, "show the progress of a schedule's backfills")
+    listing.add_argument("id")
+    stop = ask(verbs, "stop-backfill", run_stop_backfill, "stop starting the runs of a backfill")
+    stop.add_argument("id")
+    stop.add_argument("number", type=int)
+    option(
+        stop, "--cancel-runs", scope="backfill", action="store_true",
+        help="also cancel the runs that have started",
+    )  # fmt: skip
+    dates = ask(verbs, "dates", run_dates, "list a schedule's runs by date, newest first")
+    dates.add_argument("id")
+    dates.add_argument("start", metavar="FROM", nargs="?", type=date_or_time, help=FIRST)
+    dates.add_argument("end", metavar="TO", nargs="?", type=date_or_time, help=LAST)
+    option(dates, "--status", scope="dates", choices=STATUSES, help="only runs with this status")
+    option(
+        dates, "--limit", scope="dates", type=int,
+        help="the maximum number of rows (50; with FROM, all)",
+    )  # fmt: skip
+
+
+def run_backfill(args: Namespace) -> int:
+    """Runs `quorate schedules backfill`."""
+    body = {
+        "from": args.start, "to": args.end, "overlap": args.overlap,
+        "per_minute": args.per_minute, "note": args.note, "dry_run": args.dry_run or None,
+        "max_parallel": args.max_parallel, "skip_succeeded": args.skip_succeeded or None,
+        "order": "newest_first" if args.newest_first else None,
+    }  # fmt: skip
+    given = {name: value for name, value in body.items() if value is not None}
+
+    async def work(client: Client) -> int:
+        path = path_of("schedules", args.id, "backfill")
+        answer = await client.transport.json("POST", path, given, replayable=args.dry_run)
+        if args.dry_run or answer["backfill_id"] is None:
+            _print_range(answer, args)
+            return 0
+        name = f"backfill {answer['backfill_id']} of schedule {args.id}"
+        if args.wait:
+            return await _follow(client, args, name, answer["backfill_id"])
+        print_done(args, f"{name}: {answer['count']} runs{_left_out(answer)}", answer)
+        return 0
+
+    return with_client(args, work)
+
+
+async def _follow(client: Client, args: Namespace, name: str, number: int) -> int:
+    """Reports a backfill's progress until its runs have ended, and returns the exit code."""
+    import asyncio  # Importing it at the top would slow down `--help`.
+
+    path, shown = path_of("schedules", args.id, "backfills", str(number)), ""
+    while True:
+        progress = await client.transport.json("GET", path)
+        counts = ", ".join(f"{progress[each]} {each}" for each in COUNTS if progress[each])
+        line = f"{name}: {progress['total']} runs, {counts}"
+        if progress["status"] != "running" and not progress["running"]:
+            for run in progress.get("skipped_runs", ()):
+                line += f"\nskipped {run['date']} ({run['nominal_at']}): {run['text']}"
+            print_done(args, line, progress)
+            is_bad = progress["failed"] or progress["cancelled"] or progress["status"] != "finished"
+            return 1 if is_bad else 0
+        if line != shown and not wants_json(args):
+            print(shown := line, flush=True)
+        await asyncio.sleep(POLL_SECONDS)
+
+
+def _left_out(answer: dict[str, Any]) -> str:
+    count = answer.get("already_succeeded")
+    return f"; {count} that have succeeded are left out" if count else ""
+
+
+def _print_range(answer: dict[str, Any], args: Namespace) -> None:
+    if wants_json(args):
+        print_json(answer)
+        return
+    if not answer["count"]:
+        is_done = answer.get("already_succeeded")
+        print(
+            f"nothing to do: all {is_done} runs in this range have succeeded"
+            if is_done
+            else "the schedule has no occurrence in this range"
+        )
+        return
+    print(f"{answer['count']} runs from {answer['first']} to {answer['last']}{_left_out(answer)}")
+    for occurrence in answer["occurrences"][:SHOWN_MAX]:
+        print(occurrence)
+    if answer["count"] > SHOWN_MAX:
+        print(f"and {answer['count'] - SHOWN_MAX} more")
+
+
+async def run_rerun(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules rerun`."""
+    options = rerun_options(args)
+    if args.max_parallel is not None:
+        options["max_parallel"] = args.max_parallel
+    steps = args.steps or ()
+    return rerun_report(
+        await client.schedules.rerun(args.id, args.start, args.end, *steps, **options)
+    )
+
+
+async def run_backfills(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules backfills`."""
+    answer = await client.transport.json("GET", path_of("schedules", args.id, "backfills"))
+    return rows(answer["items"], BACKFILL_COLUMNS)
+
+
+async def run_stop_backfill(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules stop-backfill`."""
+    if args.number < 1:
+        raise UsageError("the backfill number must be at least 1")
+    await client.schedules.stop_backfill(args.id, args.number, cancel_runs=args.cancel_runs)
+    text = f"stopped backfill {args.number}{' and cancelled its runs' * args.cancel_runs}"
+    return done(text, {"backfill_id": args.number})
+
+
+async def run_dates(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules dates`."""
+    if args.limit is not None and args.limit < 1:
+        raise UsageError("--limit must be at least 1")
+    limit = args.limit or (None if args.start else 50)
+    params = {"from": args.start, "to": args.end, "status": args.status}
+    params["limit"] = min(limit or PAGE, PAGE)
+    items: list[dict[str, Any]] = []
+    while limit is None or len(items) < limit:
+        path = path_of("schedules", args.id, "dates")
+        page = await client.transport.json("GET", path, params=params)
+        items += page["items"]
+        params["cursor"] = page["next_cursor"]
+        if page["next_cursor"] is None:
+            break
+    if not wants_json(args):
+        items = [{**each, "run": each["workflow_id"] or each["job_id"]} for each in items]
+    return rows(items[:limit], DATE_COLUMNS)

@@ -1,0 +1,58 @@
+"""Reads TOML, JSON and YAML files for the commands that take them.
+
+A duplicate key in an object is an error, because one of its values would be lost.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+from ..wire.parsing.text_encodings import decode_text
+from .options import UsageError
+
+_JSON = re.compile(r"\s*(?:\{|\[\s*[{\]])")  # A TOML table also begins with a bracket.
+YAML = (".yaml", ".yml")
+
+
+def read_document(path: str, *, has_yaml: bool = False) -> Any:
+    """Parses a file. The extension, in any case, selects the format; without a known extension, the
+    first characters do."""
+    import tomllib
+
+    ending = Path(path).suffix.lower()
+    if ending in YAML and not has_yaml:
+        raise UsageError(f"{path} is YAML, which this command does not read: use TOML or JSON")
+    try:
+        text = decode_text(Path(path).read_bytes())
+        if ending in YAML:
+            from .yaml_reader import read_yaml
+
+            return read_yaml(text)
+        if ending == ".json" or (ending != ".toml" and _JSON.match(text)):
+            return _json(text)
+        return tomllib.loads(text)
+    except (OSError, ValueError) as error:
+        raise UsageError(f"cannot read {path}: {error}") from error
+
+
+def _json(text: str) -> Any:
+    """Parses one JSON value, or JSON lines with one object each. Raises ValueError, also for a
+    duplicate key."""
+    import msgspec
+
+    lines = text.strip().splitlines()
+    if len(lines) > 1 and all(line[:1] == "{" and line.rstrip()[-1:] == "}" for line in lines):
+        return [_json(line) for line in lines]
+    value = msgspec.json.decode(text)
+    json.loads(text, object_pairs_hook=_reject_duplicates)
+    return value
+
+
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> None:
+    names = [name for name, _ in pairs]
+    if len(set(names)) < len(names):
+        duplicate = next(name for name in names if names.count(name) > 1)
+        raise ValueError(f"the name {duplicate!r} appears twice in one object")

@@ -1,0 +1,152 @@
+"""Streams a running job's state, progress and log lines, and reconnects after failovers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator
+from typing import Any, Literal
+from urllib.parse import quote
+
+import aiohttp
+import msgspec
+
+from ...errors import Unavailable
+from ...wire.parsing.log_tail_diff import added
+from ..transport import CONNECT_TIMEOUT_SECONDS, Response, Transport, refuse
+from ..views import JobView, Progress
+
+SILENT_SECONDS = 40.0  # Nodes send keepalives more often than this.
+PAUSE_SECONDS = 0.2
+PATIENCE_SECONDS = 30.0  # How long to retry while no node responds.
+CONNECTED = "connected"
+
+
+class JobEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """A live event of a job. `kind` determines which fields are set: "state" sets `status` and
+    `reason`, "progress" sets `progress`, "log" sets `text`, and "end" sets `job`."""
+
+    kind: Literal["state", "progress", "log", "end"]
+    attempt: int = 0
+    status: str = ""
+    reason: str | None = None
+    text: str = ""
+    progress: Progress | None = None
+    job: JobView | None = None
+
+
+class _Deduplicator:
+    """Filters out events that were already delivered, because each reconnect replays them."""
+
+    def __init__(self) -> None:
+        self._texts: dict[int, str] = {}
+        self._last: dict[str, JobEvent] = {}
+        self._here: dict[int, str] = {}
+
+    def reconnected(self) -> None:
+        self._here = {}
+
+    def read(self, kind: str, data: bytes) -> JobEvent | None:
+        """Decodes an event. Returns None for a duplicate or an unknown kind."""
+        if kind == "log":
+            said = msgspec.json.decode(data, type=dict[str, Any])
+            attempt = int(said["attempt"])
+            here = self._here.get(attempt, "")
+            now = f"{here}\n{said['text']}" if here else str(said["text"])
+            before, self._here[attempt] = self._texts.get(attempt, ""), now
+            text = added(before, now).removeprefix("\n")
+            if not text:
+                return None
+            self._texts[attempt] = now
+            return JobEvent(kind="log", attempt=attempt, text=text)
+        if kind == "state":
+            event = msgspec.convert(
+                {**msgspec.json.decode(data), "kind": kind}, JobEvent, strict=False
+            )
+        elif kind == "progress":
+            event = JobEvent(kind="progress", progress=msgspec.json.decode(data, type=Progress))
+        elif kind == "end":
+            job = msgspec.json.decode(data, type=JobView, strict=False)
+            return JobEvent(kind="end", attempt=job.attempt, status=job.status, job=job)
+        else:
+            return None
+        is_news, self._last[kind] = self._last.get(kind) != event, event
+        return event if is_news else None
+
+
+async def follow(transport: Transport, job_id: str) -> AsyncIterator[JobEvent]:
+    """Yields a job's events without duplicates until the job ends. Raises as `told_of` does."""
+    deduplicator = _Deduplicator()
+    async for kind, data in told_of(transport, job_id):
+        if kind == CONNECTED:
+            deduplicator.reconnected()
+        elif (event := deduplicator.read(kind, data)) is not None:
+            yield event
+
+
+class EventCursor:
+    """The id of the last event that a reader received, from which a reconnect resumes."""
+
+    last_id = ""
+
+
+async def told_of(
+    transport: Transport, job_id: str, seen: EventCursor | None = None, query: str = ""
+) -> AsyncIterator[tuple[str, bytes]]:
+    """Yields (kind, data) for each server-sent event of a job up to "end", and CONNECTED before
+    each connection attempt. A connection resumes after `seen` if given, and otherwise replays all
+    events. Raises NotFound, or Unavailable after a long outage."""
+    heard_at = time.monotonic()
+    path = f"/v1/jobs/{quote(job_id, safe='')}/events{query}"
+    timeout = aiohttp.ClientTimeout(
+        total=None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=SILENT_SECONDS
+    )
+    while True:
+        yield CONNECTED, b""
+        node, trouble = transport.node, ""
+        headers = {"Last-Event-ID": seen.last_id} if seen is not None and seen.last_id else None
+        is_heard = False
+        try:
+            async with transport.session().get(
+                node + path, timeout=timeout, headers=headers
+            ) as answer:
+                if answer.status >= 400:
+                    error = refuse(Response(answer.status, answer.headers, await answer.read()))
+                    if not isinstance(error, Unavailable):
+                        raise error
+                    trouble = str(error)
+                is_heard = answer.status < 400
+                async for kind, data, id_ in events_in(answer.content):
+                    if seen is not None:
+                        seen.last_id = id_
+                    if kind:
+                        yield kind, data
+                    if kind == "end":
+                        return
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            trouble = f"{node}: {str(error) or type(error).__name__}"
+        if is_heard:
+            heard_at = time.monotonic()
+        if trouble:
+            transport.leave(node)
+            patience_seconds = max(PATIENCE_SECONDS, transport.retry_seconds or 0.0)
+            if time.monotonic() - heard_at > patience_seconds:
+                raise Unavailable(trouble)
+        await transport.pause(PAUSE_SECONDS, trouble)
+
+
+async def events_in(content: aiohttp.StreamReader) -> AsyncIterator[tuple[str, bytes, str]]:
+    """Parses server-sent events into (kind, data, id). An empty kind only advances the id."""
+    rest = b""
+    async for chunk in content.iter_any():
+        *whole, rest = (rest + chunk).split(b"\n\n")
+        for text in whole:
+            kind, data, id_ = b"", b"{}", None
+            for line in text.split(b"\n"):
+                if line.startswith(b"data: "):
+                    data = line[6:]
+                elif line.startswith(b"event: "):
+                    kind = line[7:]
+                elif line.startswith(b"id: "):
+                    id_ = line[4:]
+            if id_ is not None:
+                yield kind.decode(), data, id_.decode()

@@ -1,0 +1,149 @@
+"""Masks credentials in URLs, and the values of secrets, in arbitrary text.
+
+Proxy passwords and presigned URLs would otherwise end up in errors and logs, which many people can
+read.
+"""
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from .secret_encodings import PIECE_CHARACTERS, forms_of
+
+HIDDEN = "(hidden)"
+
+# `cluster.settings.url_credential_masking` has the same patterns and explains them.
+USER = r"(?:[^\s/?#]*|[^\s/?#@:\[]+:(?!\d*(?:[\s/?#]|$))[^\s'\"]{0,256})@"
+_USER = re.compile(rf"(?<=://){USER}")
+_PARAMETER = re.compile(
+    r"([?&](?:[^\s=&]{0,40}(?:secret|passw|token|credential|signature|key)[^\s=&]{0,40}"
+    r"|auth|pwd|sig)=)[^\s&#'\"]+",
+    re.IGNORECASE,
+)
+
+
+def masked(text: str) -> str:
+    """Hides the user, the password and secret-looking query parameters of every URL in `text`."""
+    if "://" not in text:
+        return text
+    return _PARAMETER.sub(rf"\g<1>{HIDDEN}", _USER.sub(f"{HIDDEN}@", text))
+
+
+def without_user(url: str) -> str:
+    """Removes the user and password from a URL, so that URLs of the same node compare equal."""
+    return _USER.sub("", url)
+
+
+SECRETS_MAX = 1_000  # the oldest are forgotten
+FEW = 100  # Up to this many prefixes are searched one by one. With more, the text is scanned.
+
+
+class Mask:
+    """Hides known secrets in text, in all their common encodings.
+
+    One thread may add secrets while other threads mask text, so loops iterate over copies.
+    """
+
+    def __init__(self, secrets: Iterable[str] = ()) -> None:
+        self._secrets: dict[str, None] = {}
+        self.knows_any = False  # Whether any secret was added. It is read for each finished job.
+        self._longest = 0
+        # The strings to hide, indexed by prefix and by suffix. A regular expression with hundreds
+        # of alternatives would take seconds.
+        self._starts: dict[str, dict[str, None]] = {}
+        self._ends: dict[str, dict[str, None]] = {}
+        # The lengths of the strings in `_starts`, longest first.
+        self._sizes: dict[str, list[int]] = {}
+        self.add(secrets)
+
+    def add(self, secrets: Iterable[str]) -> None:
+        """Adds secrets to hide. Each must have at least PIECE_CHARACTERS characters."""
+        new = [each for each in dict.fromkeys(secrets) if each not in self._secrets]
+        # Rebuild the index with the newest secrets.
+        if len(self._secrets) + len(new) > SECRETS_MAX:
+            new = [*self._secrets, *new][-max(len(new), SECRETS_MAX // 2) :]
+            self._secrets, self._starts, self._ends, self._sizes = {}, {}, {}, {}
+        self.knows_any = self.knows_any or bool(new)
+        for each in new:
+            self._secrets[each] = None
+            for form in dict.fromkeys(forms_of(each)):
+                self._look_for(form)
+
+    def _look_for(self, form: str) -> None:
+        start, end = form[:PIECE_CHARACTERS], form[-PIECE_CHARACTERS:]
+        self._starts.setdefault(start, {})[form] = None
+        self._ends.setdefault(end, {})[form] = None
+        self._longest = max(self._longest, len(form))
+        sizes = self._sizes.setdefault(start, [])
+        if len(form) not in sizes:
+            sizes.append(len(form))
+            sizes.sort(reverse=True)
+
+    def _places(self, text: str) -> list[int]:
+        """Returns the offsets in `text` at which a secret may start."""
+        starts, size = self._starts, PIECE_CHARACTERS
+        if len(starts) > FEW:
+            return [at for at in range(len(text) - size + 1) if text[at : at + size] in starts]
+        places = []
+        for start in tuple(starts):
+            at = text.find(start)
+            while at >= 0:
+                places.append(at)
+                at = text.find(start, at + 1)
+        return sorted(places)
+
+    def _found(self, text: str) -> Iterator[tuple[int, int]]:
+        """Yields the (start, end) offsets of the secrets in `text`."""
+        starts, done = self._starts, 0
+        for at in self._places(text):
+            if at >= done:
+                start = text[at : at + PIECE_CHARACTERS]
+                ends = (at + length for length in self._sizes.get(start, ()))
+                done = next((end for end in ends if text[at:end] in starts[start]), done)
+                if done > at:
+                    yield at, done
+
+    def __call__(self, text: str) -> str:
+        """Returns `text` with every secret replaced by "(hidden)"."""
+        if not self._secrets:
+            return text
+        parts, done = list[str](), 0
+        for start, end in self._found(text):
+            parts += text[done:start], HIDDEN
+            done = end
+        return self._without_ends("".join([*parts, text[done:]]))
+
+    def json(self, text: bytes) -> bytes:
+        """Hides the secrets in JSON text, and keeps the JSON valid."""
+        if not self._secrets:
+            return text
+        value = msgspec.json.decode(text)
+        shown = self._shown(value)
+        return text if shown == value else msgspec.json.encode(shown)
+
+    def _shown(self, value: Any) -> Any:
+        if isinstance(value, str):
+            return self(value)
+        if isinstance(value, dict):
+            return {self(name): self._shown(inner) for name, inner in value.items()}
+        if isinstance(value, list):
+            return [self._shown(inner) for inner in value]
+        if isinstance(value, int | float) and any(self._found(str(value))):
+            return HIDDEN
+        return value
+
+    def _without_ends(self, text: str) -> str:
+        """Hides a partial secret at either end of `text`, which may have been truncated."""
+        size = PIECE_CHARACTERS
+        for at in range(max(len(text) - self._longest, 0), len(text) - size + 1):
+            known = tuple(self._starts.get(text[at : at + size], ()))
+            if any(form.startswith(text[at:]) for form in known):
+                text = text[:at] + HIDDEN
+                break
+        for at in range(min(len(text), self._longest), size - 1, -1):
+            known = tuple(self._ends.get(text[at - size : at], ()))
+            if any(form.endswith(text[:at]) for form in known):
+                return HIDDEN + text[at:]
+        return text

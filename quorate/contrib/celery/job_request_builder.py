@@ -1,0 +1,243 @@
+"""Translates one task call into a job request."""
+
+from __future__ import annotations
+
+import logging
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from ...application.tasks import NO_TIMEOUT_SECONDS
+from ...clients.requests import JobRequest, job_request
+from . import signals
+from . import task_ids as ids
+from .canvas import Signature, listed
+from .canvas_to_steps import stored_links
+from .request import ON_FAILURE, PROTOCOL, Message
+from .routes import priority_of, queue_name, route_of
+from .serialization import encode
+from .utils import uuid
+
+if TYPE_CHECKING:
+    from .app import Celery
+
+logger = logging.getLogger("quorate.celery")
+
+NO_LIMIT_SECONDS = NO_TIMEOUT_SECONDS  # Celery has no default time limit.
+EXPIRY_MARGIN = timedelta(milliseconds=500)
+LOSSES_MAX = 3  # How often a task with `acks_late` runs again after its worker is lost.
+# Quorate's own job options, which `apply_async` accepts in addition to Celery's.
+OWN = frozenset(
+    {
+        *("key", "key_ttl", "on_conflict", "tags", "keys", "costs", "locks", "resources"),
+        *("requires", "avoids", "prefers", "release", "depends_on", "description", "metadata"),
+    }
+)
+# These apply to one submission, and not to its retries.
+ONCE = frozenset({"key", "key_ttl", "on_conflict", "depends_on"})
+KNOWN = frozenset(
+    {
+        *("countdown", "eta", "expires", "queue", "priority", "time_limit", "soft_time_limit"),
+        *("headers", "ignore_result", "task_id", "root_id", "parent_id", "group_id"),
+        *("link", "link_error", "outbox", "group_index", "retries", "replaced_task_nesting"),
+    }
+)
+# The task finds these in `request.properties`.
+PROPERTIES = frozenset({"app_id", "user_id", "message_id", "correlation_id"})
+# These options configure the broker or the transport, and are ignored.
+UNUSED = frozenset(
+    {
+        *("retry", "retry_policy", "connection", "producer", "publisher", "compression"),
+        *("add_to_parent", "shadow", "delivery_mode", "mandatory", "immediate", "reply_to"),
+        *("router", "route_name", "chord", "argsrepr", "kwargsrepr", "backend", "result_cls"),
+        *("MessageGroupId", "MessageDeduplicationId"),  # of Amazon SQS
+    }
+)
+
+_logged_options: set[str] = set()
+
+
+def request_of(
+    app: Celery, sig: Signature, message: Message, tenant_prefix: str = ""
+) -> JobRequest:
+    """Builds the request for a task that is being sent now, and completes `message`. Raises
+    TypeError or ValueError for options that no job can have."""
+    options = job_options(app, sig, message)
+    if signals.before_task_publish.receivers:
+        _before_publish(sig, message)
+    if message.id is None and sig.options.get("outbox") is not None:
+        message.id = uuid()  # The job gets its id only after the transaction has been committed.
+    if message.id is None:
+        message.nonce = ids.nonce(sig.task, options.get("key"))
+    else:
+        options["tags"] = [*options.get("tags", ()), ids.task_tag(message.id)]
+    return job_of(str(sig.task), message, options, tenant_prefix)
+
+
+def job_of(name: str, message: Message, options: dict[str, Any], tenant_prefix: str) -> JobRequest:
+    """Adds what the canvas of the message needs to the options of its job."""
+    canvas = message.canvas
+    options = {**options, "queue": tenant_prefix + options["queue"]}
+    tags = [ids.chord_tag(canvas.member.chord)] if canvas.member else []
+    if tags:
+        options["tags"] = [*options.get("tags", ()), *tags]
+    if canvas.chain or canvas.errbacks:
+        options["on_failure"] = _failure_handler(options["queue"], tags)
+    return job_request(name, message, options)
+
+
+def internal_options(queue: str) -> dict[str, Any]:
+    """The options of jobs that only move a canvas on. They are short and safe to repeat."""
+    return {"queue": queue, "priority": 1, "max_retries": LOSSES_MAX, "timeout": NO_LIMIT_SECONDS}
+
+
+def _failure_handler(queue: str, tags: list[str]) -> JobRequest:
+    """The cluster submits this job however the task fails, even if its worker is lost."""
+    options = {**internal_options(queue), "tags": tags or None}
+    return job_request(ON_FAILURE, {"protocol": PROTOCOL}, options)
+
+
+def options_of(app: Celery, sig: Signature) -> dict[str, Any]:
+    """The options of the call, completed by those of the task and its route. Checks them."""
+    name = str(sig.task)
+    _check(name, sig.options)
+    task = app.tasks.get(name)
+    given = {
+        option: value
+        for option in ("queue", "priority", "expires", "time_limit", "soft_time_limit")
+        if (value := getattr(task, option, None)) is not None
+    }
+    given |= {option: value for option, value in sig.options.items() if value is not None}
+    given = {**route_of(app, name, sig.args, sig.kwargs, given), **given}
+    given["queue"] = queue_name(given.get("queue")) or app.conf.task_default_queue
+    return given
+
+
+def job_options(
+    app: Celery, sig: Signature, message: Message, *, is_step: bool = False
+) -> dict[str, Any]:
+    """Returns the options of the job and puts everything else into `message`. Sends no signal.
+    `is_step`: the job belongs to a schedule, so its times count from each run."""
+    given, task = options_of(app, sig), app.tasks.get(str(sig.task))
+    args, kwargs = list(sig.args), dict(sig.kwargs)
+    if getattr(task, "pydantic", False):
+        args, kwargs = [*map(_dumped, args)], {name: _dumped(v) for name, v in kwargs.items()}
+    message.protocol = PROTOCOL
+    message.args, message.kwargs = encode(args), encode(kwargs)
+    message.id, message.group = given.get("task_id"), given.get("group_id")
+    for field in ("root_id", "parent_id", "group_index", "ignore_result", "queue"):
+        setattr(message, field, given.get(field))
+    message.retries = given.get("retries", 0)
+    message.replaced_task_nesting = given.get("replaced_task_nesting", 0)
+    message.headers = encode(given.get("headers") or {})
+    message.properties = encode({name: given[name] for name in PROPERTIES & given.keys()})
+    message.priority = given.get("priority", app.conf.task_default_priority)
+    # As in Celery, the settings for time limits are applied by the worker and not by the sender.
+    message.time_limit = given.get("time_limit")
+    message.soft_time_limit = given.get("soft_time_limit")
+    own = {option: given[option] for option in OWN & given.keys()}
+    message.job_options = encode({option: own[option] for option in own.keys() - ONCE})
+    if listed(given.get("link")) or listed(given.get("link_error")):
+        canvas = message.before = message.canvas
+        canvas.callbacks = stored_links(given.get("link"))
+        canvas.errbacks = stored_links(given.get("link_error"))
+    wanted: dict[str, Any] = {
+        **own,
+        "queue": given["queue"],
+        "priority": priority_of(app, message.priority),
+        "timeout": message.time_limit or NO_LIMIT_SECONDS,
+        "max_retries": LOSSES_MAX if task is not None and task.is_acked_late else 0,
+    }
+    wanted = {option: value for option, value in wanted.items() if value is not None}
+    return wanted | (_schedule_times(app, given) if is_step else _times(app, given, message))
+
+
+def _dumped(value: Any) -> Any:
+    return value.model_dump(mode="json") if hasattr(type(value), "model_dump") else value
+
+
+def _check(name: str, options: dict[str, Any]) -> None:
+    if options.get("serializer") not in (None, "json"):
+        raise ValueError(
+            f"{name}: serializer={options['serializer']!r} is not supported, because tasks "
+            "are sent as JSON. Remove the option"
+        )
+    if (options.keys() & {"exchange", "routing_key"}) and not options.get("queue"):
+        raise TypeError(
+            f"{name}: exchanges and routing keys are not supported. Name the queue with queue="
+        )
+    for option in sorted(UNUSED & options.keys() - _logged_options):
+        _logged_options.add(option)
+        logger.info("%s: %s= is ignored, because there is no broker", name, option)
+    strange = options.keys() - KNOWN - OWN - UNUSED - PROPERTIES
+    strange -= {"serializer", "exchange", "routing_key"}
+    if strange:
+        raise TypeError(
+            f"{name}: apply_async does not support the option {', '.join(sorted(strange))}"
+        )
+
+
+def _seconds(value: float | timedelta) -> float:
+    return value.total_seconds() if isinstance(value, timedelta) else value
+
+
+def _times(app: Celery, given: dict[str, Any], message: Message) -> dict[str, Any]:
+    """A task whose time has passed runs at once, as in Celery."""
+    times: dict[str, Any] = {}
+    now = due = datetime.now(UTC)
+    if given.get("countdown"):
+        times["delay"] = max(_seconds(given["countdown"]), 0)
+        due = now + timedelta(seconds=times["delay"])
+        message.eta = due.isoformat()
+    elif given.get("eta") is not None:
+        eta = app.aware(given["eta"])
+        message.eta = eta.isoformat()
+        if eta > now:
+            times["run_at"] = due = eta
+    if (expires := given.get("expires")) is not None:
+        if isinstance(expires, (int, float, timedelta)):
+            expires = now + timedelta(seconds=_seconds(expires))
+        expires = app.aware(expires)
+        message.expires = expires.isoformat()
+        # The cluster refuses a job that expires before it is due. The worker revokes such a task.
+        if expires > due + EXPIRY_MARGIN:
+            times["expires_at"] = expires
+    return times
+
+
+def _schedule_times(app: Celery, given: dict[str, Any]) -> dict[str, Any]:
+    if (expires := given.get("expires")) is None:
+        return {}
+    is_relative = isinstance(expires, (int, float, timedelta))
+    seconds = _seconds(expires) if is_relative else app.seconds_until(expires)
+    return {"queue_timeout": max(seconds, 0.001)}
+
+
+def _standard_headers(name: str, message: Message, task_id: str | None) -> dict[str, Any]:
+    return {
+        "lang": "py", "task": name, "id": task_id, "root_id": message.root_id or task_id,
+        "parent_id": message.parent_id, "group": message.group, "eta": message.eta,
+        "expires": message.expires, "retries": message.retries,
+        "timelimit": [message.time_limit, message.soft_time_limit],
+        "ignore_result": bool(message.ignore_result),
+    }  # fmt: skip
+
+
+def _before_publish(sig: Signature, message: Message) -> None:
+    """Receivers of `before_task_publish` see the task id and may add headers."""
+    message.id = message.id or uuid()
+    standard = _standard_headers(sig.task, message, message.id)
+    headers = {**standard, **(sig.options.get("headers") or {})}
+    signals.before_task_publish.send(
+        sig.task, body=(sig.args, sig.kwargs, {}), headers=headers, properties={}, exchange="",
+        routing_key=message.queue, declare=[], retry_policy={},
+    )  # fmt: skip
+    message.headers = encode({name: v for name, v in headers.items() if name not in standard})
+
+
+def after_publish(name: str, message: Message, task_id: str) -> None:
+    if signals.after_task_publish.receivers:
+        headers = {**_standard_headers(name, message, task_id), **message.headers}
+        body: Any = (message.args, message.kwargs, {})
+        signals.after_task_publish.send(
+            name, headers=headers, body=body, exchange="", routing_key=message.queue
+        )

@@ -1,0 +1,47 @@
+"""Shares one cluster connection among all threads, although Django creates a backend per thread."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+
+from ...application.app import Scheduler
+from .options import Options
+
+_schedulers: dict[tuple[object, ...], Scheduler] = {}
+_lock = threading.Lock()
+
+
+def scheduler_for(options: Options) -> Scheduler:
+    """Returns the shared Scheduler for these options. It connects on first use."""
+    nodes = options.nodes
+    names = tuple(nodes) if isinstance(nodes, (list, tuple)) else nodes
+    asked = (names, options.key, options.retry_seconds, options.large_outputs)
+    with _lock:
+        found = _schedulers.get(asked)
+        if found is None:
+            found = _schedulers[asked] = Scheduler(
+                nodes,
+                key=options.key,
+                retry_seconds=options.retry_seconds,
+                large_outputs=options.large_outputs,
+            )
+        return found
+
+
+def clusters() -> dict[str, Scheduler]:
+    """Returns the Scheduler of each Quorate backend by alias, or else one for QUORATE_NODES."""
+    from .backend import TaskBackend
+    from .django_tasks_imports import task_backends
+
+    found = {
+        each.alias: each.scheduler for each in task_backends.all() if isinstance(each, TaskBackend)
+    }
+    return found or {"": scheduler_for(Options())}
+
+
+def use_nodes(nodes: str | Sequence[str]) -> None:
+    """Points every backend at the worker's nodes, overriding the settings."""
+    with _lock:
+        for scheduler in _schedulers.values():
+            scheduler.use_nodes(nodes)

@@ -1,0 +1,197 @@
+"""The drills for a standby region: a planned switchover, and a forced failover."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+from ...cli.cluster.region_failover import fail_over, switch_over
+from ...errors import Conflict, QuorateError
+from . import criteria, drill_job_helpers
+from .drill_context import Scene
+from .failover import BACK_SECONDS, WATCH_SECONDS, Failover
+from .kill_leader_commands import Command
+from .load import longest_gap
+from .step import DrillError, Step
+
+RPO_SECONDS = 300.0
+AGAIN_SECONDS = 1.0
+
+
+class Switchover(Failover):
+    """Checks that a switchover loses nothing and interrupts no job, and then switches back."""
+
+    name = "switchover"
+    summary = "The cluster moves to its standby region and back, under 20 submissions a second."
+    rto_goal_seconds = 3.0
+
+    def __init__(self, scene: Scene) -> None:
+        super().__init__(scene)
+        self.standby = scene.options.to
+        self.primary = ""
+        self.old_members: list[dict[str, Any]] = []
+
+    def steps(self) -> Sequence[Step]:
+        return (
+            *self._baseline(),
+            Step("fault", f"switch over to {self.standby}", self.switch),
+            Step("recovery", "wait for submissions", self.wait_for_service),
+            Step("validation", "check the gaps and the acknowledged jobs", self.check_load),
+            *self._validation(),
+            Step("failback", "switch back to the original region", self.switch_back),
+        )
+
+    def _baseline(self) -> Sequence[Step]:
+        return (
+            Step("baseline", "check the standby", self.check_standby),
+            Step("baseline", "start two workers on the drill's queue", self.hire),
+            Step("baseline", "submit jobs of every kind", self.fill),
+            Step("baseline", "record counts and a random sample of jobs", self.look),
+            Step("baseline", "run light load without a fault", self.begin_load),
+        )
+
+    def _validation(self) -> Sequence[Step]:
+        return (
+            Step("validation", "compare jobs and counts", self.compare),
+            Step("validation", "let the running jobs end", self.let_end),
+            Step("validation", "run the test jobs", self.run_test_jobs),
+        )
+
+    @property
+    def patience_seconds(self) -> float:
+        return BACK_SECONDS
+
+    async def check_standby(self) -> str | None:
+        """Refuses to start the drill unless the standby could take over now."""
+        view = await self.client.cluster(consistency="leader")
+        regions = view.get("regions") or {}
+        if not regions.get("primary") or self.standby not in regions["standby"]:
+            found = ", ".join(regions.get("standby", ())) or "none"
+            raise DrillError(f"{self.standby} is not a standby region; the cluster has: {found}")
+        members = [member for member in view["members"] if member["region"] == self.standby]
+        troubles = [f"{m['id']} is not connected" for m in members if not m["connected"]]
+        troubles += [text for text in view["warnings"] if f" in {self.standby} " in text]
+        if troubles:
+            raise DrillError(f"the standby is not ready: {troubles[0]}")
+        self.primary = regions["primary"]
+        self.old_members = [m for m in view["members"] if m["region"] == self.primary]
+        lag = criteria.seconds_text(max(member["lag_seconds"] for member in members))
+        return f"{len(members)} members in {self.standby}, at most {lag} behind"
+
+    async def switch(self) -> str | None:
+        self.fault_at = time.monotonic()
+        view = await switch_over(self.client, self.standby, BACK_SECONDS)
+        return f"{view['leader_id']} leads"
+
+    async def wait_for_service(self) -> str | None:
+        async with asyncio.timeout(BACK_SECONDS):
+            await self.load.until_ack_after(time.monotonic())
+        await asyncio.sleep(WATCH_SECONDS)
+        await self.load.stop()
+        return None
+
+    async def switch_back(self) -> str | None:
+        if not self.fault_at:
+            return "the cluster was never moved"
+        give_up_at = time.monotonic() + BACK_SECONDS
+        while True:
+            try:
+                view = await switch_over(self.client, self.primary, BACK_SECONDS)
+                break
+            except Conflict:  # The original region may still be catching up.
+                if time.monotonic() > give_up_at:
+                    raise
+                await asyncio.sleep(AGAIN_SECONDS)
+        found = view["regions"]["primary"]
+        self.scene.judge(criteria.holds("primary after failback", self.primary, found))
+        return f"{view['leader_id']} leads"
+
+
+class RegionFailover(Switchover):
+    """Kills the primary region with the operator's command, fails over, and measures the loss. The
+    failover is real: the old nodes can return only with empty data folders."""
+
+    name = "region-failover"
+    summary = "The primary region is killed under 20 submissions a second; the standby takes over."
+    rto_goal_seconds = 30.0
+
+    def __init__(self, scene: Scene) -> None:
+        super().__init__(scene)
+        self.has_failed_over = False
+
+    def steps(self) -> Sequence[Step]:
+        return (
+            *self._baseline(),
+            Step("fault", "kill the primary's nodes with the operator's command", self.kill),
+            Step("recovery", f"fail over to {self.standby}", self.take_over),
+            Step("recovery", "wait for submissions", self.wait_for_service),
+            Step("validation", "measure the recovery time and point", self.check_load),
+            *self._validation(),
+            Step("failback", "bring the old nodes back, and switch back", self.fail_back),
+        )
+
+    async def _run_for_old_members(self, name: str, words: Sequence[str]) -> None:
+        log = self.scene.folder / f"{name}-command.log"
+        commands = [Command([*words, m["id"], m["http"] or ""], log) for m in self.old_members]
+        for command in commands:
+            await command.done()
+
+    async def kill(self) -> str | None:
+        self.fault_at = time.monotonic()
+        await self._run_for_old_members("kill", self.scene.options.kill_command)
+        return ", ".join(member["id"] for member in self.old_members)
+
+    async def take_over(self) -> str | None:
+        found = await fail_over(self.client, self.standby)
+        self.has_failed_over = True
+        self.scene.report.notes.append(
+            f"Writes after {found['replicated_until']} may be lost. Run `quorate cluster lost` on "
+            "the old nodes' data folders."
+            + " The lease is off; set it again."
+            * found["lease_lifted"]
+        )
+        return f"generation {found['failover']['generation']}"
+
+    async def check_load(self) -> str | None:
+        report, judge, acks = self.scene.report, self.scene.judge, self.load.acks
+        report.rto_seconds = longest_gap((ack.at for ack in acks), self.fault_at, acks[-1].at)
+        report.rto_of = "longest time without an accepted submission"
+        judge(criteria.within("RTO", report.rto_seconds, self.rto_goal))
+        known = await drill_job_helpers.statuses(self.client, [ack.job_id for ack in acks])
+        lost = [ack.at for ack in acks if ack.job_id not in known]
+        kept = [ack.at for ack in acks if ack.job_id in known and lost and ack.at < lost[0]]
+        report.rpo_jobs = len(lost)
+        report.rpo_seconds = lost[-1] - (kept or lost)[-1 if kept else 0] if lost else 0.0
+        goal = self.scene.options.rpo_seconds or RPO_SECONDS
+        judge(criteria.within("RPO", report.rpo_seconds, goal))
+        judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
+        ended = await drill_job_helpers.until_status(
+            self.client, [*known], ("completed",), BACK_SECONDS
+        )
+        judge(criteria.same_counts("surviving jobs of the load", {"completed": len(known)}, ended))
+        return None
+
+    async def fail_back(self) -> str | None:
+        """Restores service if the drill stopped halfway, and then the original primary. The start
+        command gives the nodes empty folders, so it must never run before a failover."""
+        if not self.fault_at:
+            return "the primary was never killed"
+        if not self.has_failed_over:
+            with suppress(Conflict):  # The primary has survived, or the failover did finish.
+                await self.take_over()
+            primary = (await self.client.cluster(consistency="leader"))["regions"]["primary"]
+            if primary != self.standby:
+                return f"{primary} is still the primary; start the nodes that were killed"
+        if not self.scene.options.start_command:
+            return f"{self.standby} stays the primary, without a standby: add {self.primary} again"
+        await self._run_for_old_members("start", self.scene.options.start_command)
+        for member in self.old_members:
+            try:
+                await self.client.members.add(member["id"], learner=True)
+            except QuorateError as error:
+                if error.code != "already_member":
+                    raise
+        return await self.switch_back()

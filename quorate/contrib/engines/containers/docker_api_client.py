@@ -1,0 +1,209 @@
+"""A client for the Docker Engine API, which Podman implements too."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import ssl
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import aiohttp
+import msgspec
+
+from ....errors import QuorateError
+from ..base import EngineAway
+from ..shared_http_client import TEMPORARY, Reply, reply_of, tls_context, wait_as_asked
+
+logger = logging.getLogger("quorate.worker")
+
+OLDEST_VERSION = "1.41"  # Docker 20.10 and Podman 4. Used if the engine reports no version.
+NEWEST_VERSION = "1.44"  # The oldest version that Docker 29.0 accepts.
+ANSWER_SECONDS = 30.0
+CONNECT_SECONDS = 5.0
+PORTS = {"http": 2375, "https": 2376}
+
+_VERSION = re.compile(r"\d+\.\d+", re.ASCII)
+_known: dict[str, str] = {}  # The identity of the engine at each address.
+
+
+def default_address() -> str:
+    """DOCKER_HOST, or else the first socket that exists: Docker's, Podman's, or a rootless one."""
+    if configured := os.environ.get("DOCKER_HOST"):
+        return configured
+    own = os.environ.get("XDG_RUNTIME_DIR", "/nowhere")
+    sockets = (
+        "/var/run/docker.sock",
+        "/run/podman/podman.sock",
+        f"{own}/docker.sock",
+        f"{own}/podman/podman.sock",
+    )
+    found = next((path for path in sockets if Path(path).exists()), sockets[0])
+    return f"unix://{found}"
+
+
+class EngineApi:
+    """The client for one engine. Raises ValueError if the environment configures it wrongly."""
+
+    def __init__(self, address: str = "") -> None:
+        self.address = address or default_address()
+        self._session: aiohttp.ClientSession | None = None
+        self._where = _known.get(self.address, "")
+        self.has_init = True  # Until the engine reports that it has no init program.
+        self._pinned = os.environ.get("DOCKER_API_VERSION", "").removeprefix("v")
+        if self._pinned and not _VERSION.fullmatch(self._pinned):
+            raise ValueError(
+                f"DOCKER_API_VERSION is {self._pinned!r}. Set it to a version such as "
+                f"{NEWEST_VERSION}, or unset it to negotiate the version."
+            )
+        self._version = self._pinned
+        parts = urlsplit(self.address)
+        self._socket = parts.path if parts.scheme == "unix" else ""
+        self._tls = _tls() if os.environ.get("DOCKER_TLS_VERIFY") and not self._socket else None
+        scheme = "https" if self._tls is not None or parts.scheme == "https" else "http"
+        self._base = "http://engine"
+        if parts.scheme in ("tcp", "http", "https") and parts.hostname:
+            host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
+            self._base = f"{scheme}://{host}:{parts.port or PORTS[scheme]}"
+        elif not self._socket:
+            raise ValueError(
+                f"DOCKER_HOST is {self.address!r}, which is not supported. Use an address such as "
+                "unix:///run/docker.sock or tcp://host:2376. For SSH, forward the remote socket."
+            )
+
+    async def where(self, seconds: float = ANSWER_SECONDS) -> str:
+        """The engine's host name and data directory, which identify it among all workers."""
+        if not self._where:
+            reply = await self.call("GET", "/info", seconds=seconds)
+            info = reply.body
+            if not reply.is_ok:
+                raise EngineAway(f"{self.address} answered {reply.status}: {reply.message[:500]}")
+            if not isinstance(info, dict):
+                raise EngineAway(f"The server at {self.address} is not a container engine.")
+            self._where = f"{info.get('Name', '')}:{info.get('DockerRootDir', '')}"
+            _known[self.address] = self._where
+        return self._where
+
+    async def call(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        seconds: float | None = ANSWER_SECONDS,
+        headers: Mapping[str, str] | None = None,
+        query: Mapping[str, str | int] | None = None,
+    ) -> Reply:
+        """Raises EngineAway if the request fails or the response is a temporary error."""
+        async with self.open(
+            method, path, body, seconds=seconds, headers=headers, query=query
+        ) as answer:
+            return await reply_of(answer)
+
+    @asynccontextmanager
+    async def open(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        seconds: float | None = None,
+        headers: Mapping[str, str] | None = None,
+        query: Mapping[str, str | int] | None = None,
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Opens a streaming response. Raises EngineAway as `call` does."""
+        timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
+        try:
+            version = self._version or await self._negotiate(seconds or ANSWER_SECONDS)
+            async with self._opened().request(
+                method,
+                f"{self._base}/v{version}{path}",
+                params=query,
+                data=None if body is None else msgspec.json.encode(body),
+                headers={"Content-Type": "application/json", **(headers or {})},
+                timeout=timeout,
+            ) as answer:
+                await self._raise_if_temporary(answer)
+                yield answer
+        except (aiohttp.ClientError, TimeoutError, OSError) as error:
+            why = str(error) or type(error).__name__
+            if isinstance(error, TimeoutError):
+                why = "the request timed out"
+            elif isinstance(error, aiohttp.ClientPayloadError):
+                why = "the connection broke"
+            raise EngineAway(f"Cannot reach the engine at {self.address}: {why}") from error
+
+    async def _negotiate(self, seconds: float) -> str:
+        """Chooses the newest version that both sides know, as Docker's client does."""
+        timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
+        async with self._opened().get(f"{self._base}/_ping", timeout=timeout) as answer:
+            await self._raise_if_temporary(answer)
+            offered = answer.headers.get("Api-Version", "")
+        if not _VERSION.fullmatch(offered):
+            offered = OLDEST_VERSION
+        self._version = min(offered, NEWEST_VERSION, key=lambda text: [*map(int, text.split("."))])
+        return self._version
+
+    async def _raise_if_temporary(self, answer: aiohttp.ClientResponse) -> None:
+        if answer.status not in (400, *TEMPORARY):
+            return
+        message = (await reply_of(answer)).message[:500]
+        if answer.status != 400:
+            await wait_as_asked(answer)
+            raise EngineAway(f"{self.address} answered {answer.status}: {message}")
+        if message.startswith("client version"):  # The engine may just have been upgraded.
+            self._version = self._pinned
+            advice = " Change or unset DOCKER_API_VERSION." if self._pinned else ""
+            raise EngineAway(f"{self.address} rejected the API version: {message}{advice}")
+
+    def _opened(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            connector: aiohttp.BaseConnector
+            if self._socket:
+                connector = aiohttp.UnixConnector(self._socket, limit=0)
+            else:
+                connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
+            self._session = aiohttp.ClientSession(
+                connector=connector, cookie_jar=aiohttp.DummyCookieJar(), auto_decompress=False
+            )
+        return self._session
+
+    async def close(self) -> None:
+        session, self._session = self._session, None
+        if session is not None:
+            await session.close()
+            await asyncio.sleep(0)
+
+
+async def require_engine() -> None:
+    """Raises QuorateError if no usable engine answers. A slow engine only causes a warning.
+
+    This also caches the engine's identity, which Podman takes seconds to report. If a worker died
+    while a job waited for it, that job would have made no progress and would use up a retry."""
+    api = EngineApi()
+    try:
+        await api.where(CONNECT_SECONDS)
+    except EngineAway as error:
+        if not isinstance(error.__cause__, TimeoutError):
+            raise QuorateError(f"Container jobs need Docker or Podman. {error}") from None
+        logger.warning("Container jobs may be delayed. %s", error)
+    finally:
+        await api.close()
+
+
+def _tls() -> ssl.SSLContext:
+    """Loads the certificates from where Docker's client looks for them."""
+    folder = Path(os.environ.get("DOCKER_CERT_PATH") or Path.home() / ".docker")
+    try:
+        context = tls_context(cafile=folder / "ca.pem")
+        context.load_cert_chain(folder / "cert.pem", folder / "key.pem")
+    except OSError as error:
+        raise ValueError(
+            f"DOCKER_TLS_VERIFY is set, but the certificates in {folder} cannot be loaded: {error}"
+        ) from None
+    return context

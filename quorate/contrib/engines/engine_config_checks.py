@@ -1,0 +1,21 @@
+"""Checks that a worker can use the external engines for which it is configured."""
+
+from __future__ import annotations
+
+from ...executors.engine_settings import ContainerRules, Engines
+
+
+async def require_engines(containers: ContainerRules, engines: Engines) -> None:
+    """Raises QuorateError if a configured engine cannot be used."""
+    if containers.images:
+        from .containers.docker_api_client import require_engine
+
+        await require_engine()
+    if engines.kubernetes:
+        from .kubernetes.credentials import find_access
+
+        find_access()
+    if engines.dask:
+        from .dask.engine import require_dask
+
+        require_dask()

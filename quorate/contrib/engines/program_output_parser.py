@@ -1,0 +1,271 @@
+"""Turns a program's output into the job's log, progress, checkpoints and result.
+
+Once a second, new lines and the log position after them are sent to the cluster together. A later
+attempt reads the last lines again without showing them. That restores the end of the output and
+any result that the program has already reported.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Container, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ...application.attempts.checkpoints import CheckpointTooLarge
+from ...application.context import Context
+from .run_records import Outcome
+from .stdout_protocol import MessageParser
+
+TAIL_CHARS = 8 * 1024  # How much of each stream the job's output contains.
+AGAIN_CHARS = 2 * TAIL_CHARS  # How much a later attempt reads again.
+AGAIN_LINES = 100_000  # Lines that are tracked after a result. Further lines are only counted.
+INTERVAL_SECONDS = 1.0
+FIRST_SECONDS = 0.05
+GAP_NOTICE = "[quorate: the engine has discarded part of the log, so lines may be missing here]"
+
+
+class Place(msgspec.Struct, omit_defaults=True):
+    """The checkpoint that attempt number `by` has saved.
+
+    `shown` lines after the position `after` have been shown, the first `before` of them in the logs
+    of earlier attempts. `own` is the program's own checkpoint.
+
+    The cluster stores an attempt's log when the attempt ends. Until then the log is in the leader's
+    memory. If the leader and the worker die together, only the `before` lines remain."""
+
+    run: int = 0
+    after: str = ""
+    shown: int = 0
+    before: int = 0
+    by: int = 0
+    progress: tuple[float | None, str | None] | None = None
+    own: Any = None
+    missed_at: float = 0.0  # Since when the job has waited for a worker that reaches its engine.
+    after_rest: str = ""  # The position from its "@" on. Older workers cannot parse that part.
+    first: str = ""  # The position of the first line after `after`, to detect log rotation.
+    has_result: bool = False  # The program has reported a result.
+
+
+class _Kept(NamedTuple):
+    place: str
+    size: int
+
+
+class Tail:
+    """The last lines of a stream."""
+
+    def __init__(self) -> None:
+        self._lines: deque[str] = deque()
+        self._chars = 0
+
+    def add(self, line: str) -> None:
+        line = line[-TAIL_CHARS:]
+        self._lines.append(line)
+        self._chars += len(line) + 1
+        while self._chars > TAIL_CHARS and len(self._lines) > 1:
+            self._chars -= len(self._lines.popleft()) + 1
+
+    def text(self) -> str:
+        return "".join(f"{line}\n" for line in self._lines)
+
+    def last(self) -> str:
+        """The last line that is not blank, for error messages."""
+        return next((line.strip()[:300] for line in reversed(self._lines) if line.strip()), "")
+
+
+def place_of(context: Context) -> Place:
+    """The checkpoint of the previous attempt."""
+    try:
+        return msgspec.convert(context.last_checkpoint or {}, Place)
+    except msgspec.ValidationError:
+        return Place()
+
+
+class Transcript:
+    """The output that one attempt has read."""
+
+    def __init__(
+        self,
+        context: Context,
+        run: int,
+        mark: str,
+        logged: Container[int],
+        *,
+        needs_result: bool = False,
+    ) -> None:
+        """`logged` has the attempts whose log is stored. Lines of other attempts are repeated."""
+        self._needs_result = needs_result
+        self._mark = mark
+        self._context = context
+        left = place_of(context)
+        self._at = Place(run, own=left.own)
+        if left.run == run:
+            before = left.shown if left.by in logged else left.before
+            self._at = msgspec.structs.replace(left, missed_at=0.0, before=before)
+        self._at.by = context.attempt
+        self.place = self._at.after + self._at.after_rest  # After the last line that was read.
+        self._hidden = self._at.before  # Coming lines that earlier attempts have already shown.
+        self._expected = self._at.first  # Empty once this attempt has read a line.
+        self._closing_sum: int | None = None  # The result's checksum in the closing line.
+        self._again: deque[_Kept] = deque()
+        self._again_chars = 0
+        self._uncounted = 0
+        self._parser = MessageParser(mark)
+        self._said: dict[str, Any] = {}  # The result or the failure.
+        self._out, self._err = Tail(), Tail()
+        self._lines: list[str] = []  # Not yet sent to the cluster.
+        self._timer: asyncio.TimerHandle | None = None
+        self._next_at = 0.0
+        if self._at.progress is not None:
+            context.progress(*self._at.progress)
+
+    @property
+    def own(self) -> Any:
+        """The program's own checkpoint, which the next run receives."""
+        return self._at.own
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the program's closing line and the result that it refers to have arrived."""
+        return self._closing_sum in self._parser.result_sums
+
+    def begin_anew(self) -> None:
+        """Starts from the beginning of the log, because the work has just been created."""
+        self._at = Place(self._at.run, own=self._at.own, by=self._at.by)
+        self.place, self._hidden, self._expected = "", 0, ""
+        self._change()
+
+    def _restart(self) -> None:
+        """Forgets the output of a program that the engine has interrupted and started again."""
+        self._parser, self._said = MessageParser(self._mark), {}
+        self._out, self._err = Tail(), Tail()
+        self._closing_sum = None
+        self._at.has_result = False
+
+    def take(
+        self, text: str, place: str, *, is_error: bool = False, is_restart: bool = False
+    ) -> None:
+        """Processes the next line of the log."""
+        if self._expected and place != self._expected:
+            # The lines that earlier attempts have shown will not come again, so hide none.
+            self._hidden = self._at.before = 0
+            self._lines.append(GAP_NOTICE)
+        self._expected = ""
+        shown, message = self._parser.read(text)
+        is_hidden = self._hidden > 0
+        self._hidden -= is_hidden
+        self.place = place
+        if shown is not None:
+            (self._err if is_error else self._out).add(shown)
+            if not is_hidden:
+                self._lines.append(shown)
+        if is_restart:
+            self._restart()
+        self._handle(message, is_hidden=is_hidden)
+        self._keep(place, len(shown or "") + 1)  # Protocol messages do not count as output.
+        if not is_hidden:
+            self._change()
+
+    def _handle(self, said: Mapping[str, Any], *, is_hidden: bool) -> None:
+        for what, value in said.items():
+            if what in ("result", "failure"):
+                self._said[what] = value
+                self._at.has_result |= what == "result"
+            elif what == "closed":
+                self._closing_sum = value
+                self._at.has_result = True
+            elif what == "progress" and not is_hidden:
+                fraction, message = value
+                self._at.progress = fraction, message
+                self._context.progress(fraction, message)
+            elif what == "checkpoint" and not is_hidden:
+                self._at.own = value
+            elif what == "used":
+                self._context.used(*value)
+
+    def _keep(self, place: str, size: int) -> None:
+        """Moves the resume position past the lines that a later attempt will not need."""
+        if self._uncounted or len(self._again) >= AGAIN_LINES:
+            self._uncounted += 1
+            return
+        self._again.append(_Kept(place, size))
+        self._again_chars += size
+        if self._said or self._at.has_result or self._parser.is_unfinished:
+            return
+        while self._again_chars > AGAIN_CHARS:
+            passed, size = self._again.popleft()
+            self._at.after, at, rest = passed.partition("@")
+            self._at.after_rest = at + rest
+            self._again_chars -= size
+            self._at.before -= self._at.before > 0
+
+    # -- reporting -------------------------------------------------------------------------------
+
+    def _change(self) -> None:
+        if self._timer is None:
+            loop = asyncio.get_running_loop()
+            at = max(self._next_at, loop.time() + FIRST_SECONDS)
+            self._timer = loop.call_at(at, self._hand_on)
+
+    def _hand_on(self) -> None:
+        self._timer = None
+        now = asyncio.get_running_loop().time()  # All jobs of a worker report at the same time.
+        self._next_at = (now // INTERVAL_SECONDS + 1) * INTERVAL_SECONDS
+        lines, self._lines = self._lines, []
+        if lines:
+            self._context.log("\n".join(lines))
+        self._at.shown = len(self._again) + self._uncounted + self._hidden
+        self._at.first = self._again[0].place if self._again else self._expected
+        try:
+            self._context.checkpoint(msgspec.to_builtins(self._at))
+        except CheckpointTooLarge as error:
+            self._context.log(f"[quorate: the program's checkpoint was not saved: {error}]")
+            self._at.own = None
+            self._context.checkpoint(msgspec.to_builtins(self._at))
+        self._context.hurry_checkpoint()
+
+    def close(self) -> None:
+        """Sends the remaining lines."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._hand_on()
+
+    # -- the end ---------------------------------------------------------------------------------
+
+    def outcome(self, exit_code: int, reason: str, *, retry: bool, log_error: str = "") -> Outcome:
+        """A reported result or failure counts only if it agrees with how the program ended."""
+        if not exit_code and not reason:
+            if why := self._why_result_is_unknown(log_error):
+                return Outcome(error=f"The program exited with code 0, but {why}")
+            if "result" in self._said:
+                return Outcome(output=self._said["result"])
+            output = {"exit_code": 0, "stdout": self._out.text(), "stderr": self._err.text()}
+            return Outcome(output=output)
+        if "failure" in self._said and not reason:
+            kind, message, again, postpones = self._said["failure"]
+            text = message or kind or "The program reported a failure."
+            return Outcome(error=text, error_type=kind, retry=again, postpones=postpones)
+        text = reason or f"The program ended with exit code {exit_code}"
+        if log_error and not reason:
+            return Outcome(error=f"{text}, and its log cannot be read: {log_error}", retry=retry)
+        last = self._err.last() or self._out.last()
+        return Outcome(error=f"{text}: {last}" if last else text, retry=retry)
+
+    def _why_result_is_unknown(self, log_error: str) -> str:
+        """Empty if the log shows reliably what the result is, or that there is none."""
+        if self.is_closed:
+            return ""
+        if log_error:
+            return f"its log cannot be read, so its result is unknown: {log_error}"
+        is_missing = "result" not in self._said and (self._at.has_result or self._needs_result)
+        if is_missing or self._closing_sum is not None or self._parser.has_broken_result:
+            return (
+                "its result is missing from its log or is damaged. The engine may have rotated "
+                "the log: print less after reporting the result, or raise the engine's log limit."
+            )
+        if self._expected:
+            return "its log cannot be read, so its result is unknown: the engine has discarded it."
+        return ""

@@ -1,0 +1,158 @@
+"""Records the runs of a job's external work in the cluster.
+
+A *life* is one run. It starts when its name is committed, before the engine hears that name, and
+finishes when its outcome is saved. If a worker dies, the next worker continues the same life
+without using a retry. Once the cluster knows the outcome, a retry starts the next life. The start
+and the outcome are saved as steps of a durable function, so users see them among the job's steps.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from datetime import datetime
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import Raw
+
+from ...application.context import Context
+from ...application.durable.step_store_interface import StepMove
+from ...clients import payloads
+from ...wire.durable import StepView
+
+LARGE_BYTES = 64 << 10  # The cluster stores smaller outputs itself.
+RUN = "run"  # The first part of the step names.
+_NAME = re.compile(r"quorate-(\d+)-([0-9a-f]{8})-(\d+)-[0-9a-f]{6}", re.ASCII)
+
+
+class StartRecord(msgspec.Struct):
+    """`name` identifies the work, `mark` prefixes the program's messages, and `where` identifies
+    the engine."""
+
+    name: str
+    mark: str
+    where: str = ""
+
+
+class Outcome(msgspec.Struct, omit_defaults=True):
+    """How one run on the engine ended. `failures` and `restarts` are the job's counts at that time;
+    they change once the cluster knows the outcome. `retry` is a boolean or a delay in seconds."""
+
+    failures: int = 0
+    restarts: int = 0
+    output: Any = None
+    error: str = ""
+    error_type: str = ""
+    retry: bool | float = True
+    postpones: bool = False  # The program asked to be deferred.
+
+
+def job_mark(job_number: int, created_at: datetime | None) -> str:
+    """Distinguishes jobs with the same id, which occur after a restore and in other clusters."""
+    told = "" if created_at is None else created_at.isoformat()
+    return blake2b(f"{job_number} {told}".encode(), digest_size=4).hexdigest()
+
+
+class Name(NamedTuple):
+    """The parsed name of external work. Its random suffix differs if the job is run again."""
+
+    text: str
+    job_number: int
+    mark: str
+    number: int  # of the life
+
+    @classmethod
+    def make(cls, job_number: int, mark: str, number: int) -> Name:
+        text = f"quorate-{job_number}-{mark}-{number}-{secrets.token_hex(3)}"
+        return cls(text, job_number, mark, number)
+
+    @classmethod
+    def read(cls, text: str) -> Name | None:
+        """Returns None if Quorate did not create this name."""
+        parts = _NAME.fullmatch(text)
+        return None if parts is None else cls(text, int(parts[1]), parts[2], int(parts[3]))
+
+    def key(self, part: str = "") -> bytes:
+        """The name of the step that records the start, or with "end" the outcome."""
+        return _key(self.number, part)
+
+
+class Incarnation:
+    """A job's current life, or the life that is about to start."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._function = context.function()
+        self._function.expects_past = False  # No step is replayed here.
+        self._count = 0  # Saved steps.
+        self._restarts = 0
+        self._created_at: datetime | None = None
+        self.logged: list[int] = []  # Finished attempts whose log the cluster has stored.
+        self.number = 1
+        self.begun: StartRecord | None = None
+        self.outcome: Outcome | None = None  # Saved, but not yet reported as the job's end.
+
+    @classmethod
+    async def of(cls, context: Context) -> Incarnation:
+        life = cls(context)
+        saved = await life._read()
+        while (found := saved.get(_key(life.number))) is not None:
+            life.begun = msgspec.json.decode(found.result, type=StartRecord)
+            ended = saved.get(_key(life.number, "end"))
+            if ended is None:
+                break
+            life.outcome = msgspec.json.decode(ended.result, type=Outcome)
+            if life._is_untold(life.outcome):
+                break
+            life.number, life.begun, life.outcome = life.number + 1, None, None
+        return life
+
+    async def _read(self) -> dict[bytes, StepView]:
+        saved: dict[bytes, StepView] = {}
+        after: int | None = 0
+        while after is not None:
+            answer = await self._function.store.read(after)
+            saved |= {msgspec.json.encode(item.name): item for item in answer.items}
+            after = int(answer.next_cursor) if answer.next_cursor is not None else None
+        self._count, self._restarts = len(saved), answer.restarts
+        self._created_at, self.logged = answer.created_at, answer.logged
+        return saved
+
+    def _is_untold(self, outcome: Outcome) -> bool:
+        told = outcome.failures, outcome.restarts
+        return not outcome.postpones and told == (self._context.failures, self._restarts)
+
+    async def begin(self, where: str) -> StartRecord:
+        """Saves the name before the engine hears it. An adopting attempt saves a step too, which
+        counts as progress."""
+        context = self._context
+        if self.begun is None:
+            mark = job_mark(context.job_number, self._created_at)
+            name = Name.make(context.job_number, mark, self.number)
+            self.begun = StartRecord(name.text, f"quorate:{secrets.token_hex(12)}:", where)
+            await self._save(_key(self.number), self.begun)
+        else:
+            await self._save(_key(self.number, f"attempt {context.attempt}"), where)
+        return self.begun
+
+    async def end(self, outcome: Outcome) -> None:
+        """Saves the outcome before the work is removed. A large output is stored externally."""
+        text = payloads.encode_result(outcome.output)
+        if len(text) > LARGE_BYTES:
+            kept = await self._function.store.keep_output(text)
+            outcome.output = msgspec.json.decode(kept)
+        outcome.failures, outcome.restarts = self._context.failures, self._restarts
+        await self._save(_key(self.number, "end"), outcome, is_shown=True)
+        self.outcome = outcome
+
+    async def _save(self, key: bytes, value: Any, *, is_shown: bool = False) -> None:
+        text = Raw(payloads.encode_result(value))
+        move = StepMove("completed", key, text, self._count, is_shown=is_shown)
+        await self._function.send_move(move)
+        self._count += 1
+
+
+def _key(number: int, part: str = "") -> bytes:
+    return msgspec.json.encode([RUN, number, part] if part else [RUN, number])

@@ -1,0 +1,222 @@
+"""Detects the format of a source from its content, and calls its reader in `schedule_files`."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from argparse import Namespace
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from ....errors import QuorateError
+from ....extend import UsageError, masked
+from .. import apscheduler, celery_beat, crontab, dkron, kubernetes
+from .. import yaml_documents as documents
+from ..import_plan import Entry
+
+STANDARD_INPUT = "standard input"
+SQLITE = b"SQLite format 3\0"
+JOBS = "apscheduler_jobs"
+MODELS = ("periodictask", "crontabschedule", "intervalschedule", "clockedschedule", "solarschedule")
+ZONEINFO = "zoneinfo/"
+_YAML = re.compile(r"""^[ -]*["']?(apiVersion|kind|items)["']?[ \t]*:""", re.MULTILINE)
+_SYSTEMD = re.compile(r"^\[(Unit|Timer|Service)\]\s*$", re.MULTILINE)
+# Where the crontabs of users are installed, also in a copy of the file system.
+_SPOOL = re.compile(r"/(spool/cron|var/cron/tabs|var/at/tabs|etc/crontabs)/")
+
+
+class Read(NamedTuple):
+    """`told` says what was assumed. `may_be_empty`: a source without entries is not an error."""
+
+    entries: Sequence[Entry]
+    told: str
+    may_be_empty: bool = False
+
+
+def of_text(args: Namespace, place: str, text: str) -> Read:
+    """Raises UsageError for an unknown format."""
+    if text.lstrip().startswith(("```", "//")):
+        raise UsageError(f"{place} starts with a Markdown fence or a // comment: remove that line")
+    if (unit := _SYSTEMD.search(text)) and not _YAML.search(text):
+        line = text.count("\n", 0, unit.start()) + 1
+        raise UsageError(
+            f"{place}, line {line}: systemd units cannot be imported: create the schedule with "
+            "`quorate schedules apply`"
+        )
+    if not documents.is_json(text) and not _YAML.search(text):
+        return _crontab(args, place, text)
+    zone = args.timezone or "UTC"
+    told = f"entries without a time zone use {zone} (--timezone)"
+    cronjobs = partial(kubernetes.read, timezone=zone, on_worker=args.run_on == "worker")
+    try:
+        if not documents.is_json(text):
+            return Read(cronjobs(documents.yaml_documents(text)), told)
+        found = documents.json_documents(text)
+        if kubernetes.is_kubernetes(found):
+            return Read(cronjobs(found), told)
+        if dkron.is_dkron(found):
+            return Read(dkron.read(found, timezone=zone), told)
+        value = found[0].value
+        if isinstance(value, dict) and "scheduler_version" in value:
+            return Read(apscheduler.read_export(text), "jobs of APScheduler")
+        if isinstance(value, list) and all(isinstance(e, dict) and "model" in e for e in value):
+            tables = celery_beat.tables_of_fixture(value)
+            return Read(celery_beat.read_models(tables, zone), told)
+    except (KeyError, RecursionError, TypeError, ValueError) as error:
+        raise UsageError(f"{place}: {error}") from error
+    raise UsageError(
+        f"{place} is JSON, but not an export of Kubernetes, Dkron, APScheduler or "
+        "django-celery-beat. For Quorate's own schedules, use `quorate schedules apply --file`"
+    )
+
+
+def _crontab(args: Namespace, place: str, text: str) -> Read:
+    zone, whence = (args.timezone, "--timezone") if args.timezone else machine_zone()
+    users = _has_users(args, place, text)
+    entries = crontab.read(text, timezone=zone, users=users, as_worker=bool(args.any_user))
+    column = "a user before each command" if users else "no user column"
+    told = f"times are in {zone} ({whence}); {column} (--user-column)"
+    return Read(entries, told, may_be_empty=True)
+
+
+def _has_users(args: Namespace, place: str, text: str) -> bool:
+    if args.user_column is not None:
+        return bool(args.user_column == "yes")
+    if place != STANDARD_INPUT:
+        path = Path(place).absolute()
+        if str(path) == "/etc/crontab" or path.parent.name == "cron.d":
+            return True
+        if _SPOOL.search(path.as_posix()):
+            return False
+    try:
+        return crontab.has_user_column(text, frozenset(_users_here()))
+    except ValueError as error:
+        raise UsageError(f"{place}, {error}") from error
+
+
+def _users_here() -> Iterator[str]:
+    """The users of this machine whose names are not also programs."""
+    try:
+        import pwd
+    except ImportError:
+        return
+    for each in pwd.getpwall():
+        if shutil.which(each.pw_name) is None:
+            yield each.pw_name
+
+
+def machine_zone() -> tuple[str, str]:
+    """The time zone of this machine's cron, and the setting that it comes from."""
+    found: dict[str, str] = {}
+    _, is_zone, zone = os.path.realpath("/etc/localtime").partition(ZONEINFO)
+    if is_zone:
+        found["/etc/localtime"] = zone.removeprefix("posix/")
+    if given := os.environ.get("TZ", "").removeprefix(":"):
+        found["TZ"] = given.rpartition(ZONEINFO)[2]
+    if not found and (file := Path("/etc/timezone")).is_file():
+        found["/etc/timezone"] = file.read_text().strip()
+    if not found and not Path("/etc/localtime").exists():
+        return "UTC", "this machine has no time zone set"
+    names = {re.sub(r"^(Etc/)?(UTC|UCT|Zulu|Universal)$", "UTC", zone) for zone in found.values()}
+    if len(names) != 1:
+        settings = " but ".join(f"{place} says {zone}" for place, zone in found.items())
+        raise UsageError(
+            f"the time zone is unclear ({settings or '/etc/localtime has no name'}): pass it, for "
+            "example --timezone Europe/Berlin"
+        )
+    return names.pop(), " and ".join(found)
+
+
+def of_file(args: Namespace, path: Path, raw: bytes) -> Read | None:
+    """Reads a SQLite database or the file of Celery beat. Returns None for any other file."""
+    if raw.startswith(SQLITE):
+        import sqlite3
+
+        place = f"file:{quote(str(path.absolute()))}?mode=ro"
+        with closing(sqlite3.connect(place, uri=True)) as connection:
+            return _of_tables(args, str(path), connection)
+    if not is_shelf(path):
+        return None
+    import dbm
+
+    try:
+        with dbm.open(str(path), "r") as shelf:
+            stored: dict[Any, bytes] = {name: shelf[name] for name in shelf.keys()}  # noqa: SIM118
+        return Read(
+            celery_beat.read_shelf(stored, args.timezone or "UTC"), "the file of Celery beat"
+        )
+    except (*dbm.error, KeyError, TypeError, ValueError) as error:
+        raise UsageError(f"{path} is not a readable Celery beat file: {error}") from error
+
+
+def is_shelf(path: Path) -> bool:
+    import dbm
+
+    return bool(dbm.whichdb(str(path)))
+
+
+def of_database(args: Namespace, address: str) -> tuple[str, Read]:
+    """Returns the URL without its password, and the entries in the database."""
+    from ...outbox.database_drivers import database_at
+
+    try:
+        database = database_at(address)
+        connection = database.connect()
+    except (QuorateError, ValueError) as error:
+        raise UsageError(str(error)) from error
+    except Exception as error:  # The driver is optional, so its exceptions cannot be named.
+        raise UsageError(f"cannot open {masked(address)}: {error}") from error
+    with closing(connection):
+        return database.shown, _of_tables(args, database.shown, connection)
+
+
+def _of_tables(args: Namespace, place: str, connection: Any) -> Read:
+    jobs = _rows(connection, JOBS)
+    if jobs is not None:
+        try:
+            states = [bytes(row["job_state"]) for row in jobs]
+            return Read(apscheduler.read_rows(states), f"table {JOBS}")
+        except (KeyError, TypeError, ValueError) as error:
+            raise UsageError(f"{place}, table {JOBS}: {error}") from error
+    found = {name: _rows(connection, f"django_celery_beat_{name}") for name in MODELS}
+    if found["periodictask"] is None:
+        raise UsageError(f"{place} has neither the table {JOBS} nor those of django-celery-beat")
+    tables = {name: {row["id"]: row for row in rows or ()} for name, rows in found.items()}
+    zone = args.timezone or "UTC"
+    return Read(celery_beat.read_models(tables, zone), "tables of django-celery-beat")
+
+
+def _rows(connection: Any, table: str) -> list[Mapping[str, Any]] | None:
+    """Returns None if the table does not exist."""
+    cursor = connection.cursor()
+    try:
+        cursor.execute(f"SELECT * FROM {table} ORDER BY id")
+    except Exception:  # The driver is optional, so its exceptions cannot be named.
+        return None
+    names = [column[0] for column in cursor.description]
+    return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
+
+
+def of_program(spec: str) -> Read:
+    """Reads the APScheduler scheduler or Celery application at `module:name`."""
+    from ....cli.processes.worker import load_module
+
+    module, name = load_module(spec)
+    found = getattr(module, name, None)
+    if type(found).__module__.startswith("quorate."):
+        raise UsageError(
+            f"{spec} is a Quorate app: its workers store its schedules when they start"
+        )
+    if hasattr(found, "get_jobs"):
+        return Read(apscheduler.from_scheduler(found), "jobs of APScheduler")
+    if hasattr(getattr(found, "conf", None), "beat_schedule"):
+        try:
+            return Read(celery_beat.from_app(found), "beat_schedule of Celery")
+        except ImportError as error:
+            raise UsageError(f"{spec}: a task module cannot be imported: {error}") from error
+    raise UsageError(f"{spec} is neither an APScheduler scheduler nor a Celery application")

@@ -1,0 +1,71 @@
+"""The flags of `quorate schedules import`. The work is in `import_runner`, which is loaded
+lazily."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from ....cli.schedules import flags
+from ....extend import Commands, leaf, option, with_client
+
+
+def add(verbs: Commands) -> None:
+    """Declares the verb."""
+    parser = leaf(verbs, "import", run_import, "import schedules from cron or another scheduler")
+    parser.add_argument(
+        "files",
+        nargs="+",
+        metavar="FILE",
+        help="a file, a directory, - for stdin, a database URL, or module:name",
+    )
+    scope = "import"
+    option(
+        parser,
+        "--dry-run",
+        scope=scope,
+        action="store_true",
+        help="show the plan and change nothing",
+    )
+    option(
+        parser,
+        "--timezone",
+        scope=scope,
+        help="for entries without one (default: UTC; crontabs: local)",
+    )
+    option(
+        parser, "--source", scope=scope,
+        help="name by which the next import recognizes this source (default: host and path)",
+    )  # fmt: skip
+    option(parser, "--prune", scope=scope, action="store_true",
+           help="delete schedules whose entry is gone, instead of pausing them")  # fmt: skip
+    option(parser, "--replace", scope=scope, action="store_true",
+           help="continue even if no previously imported entry is left in the source")  # fmt: skip
+    option(parser, "--skip-invalid", scope=scope, action="store_true",
+           help="import the valid entries even if others are refused; exits with 1")  # fmt: skip
+    option(parser, "--user-column", scope=scope, choices=("yes", "no"),
+           help="whether a crontab names a user before each command")  # fmt: skip
+    option(parser, "--any-user", scope=scope, action="store_true",
+           help="let any worker run a crontab line, regardless of its user")  # fmt: skip
+    option(
+        parser, "--run-on", scope=scope, choices=("kubernetes", "worker"),
+        help="run a CronJob as a Kubernetes Job (default), or its command directly on a worker",
+    )  # fmt: skip
+    option(
+        parser, "--notify", scope=scope,
+        help="alert channel for failures of entries whose source sends mail (MAILTO)",
+    )  # fmt: skip
+    option(parser, "--encoding", scope=scope, help="encoding if not Unicode, e.g. windows-1252")
+    for flag, more in flags.OVERRIDES[1:]:  # all but the payload
+        option(parser, flag, scope=scope, **more)
+
+
+def run_import(args: Namespace) -> int:
+    """Runs `quorate schedules import`."""
+    from .import_runner import import_all
+    from .source_arguments import sources
+
+    found = sources(args)
+    options = flags.fields(args)
+    if "timezone" in options:
+        del options["timezone"]  # It applies only to entries without a time zone.
+    return with_client(args, lambda client: import_all(client, args, found, options))

@@ -1,0 +1,427 @@
+"""`quorate schedules import`: stores the entries of crontabs and other schedulers as schedules.
+
+Every entry is read and checked before anything is stored. A schedule whose entry was removed is
+paused before new schedules are stored, so that it never runs alongside its replacement.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from argparse import Namespace
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+import msgspec
+from msgspec.structs import replace
+
+from ....application.option_validation import check_definition
+from ....cli.secret_option import with_explicit_references
+from ....clients.connection.url_paths import path_of
+from ....clients.resources.locks import Lock
+from ....errors import NotFound, PayloadInvalid, QuorateError, Unavailable, ValidationError
+from ....extend import UsageError, complain
+from ....wire.parsing.job_fields import LABEL_CHARACTERS_MAX
+from ....wire.parsing.schedule_fields import NOTE_CHARACTERS_MAX
+from ....wire.schedules import ScheduleView
+from .. import reimport_matching as matching
+from ..import_plan import Entry, Planned, Refused
+from ..reimport_matching import Step
+from .format_detection import machine_zone
+from .source_arguments import Source
+
+if TYPE_CHECKING:
+    from ....clients.client import Client
+
+LOCK = "schedules-import"
+LOCK_SECONDS = 10  # how long the next import waits after an import was killed
+AT_ONCE = 16  # requests
+SHOWN_RUNS = 3
+NAMED_MAX = 5  # schedules with the same error
+TIMING = frozenset([
+    *("schedule", "every_seconds", "anchor", "at", "any_of", "except", "timezone", "dst"),
+    *("start_at", "end_at", "jitter_seconds"),
+])  # fmt: skip
+
+ON_DAYS: Mapping[str, set[str]] = {
+    "calendars": {"calendars", "on_holiday"},
+    "windows": {"windows", "outside_window"},
+    "blackouts": {"blackouts"},
+}
+
+
+class Refusal(NamedTuple):
+    """The cluster's reason for rejecting a timing."""
+
+    why: str
+
+
+class Row(NamedTuple):
+    """An entry, or a schedule whose entry was removed, with the step that the import takes."""
+
+    place: str
+    entry: Entry | None
+    step: Step | None = None
+    runs: Sequence[str] = ()
+
+
+class Plan(NamedTuple):
+    source: Source
+    rows: list[Row]
+
+    def steps(self, *does: str) -> list[Step]:
+        return [row.step for row in self.rows if row.step is not None and row.step.does in does]
+
+    def new(self) -> list[ScheduleView]:
+        """The schedules that this plan creates, as if they were already stored."""
+        return [
+            ScheduleView(schedule_id=step.id, tags=step.body["tags"])
+            for step in self.steps("create")
+        ]
+
+    @property
+    def refused(self) -> list[Row]:
+        return [row for row in self.rows if isinstance(row.entry, Refused)]
+
+
+async def import_all(
+    client: Client, args: Namespace, found: Sequence[Source], options: Mapping[str, Any]
+) -> int:
+    """A lock allows one import at a time, because concurrent plans would mix their files."""
+    if args.notify and args.notify not in [each.name for each in await client.channels.list()]:
+        raise UsageError(
+            f"--notify: there is no channel {args.notify}: create it with `quorate channels set`"
+        )
+    if args.dry_run:
+        return await _import_all(client, args, found, options)
+    async with Lock(client.locks, LOCK, LOCK_SECONDS, None, _no_thread):
+        return await _import_all(client, args, found, options)
+
+
+def _no_thread() -> NoReturn:
+    raise AssertionError(
+        "internal error: this lock is taken in an event loop, so it must not be used from a thread"
+    )
+
+
+async def _import_all(
+    client: Client, args: Namespace, found: Sequence[Source], options: Mapping[str, Any]
+) -> int:
+    from . import import_report as report
+
+    stored = list(await client.schedules.list(consistency="linearizable"))
+    plans = []
+    for source in found:
+        plans.append(await _plan(client, source, options, stored, args))
+        stored += plans[-1].new()  # Entries of two sources may have the same name.
+    refused = [row for plan in plans for row in plan.refused]
+    if args.dry_run:
+        report.show(args, plans)
+        return 1 if refused else 0
+    for row in refused:
+        complain(report.refusal(row))
+    if refused and not args.skip_invalid:
+        complain(
+            "nothing was imported: fix these entries, or pass --skip-invalid to import the rest"
+        )
+        return 1
+    is_pruning = args.prune and not refused
+    is_whole = not refused
+    for plan in plans:
+        undone = await _carry_out(client, plan, is_pruning)
+        report.print_report(args, plan, is_pruning, undone)
+        is_whole = is_whole and not undone
+        if args.notify and not await _alert(client, plan, args.notify, undone):
+            is_whole = False
+    return 0 if is_whole else 1
+
+
+async def _plan(
+    client: Client,
+    source: Source,
+    options: Mapping[str, Any],
+    stored: Sequence[ScheduleView],
+    args: Namespace,
+) -> Plan:
+    """Plans the import of one source. Unchanged entries are checked again only in a dry run, which
+    shows their next runs."""
+    places = [part.place for part in source.parts for _ in part.entries]
+    entries = _named_once([
+        _with(each, options) for part in source.parts for each in part.entries
+    ])  # fmt: skip
+    planned = [each for each in entries if isinstance(each, Planned)]
+    _require_once(planned, source, stored)
+    unread = [each.name for each in entries if isinstance(each, Refused) and each.name]
+    steps = matching.steps(planned, source.name, stored, unread)
+    if not args.replace:
+        _require_familiar(source, steps)
+    if not args.run_on:
+        _require_same_task(steps)
+    if not args.timezone:
+        _require_same_zone(source, steps)
+    ahead = iter(steps)
+    rows = [
+        Row(place, each, next(ahead) if isinstance(each, Planned) else None)
+        for place, each in zip(places, entries, strict=True)
+    ]
+    rows = await _forecast(client, rows, args.dry_run)
+    gone = [step for step in ahead if args.prune or not matching.is_gone(step)]
+    return Plan(source, [*rows, *(Row(source.name, None, step) for step in gone)])
+
+
+def _named_once(entries: Sequence[Entry]) -> list[Entry]:
+    """Refuses an entry whose name is already used. Crontab lines have no names."""
+    seen: set[str] = set()
+    found: list[Entry] = []
+    for each in entries:
+        if isinstance(each, Planned) and each.name in seen:
+            why = f"the name {each.name} is used twice: remove or rename one of the entries"
+            found.append(Refused(line=each.line, text=each.text, name=each.name, why=why))
+        else:
+            found.append(each)
+        seen |= {each.name} if each.name else set()
+    return found
+
+
+def _with(entry: Entry, options: Mapping[str, Any]) -> Entry:
+    """The entry with the job options from the command line."""
+    if isinstance(entry, Refused) or not options:
+        return entry
+    return replace(entry, body={**entry.body, **options})
+
+
+def _require_once(
+    planned: Sequence[Planned], source: Source, stored: Sequence[ScheduleView]
+) -> None:
+    """Two schedules for one line would run it twice. Raises UsageError."""
+    twice = matching.elsewhere(planned, source.name, stored)
+    if not twice:
+        return
+    schedule_id, other = twice[0]
+    raise UsageError(
+        f"{len(twice)} of these entries already run, such as {schedule_id}, imported from {other}. "
+        f"If this is the same file, pass --source {shlex.quote(other)}. If the entries are for "
+        "another machine, route them there with --queue"
+    )
+
+
+def _require_familiar(source: Source, steps: Sequence[Step]) -> None:
+    """If no earlier entry is left, the user may have named the wrong file. Raises UsageError."""
+    ran = [step for step in steps if step.before and not step.before.paused]
+    left = [step for step in ran if step.does == "pause"]
+    if len(left) == len(ran) > 1:
+        raise UsageError(
+            f"none of the {len(left)} schedules imported from {source.name} is still in it. This "
+            "may be the wrong file, or the lines were removed from cron. Nothing was changed. To "
+            "stop those schedules, pass --replace"
+        )
+
+
+def _require_same_task(steps: Sequence[Step]) -> None:
+    """A CronJob that runs on a worker would stop if it moved to Kubernetes unasked, because it then
+    needs another kind of worker. Raises UsageError."""
+    moved = [
+        step.id
+        for step in steps
+        if step.before
+        and step.before.name == "command"
+        and step.changes.get("name") == "kubernetes"
+    ]
+    if moved:
+        raise UsageError(
+            f"these CronJobs run directly on a worker: {_named(moved)}. Nothing was changed. Pass "
+            "--run-on worker to keep that, or --run-on kubernetes to run them in their images"
+        )
+
+
+def _require_same_zone(source: Source, steps: Sequence[Step]) -> None:
+    """A crontab uses the time zone of its machine, and a CI runner may have another one. Raises
+    UsageError."""
+    for step in steps:
+        before, zone = step.before, step.body.get("timezone")
+        is_line = step.planned is not None and not step.planned.name
+        if (
+            is_line
+            and before is not None
+            and "timezone" in step.changes
+            and step.body.get("schedule") == before.schedule
+            and zone != before.timezone
+            and zone == machine_zone()[0]
+        ):
+            raise UsageError(
+                f"{source.name} was imported with the time zone {before.timezone}, but this "
+                f"machine uses {zone}: pass --timezone {before.timezone} to keep the times, or "
+                f"--timezone {zone} to move them all"
+            )
+
+
+async def _forecast(client: Client, rows: Sequence[Row], is_shown: bool) -> list[Row]:
+    """Adds the next runs to each row, and refuses entries that can never run. The cluster is asked
+    once for each distinct timing."""
+    asked: dict[bytes, dict[str, Any]] = {}
+    keys: list[bytes | None] = []
+    for row in rows:
+        if row.step is None or (row.step.does == "keep" and not is_shown):
+            keys.append(None)
+            continue
+        body = _timing(row.step)
+        key = msgspec.json.encode(body, order="deterministic")
+        asked[key] = body
+        keys.append(key)
+    answers: dict[bytes, list[str] | Refusal] = {}
+
+    async def ask(key: bytes) -> None:
+        answers[key] = await _runs(client, asked[key])
+
+    await _at_once(ask, list(asked))
+    return [
+        row if key is None else _checked(row, answers[key])
+        for row, key in zip(rows, keys, strict=True)
+    ]
+
+
+def _timing(step: Step) -> dict[str, Any]:
+    """The fields that decide when the schedule runs, including changes made by hand. The id is
+    included if jitter or an `H` field is derived from it."""
+    body = dict(step.body)
+    if step.before is not None:
+        body = {**msgspec.to_builtins(step.before), **step.changes}
+    names = TIMING.union(*(more for name, more in ON_DAYS.items() if body.get(name)))
+    body = {name: value for name, value in body.items() if name in names and value}
+    is_drawn = "jitter_seconds" in body or "H" in str(body.get("schedule"))
+    return {**body, "id": step.id} if is_drawn else body
+
+
+async def _runs(client: Client, body: Mapping[str, Any]) -> list[str] | Refusal:
+    try:
+        request = {**body, "count": SHOWN_RUNS}
+        answer = await client.transport.json("POST", "/v1/schedules/preview", request)
+    except ValidationError as error:
+        return Refusal(str(error))
+    return [each["local"] for each in answer["next"]]
+
+
+def _checked(row: Row, runs: list[str] | Refusal) -> Row:
+    """Validates a row. If the new definition is refused, the stored schedule stays unchanged."""
+    assert row.step is not None
+    assert isinstance(row.entry, Planned)
+    before = row.step.before
+    if isinstance(runs, Refusal) and before is not None and before.status == "ended":
+        return row._replace(
+            step=replace(row.step, does="keep")
+        )  # That is not an error in the file.
+    try:
+        if isinstance(runs, Refusal):
+            raise ValueError(runs.why)
+        check_definition(row.step.id, row.step.body)
+    except (PayloadInvalid, ValueError) as error:
+        entry = row.entry
+        refused = Refused(line=entry.line, text=entry.text, name=entry.name, why=str(error))
+        return Row(row.place, refused)
+    return row._replace(runs=runs)
+
+
+async def _carry_out(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
+    """Applies the plan. Reports errors, and returns the ids of the schedules that failed."""
+    left = [step.id for step in plan.steps("pause")]
+    live = [s.id for s in plan.steps("pause") if s.before and s.before.status == "pending"]
+    note = f"{matching.LEFT} {plan.source.name}; `import --prune` deletes it"
+    stored = {step.id: step for step in plan.steps("create", "change", "keep")}
+
+    async def pause(schedule_id: str) -> None:
+        await client.schedules.pause(schedule_id, note[:NOTE_CHARACTERS_MAX])
+
+    async def store(schedule_id: str) -> None:
+        step = stored[schedule_id]
+        path = path_of("schedules", schedule_id)
+        if step.does == "create":
+            await client.transport.json("PUT", path, with_explicit_references(step.body))
+        elif step.does == "change":
+            told = {n: value for n, value in step.changes.items() if n not in ("paused", "note")}
+            await client.transport.json("PATCH", path, with_explicit_references(told))
+        if step.resumes:
+            await client.schedules.resume(schedule_id)
+
+    if undone := await _each(pause, live):
+        complain("nothing else was imported, because old and new schedules would both run")
+        return undone | {step.id for step in stored.values() if step.does != "keep"}
+    undone = await _each(store, [s.id for s in stored.values() if s.does != "keep" or s.resumes])
+    if runs_on := [step.id for step in stored.values() if step.runs_on]:
+        complain(
+            f"disabled in {plan.source.name}, but still running here, as after a migration: "
+            f"{_named(runs_on)}; `quorate schedules pause ID` stops one"
+        )
+    if is_pruning and undone and left:
+        complain("nothing was deleted, because some schedules could not be stored")
+        return undone.union(left)
+    return undone | await _each(partial(_delete, client), left if is_pruning else [])
+
+
+async def _delete(client: Client, schedule_id: str) -> None:
+    """Deletes a schedule, and its alert if `--notify` created one."""
+    await client.schedules.delete(schedule_id)
+    with suppress(NotFound):
+        await client.alerts.delete(_alert_name(schedule_id))
+
+
+async def _alert(client: Client, plan: Plan, channel: str, undone: set[str]) -> bool:
+    """Creates an alert for each schedule whose source sends mail. Returns False on a failure."""
+
+    async def watch(schedule_id: str) -> None:
+        path = path_of("alerts", _alert_name(schedule_id))
+        body = {"watch": "failures", "limit": 1, "schedule": schedule_id, "notify": [channel]}
+        await client.transport.json("PUT", path, body)
+
+    mailing = [
+        row.step.id
+        for row in plan.rows
+        if isinstance(row.entry, Planned) and row.entry.mails and row.step is not None
+    ]
+    if not mailing:
+        complain("--notify created no alert, as no entry sends mail: use `quorate alerts set`")
+    if await _each(watch, [each for each in mailing if each not in undone]):
+        complain("these schedules run, but --notify could not create their alerts")
+        return False
+    return True
+
+
+def _alert_name(schedule_id: str) -> str:
+    return f"import-{schedule_id}"[:LABEL_CHARACTERS_MAX]
+
+
+async def _each(act: Callable[[str], Coroutine[Any, Any, None]], ids: Sequence[str]) -> set[str]:
+    """Returns the ids that failed, and reports each error once. Stops if no node responds."""
+    failed: dict[str, list[str]] = {}
+
+    async def one(schedule_id: str) -> None:
+        try:
+            await act(schedule_id)
+        except Unavailable:
+            raise
+        except QuorateError as error:
+            failed.setdefault(str(error), []).append(schedule_id)
+
+    await _at_once(one, ids)
+    for why, these in failed.items():
+        complain(f"schedule {_named(these)}: {why}")
+    return {schedule_id for these in failed.values() for schedule_id in these}
+
+
+def _named(ids: Sequence[str]) -> str:
+    more = f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else ""
+    return f"{', '.join(ids[:NAMED_MAX])}{more}"
+
+
+async def _at_once(act: Callable[[Any], Coroutine[Any, Any, None]], items: Sequence[Any]) -> None:
+    """Processes a few items at a time, and stops at the first exception."""
+    waiting = iter(items)
+
+    async def some() -> None:
+        for item in waiting:
+            await act(item)
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(min(AT_ONCE, len(items))):
+            group.create_task(some())

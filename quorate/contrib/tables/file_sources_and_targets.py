@@ -1,0 +1,196 @@
+"""Files as sources and targets. A target file appears atomically once all rows are written."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from glob import escape
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from ...clients.atomic_files import sync_folder
+from ...clients.uploads import is_address
+from ...errors import QuorateError
+from ...wire.outgoing.fsspec_transfer import put_file
+from ...wire.self_cleaning_temp_folders import OwnFolder
+from .column_types import Kind
+from .csv_files import CSV, relation_of
+from .csv_types import WantedKind
+from .database_connection import DuckDBStore, Store, literal, quoted
+from .errors import LoadRefused
+from .source_reader import Reader
+from .table_urls import Place, duckdb, open_memory
+from .target_writer import REJECTED, Target
+
+TABLE = quoted("rows")
+REJECTS = ".rejected.csv"  # appended to the name of the target file
+
+
+@contextmanager
+def source_file(source: str | CSV, wanted: WantedKind) -> Iterator[tuple[Store, Place]]:
+    """Open a file as a DuckDB relation.
+
+    The place's `shown` omits the file name, so that next month's file continues the same load."""
+    file = source if isinstance(source, CSV) else CSV(source)
+    with OwnFolder("quorate-load-") as folder:
+        if is_address(file.path):
+            file = file._replace(path=_fetched(file.path, folder))
+        store = open_memory()
+        try:
+            if file.path.lower().endswith(".parquet"):
+                yield store, Place("", _parquet(store, file.path), "parquet files")
+            else:
+                yield store, Place("", relation_of(store, file, folder, wanted), "CSV files")
+        finally:
+            store.close()
+
+
+def _parquet(store: Store, path: str) -> str:
+    pattern = literal(escape(path) if Path(path).exists() else path)
+    try:
+        wide = store.ask(f"SELECT name FROM parquet_schema({pattern}) WHERE precision > 38")
+    except (duckdb().IOException, *store.row_errors) as error:
+        raise LoadRefused(f"{path} cannot be read as Parquet: {error}") from error
+    if wide:
+        raise LoadRefused(
+            f"{path}: the column {wide[0][0]!r} has more than 38 digits, which would be rounded "
+            "when it is read. Export that column as text."
+        )
+    # Without union_by_name, all files of a pattern would be cast to the types of the first.
+    return f"(SELECT * FROM read_parquet({pattern}, union_by_name = true))"
+
+
+def _fsspec() -> Any:
+    if find_spec("fsspec") is None:
+        raise QuorateError("Remote files need fsspec: pip install 'quorate[stores]'")
+    return import_module("fsspec")
+
+
+def _fetched(address: str, folder: Path) -> str:
+    fsspec = _fsspec()
+    path = folder / Path(address.partition("?")[0]).name
+    with fsspec.open(address, "rb") as source, path.open("wb") as target:
+        shutil.copyfileobj(source, target)
+    return str(path)
+
+
+class _CSVStore(DuckDBStore):
+    """Collects the rows of a CSV file, in which a decimal can have any number of digits."""
+
+    def sized(self, values: Sequence[Any]) -> Kind:
+        return Kind("text")
+
+
+class TargetFile:
+    """Collects rows in a temporary DuckDB file next to the target, and then exports them."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address = address.removeprefix("file://")
+        self._is_remote = is_address(address)
+        if self._is_remote:
+            _fsspec()  # Fail before the load, not after it.
+            self._path = Path(address.partition("?")[0].rpartition("/")[2])
+            self._own = OwnFolder("quorate-load-")
+        else:
+            self._path = Path(address)
+            if not self._path.parent.is_dir():
+                raise LoadRefused(f"Cannot write {address}, because its folder does not exist.")
+            self._own = OwnFolder(f".{self._path.name}.", ".loading", self._path.parent)
+        self._folder = self._own.path
+        self.is_csv = not self._path.name.lower().removesuffix(".gz").endswith(".parquet")
+        connection = duckdb().connect(str(self._folder / "rows.duckdb"))
+        self._store = _CSVStore(connection) if self.is_csv else DuckDBStore(connection)
+        self.table = Target(self._store, TABLE, "", ())
+        self.table.shown = self._path.name
+        self.table.rejects_shown = f"the file {self._path.name}{REJECTS}"
+
+    def fill(self, reader: Reader, store: Store, place: Place) -> int | None:
+        """Let a DuckDB source export its rows itself, which is many times faster than Python."""
+        if reader.needs_json or not isinstance(store, DuckDBStore):
+            return None
+        count = self._export(store, place.relation)
+        self._remove_rejects()
+        return count
+
+    def publish(self) -> None:
+        """Write the file. Rejected rows go into a second file next to it."""
+        if not self.table.columns:
+            raise LoadRefused(
+                f"{self._path} was not written, because the transform returned no rows and the "
+                "columns are therefore unknown."
+            )
+        rejected = f"SELECT reason, row_json FROM {quoted(REJECTED)}"
+        has_rejects = bool(self._store.ask(f"{rejected} LIMIT 1"))
+        if has_rejects:
+            self._write(self._store, rejected, REJECTS)
+        self._export(self._store, TABLE)
+        if not has_rejects:
+            self._remove_rejects()
+
+    def _remove_rejects(self) -> None:
+        """Remove the rejected rows of an earlier load, which no longer describe the file."""
+        name = self._path.name + REJECTS
+        if not self._is_remote:
+            self._path.with_name(name).unlink(missing_ok=True)
+            return
+        files, target = _fsspec().url_to_fs(self._address)
+        with suppress(FileNotFoundError, PermissionError):  # The load may only be able to write.
+            files.rm_file(target.rpartition("/")[0] + "/" + name)
+
+    def _export(self, store: Store, relation: str) -> int:
+        columns = ", ".join(
+            f"{quoted(name) if self.is_csv else _for_parquet(name, type_name)} AS {quoted(name)}"
+            for name, _, type_name in store.columns(relation)
+        )
+        try:
+            return self._write(store, f"SELECT {columns} FROM {relation} AS r")
+        except store.row_errors as error:
+            raise LoadRefused(f"{self._path} was not written: {error}") from error
+
+    def _write(self, store: Store, query: str, more: str = "") -> int:
+        """Write a file durably, and return the number of rows."""
+        name = self._path.name + more
+        ending = name.lower().removesuffix(".gz")
+        how = ["FORMAT csv", "HEADER true"]
+        if ending.endswith(".parquet"):
+            how = ["FORMAT parquet", "COMPRESSION zstd"]
+        elif ending.endswith(".tsv"):
+            how.append("DELIMITER '\t'")
+        if name.lower().endswith(".gz"):
+            how.append("COMPRESSION gzip")
+        part = self._folder / "part"
+        count = store.do(f"COPY ({query}) TO {literal(str(part))} ({', '.join(how)})")
+        if self._is_remote:
+            files, target = _fsspec().url_to_fs(self._address)
+            put_file(files, part, target.rpartition("/")[0] + "/" + name)
+        else:
+            with part.open("rb") as file:
+                os.fsync(file.fileno())
+            part.replace(self._path.with_name(name))
+            sync_folder(self._path.parent)
+        return count
+
+    def close(self) -> None:
+        self._store.close()
+        self._own.close()
+
+
+def _for_parquet(name: str, type_name: str) -> str:
+    """DuckDB would export 128-bit integers as floats, and cut intervals to milliseconds."""
+    column = quoted(name)
+    if type_name == "INTERVAL":
+        problem = literal(
+            f"Parquet cannot hold the interval in {name}, because it is negative or finer than a "
+            "millisecond. Load that column as TEXT with `types`."
+        )
+        is_inexact = f"microsecond({column}) % 1000 <> 0 OR contains({column}::VARCHAR, '-')"
+        return f"CASE WHEN {is_inexact} THEN error({problem}) ELSE {column} END"
+    exact = re.sub(r"\bU?HUGEINT\b", "DECIMAL(38, 0)", type_name)
+    if "INTERVAL" in type_name:  # inside a list or struct
+        exact = re.sub(r"\bINTERVAL\b", "VARCHAR", exact)
+    return column if exact == type_name else f"CAST({column} AS {exact})"

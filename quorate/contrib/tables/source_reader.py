@@ -1,0 +1,189 @@
+"""Reads the rows of a source in cursor order, starting where the previous load stopped."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from . import incremental_cursors
+from .column_types import Column, Kind
+from .database_connection import MARK, Row, SQLiteStore, Store, quoted
+from .errors import LoadRefused
+
+# The kinds that have values which Python cannot represent.
+_VERBATIM = ("nested", "other", "json", "date", "time", "timestamp", "timestamptz")
+_PORTABLE = {"nested": Kind("json"), "other": Kind("text")}
+
+
+class Order(NamedTuple):
+    """The arguments `by`, `key` and `late` of `copy`."""
+
+    by: Sequence[str] = ()
+    key: Sequence[str] = ()
+    late: Any = None
+
+
+class Reader:
+    """Reads one relation. `columns` describes the values in the rows that it yields.
+
+    `keeps_type` says whether the target has, or will get, exactly the type of a source column."""
+
+    def __init__(
+        self, store: Store, relation: str, order: Order, keeps_type: Callable[[Column], bool]
+    ) -> None:
+        declared = store.columns(relation)
+        self._store, self._relation, self._order = store, relation, order
+        self._declared = {column.name: column for column in declared}
+        self.is_loosely_typed = isinstance(store, SQLiteStore)
+        self._names = names = [column.name for column in declared]
+        for name in order.by:
+            if name not in names:
+                raise LoadRefused(
+                    f"The source has no column {name!r}. Its columns are {', '.join(names)}."
+                )
+        doubled = sorted({name for name in names if names.count(name) > 1})
+        if doubled:
+            raise LoadRefused(
+                f"The source has two columns named {doubled[0]!r}. Rename one of them with AS."
+            )
+        # The key may include columns that only the transform creates.
+        self._key = [name for name in order.key if name in names] if order.by else []
+        self._sorted = list(dict.fromkeys([*order.by, *self._key]))
+        self._places = [names.index(name) for name in self._sorted]
+        read = [
+            column._replace(kind=Kind("verbatim"))
+            if column.kind.name in _VERBATIM and keeps_type(column)
+            else column
+            for column in declared
+        ]
+        expressions = ", ".join(
+            f"{store.readable(column)} AS {quoted(column.name)}" for column in read
+        )
+        # Conditions and ORDER BY name the columns of `r`, not the expressions that read them.
+        self.select = f"SELECT {expressions} FROM {relation} AS r"
+        # For DuckDB to copy rows by itself, without converting them to Python values.
+        self.whole = f"SELECT * FROM {relation} AS r"
+        self.needs_json = any(column.kind.name == "nested" for column in read)
+        self.columns = [
+            column._replace(kind=_PORTABLE.get(column.kind.name, column.kind)) for column in read
+        ]
+
+    def kind(self, name: str) -> str:
+        """Return the name of the kind that the source declares for a column."""
+        return self._declared[name].kind.name
+
+    def has_null(self, name: str) -> bool:
+        return self._store.has_null(self._relation, name)
+
+    def extreme(self, name: str, direction: str) -> Any:
+        """Return the first value of a column in "ASC" or "DESC" order, or None without rows."""
+        found = self._store.ask(
+            f"SELECT {self._store.readable(self._declared[name])} FROM {self._relation} AS r "
+            f"ORDER BY r.{quoted(name)} {direction} LIMIT 1"
+        )
+        return found[0][0] if found else None
+
+    def format_examples(self, name: str, since: str) -> list[str]:
+        """Return a value for each format among the textual timestamps from `since` on."""
+        column = quoted(name)
+        found = self._store.ask(
+            f"SELECT min({column}) FROM {self._relation} AS r WHERE {column} >= {MARK} GROUP BY "
+            f"substr({column}, 11, 1), ltrim(substr({column}, 12), '0123456789:.,'), "
+            f"length({column}) ORDER BY 1 LIMIT 100",
+            since,
+        )
+        return [row[0] for row in found]
+
+    def count(self) -> int:
+        """Return the number of rows, or an estimate."""
+        return self._store.count(self._relation)
+
+    def place_of(self, row: Row) -> tuple[Any, ...]:
+        return tuple(row[at] for at in self._places[: len(self._order.by)])
+
+    def locator(self, rows: Sequence[Row]) -> str | None:
+        """Return text with which `located` finds these consecutive rows again, if it can.
+
+        A single row is found by its key if it has one, because a correction changes `by`."""
+        for names in (self._key if len(rows) == 1 else (), self._sorted, self._order.by):
+            low, high = ([row[self._names.index(n)] for n in names] for row in (rows[0], rows[-1]))
+            if names and incremental_cursors.can_encode([*low, *high]):
+                return json.dumps(
+                    [names, incremental_cursors.encode(low), incremental_cursors.encode(high)]
+                )
+        return None
+
+    def located(self, locator: str) -> list[Row]:
+        """Read the current version of the rows that a locator describes."""
+        names, low, high = json.loads(locator)
+        if not set(names) <= set(self._names):
+            return []
+        condition = f"{self._compared(names, '>=')} AND {self._compared(names, '<=')}"
+        return self._store.ask(
+            f"{self.select} WHERE {condition} {self._order_by()}",
+            *incremental_cursors.decode(low), *incremental_cursors.decode(high),
+        )  # fmt: skip
+
+    def batches(self, start: Sequence[Any], size: int) -> Iterator[list[Row]]:
+        """Yield each row after `start` once. With a key, rows equal to `start` are included."""
+        if not self._order.by:
+            yield from self._store.stream(self.select, (), size)
+            return
+        is_again = bool(self._order.key)
+        statement = self._after(self._order.by[: len(start)], ">=" if is_again else ">")
+        found = (
+            self._pages(statement, start, size)
+            if self._store.is_ordered(statement, *start)
+            else self._store.stream(statement, start, size)
+        )
+        yield from self._checked(found)
+
+    def _after(self, names: Sequence[str], sign: str) -> str:
+        """Return the query for the rows after a place, with one parameter for each name."""
+        condition = f" WHERE {self._compared(names, sign)}" if names else ""
+        return f"{self.select}{condition} {self._order_by()}"
+
+    def _compared(self, names: Sequence[str], sign: str) -> str:
+        marks = ", ".join(self._store.mark_for(self._declared[name]) for name in names)
+        columns = ", ".join(f"r.{quoted(name)}" for name in names)
+        return f"({columns}) {sign} ({marks})"
+
+    def _order_by(self) -> str:
+        return "ORDER BY " + ", ".join(f"r.{quoted(name)}" for name in self._sorted)
+
+    def _pages(self, statement: str, start: Sequence[Any], size: int) -> Iterator[list[Row]]:
+        """Each query starts at the last row of the previous page. Otherwise a second row with the
+        same values would be skipped unnoticed."""
+        rows = list(self._store.ask(f"{statement} LIMIT {size}", *start))
+        following = self._after(self._sorted, ">=") + f" LIMIT {size + 1}"
+        while rows:
+            yield rows
+            last = self._whole_place(rows[-1])
+            rows = list(self._store.ask(following, *last))
+            if rows and self._whole_place(rows[0]) == last:
+                del rows[0]
+
+    def _whole_place(self, row: Row) -> tuple[Any, ...]:
+        return tuple(row[at] for at in self._places)
+
+    def _checked(self, batches: Iterator[list[Row]]) -> Iterator[list[Row]]:
+        """Refuse rows with equal cursor values, because a load that resumes could miss one."""
+        last: Any = None
+        for rows in batches:
+            if len(self._places) == 1:
+                (at,) = self._places
+                places = [row[at] for row in rows]
+            else:
+                places = [self._whole_place(row) for row in rows]
+            if len(set(places)) < len(places) or places[0] == last:
+                names = " and ".join(self._sorted)
+                fix = (
+                    "Name a `key` that is unique." if self._order.key
+                    else f"Add a key, as in by={self._order.by[0]!r}, key='id'."
+                )  # fmt: skip
+                raise LoadRefused(
+                    f"Several rows have the same {names}, so a load could miss some. {fix}"
+                )
+            last = places[-1]
+            yield rows

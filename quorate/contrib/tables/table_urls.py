@@ -1,0 +1,119 @@
+"""Parses addresses such as `sqlite:///shop.db#orders`, and opens their databases."""
+
+from __future__ import annotations
+
+import time
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+from ...errors import QuorateError
+from ...extend import masked
+from ..outbox.database_drivers import database_at
+from .database_connection import DuckDBStore, PostgreSQLStore, SQLiteStore, Store, quoted_table
+from .errors import LoadRefused
+
+FILES = (".csv", ".tsv", ".txt", ".parquet")
+EXAMPLES = "sqlite:///shop.db#orders, duckdb:///..., postgresql://host/shop#orders or orders.csv"
+OPEN_SECONDS, PAUSE_SECONDS = 30.0, 0.1
+
+
+class Query(NamedTuple):
+    """A query as a source: `Query("sqlite:///shop.db", "SELECT ... FROM orders JOIN ...")`.
+
+    The database runs the SQL as it is, so never build it from untrusted input."""
+
+    database: str
+    sql: str
+
+
+class Place(NamedTuple):
+    """A table or query in a database. `shown` is its address without the password."""
+
+    database: str
+    relation: str
+    shown: str
+
+
+def is_file(address: str) -> bool:
+    return "#" not in address and address.lower().removesuffix(".gz").endswith(FILES)
+
+
+def place_of(source: str | Query) -> Place:
+    """Parse an address. Raises ValueError if it does not name a table."""
+    if isinstance(source, Query):
+        sql = source.sql.strip().rstrip(";")
+        if not sql:
+            raise ValueError("The query is empty. Pass a SELECT statement.")
+        # The newline ends a trailing comment in the query.
+        return Place(source.database, f"({sql}\n)", masked(source.database))
+    database, mark, table = source.rpartition("#")
+    if not mark or not table or "://" not in database:
+        raise ValueError(f"{masked(source)!r} does not name a table. Write {EXAMPLES}.")
+    return Place(database, quoted_table(unquote(table)), masked(source))
+
+
+def open_store(address: str, *, creates: bool = False, writes: bool = False) -> Store:
+    """Connect to a database. `creates` makes a missing file and implies `writes`.
+
+    Raises ValueError for an invalid address, and QuorateError if a file cannot be opened."""
+    scheme = address.partition("://")[0].partition("+")[0]
+    if scheme == "duckdb":
+        return open_duckdb(_path(address), creates=creates, writes=writes)
+    if scheme not in ("sqlite", "postgresql", "postgres"):
+        raise ValueError(f"{masked(address)!r} is not a supported database. Write {EXAMPLES}.")
+    if scheme != "sqlite" and find_spec("psycopg") is None:
+        raise QuorateError("PostgreSQL needs psycopg 3: pip install 'quorate[postgresql]'")
+    connection = database_at(address, creates=creates).connect()
+    return SQLiteStore(connection) if scheme == "sqlite" else PostgreSQLStore(connection)
+
+
+def _path(address: str) -> str:
+    path = unquote(address.partition("://")[2].partition("?")[0])
+    if not path.startswith("/") or path in ("/", "/:memory:"):
+        raise ValueError(f"{address!r} does not name a file. Write duckdb:///warehouse.db.")
+    return path[1:]
+
+
+def duckdb() -> Any:
+    if find_spec("duckdb") is None:
+        raise QuorateError("DuckDB, CSV and Parquet need duckdb: pip install 'quorate[tables]'")
+    module = import_module("duckdb")
+    if not hasattr(module.DuckDBPyConnection, "query_appender"):
+        raise QuorateError(
+            f"Table loads need duckdb 2.0 or later, not {module.__version__}: "
+            "pip install --upgrade 'quorate[tables]'"
+        )
+    return module
+
+
+def open_duckdb(path: str, *, creates: bool = False, writes: bool = False) -> Store:
+    """Open a DuckDB file. A process that writes locks out all others, so this waits for it."""
+    library = duckdb()
+    if not creates and not Path(path).exists():
+        raise QuorateError(f"The DuckDB file {path} does not exist.")
+    give_up_at = time.monotonic() + OPEN_SECONDS
+    is_reader = not (creates or writes)
+    while True:
+        try:
+            return DuckDBStore(library.connect(path, read_only=is_reader))
+        except library.ConnectionException:
+            if not is_reader:
+                raise
+            is_reader = False  # This process already has the file open for writing.
+        except library.IOException as error:
+            if "lock" not in str(error):
+                raise QuorateError(str(error)) from error
+            if time.monotonic() > give_up_at:
+                raise QuorateError(f"Another process still has {path} open: {error}") from error
+            time.sleep(PAUSE_SECONDS)
+
+
+def open_memory() -> Store:
+    """Open a DuckDB in memory to read files. It never downloads extensions, which are code."""
+    return DuckDBStore(duckdb().connect(config={"autoinstall_known_extensions": "false"}))
+
+
+__all__ = ["LoadRefused", "Place", "Query", "is_file", "open_store", "place_of"]

@@ -1,0 +1,153 @@
+"""Relays the steps of a durable function in a pool process through the worker.
+
+The process thus needs no network, and the moves of several jobs share requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import count
+from typing import Any, TypeVar
+
+import msgspec
+
+from ..application.attempts.exception_reports import is_postponed, retry_after_ms
+from ..application.context import Context
+from ..application.durable.step_store_interface import ASKS, IN_THREAD, StepMove, Store, held
+from ..application.durable.stream_chunks import settled
+from ..errors import QuorateError, RetryLater
+from ..wire.durable import MoveAnswer, StepsAnswer
+from . import process_messages as wire
+from .pool_process_handle import PoolProcess
+
+T = TypeVar("T")
+
+HELD_SECONDS = 0.5  # After so long without a response, ownership of the job is checked again.
+
+
+class PipeStore(Store):
+    """The `Store` of one attempt in a pool process. It forwards each request to the worker."""
+
+    suspend_timeouts = IN_THREAD
+
+    def __init__(self, context: Context, send: Callable[[wire.StoreRequest], None]) -> None:
+        self._context = context
+        self._send = send
+        self._numbers = count(1)
+        self._asked: dict[int, asyncio.Future[wire.StoreResponse]] = {}
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._held_at = 0.0
+
+    def is_held(self, asked_at: float | None = None) -> bool:
+        if asked_at is not None:
+            self._held_at = asked_at
+        return asyncio.get_running_loop().time() - self._held_at <= HELD_SECONDS
+
+    async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
+        return await self._answer(StepsAnswer, self._ask(after=after, news=news))
+
+    def send_move(self, move: StepMove) -> Awaitable[MoveAnswer]:
+        return self._answer(MoveAnswer, self._ask(said=msgspec.json.encode(move)))
+
+    def _ask(self, **asked: Any) -> int:
+        self._loop, number = asyncio.get_running_loop(), next(self._numbers)
+        self._asked[number] = self._loop.create_future()
+        self._send(wire.StoreRequest(*self._context.key, number, **asked))
+        return number
+
+    async def _answer(self, kind: type[T], number: int) -> T:
+        asked_at = asyncio.get_running_loop().time()
+        try:
+            response = await self._asked[number]
+        finally:
+            del self._asked[number]
+        if response.later_ms is not None:
+            raise RetryLater(response.later_ms / 1000, response.error)
+        if response.error:
+            raise QuorateError(response.error)
+        self._held_at = asked_at
+        return msgspec.json.decode(response.answer, type=kind)
+
+    # -- from the thread that listens ------------------------------------------------------------
+
+    def handle(
+        self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested
+    ) -> None:
+        if self._loop is not None:
+            with suppress(RuntimeError):  # The loop has ended.
+                self._loop.call_soon_threadsafe(self._handle, message)
+
+    def _handle(
+        self, message: wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested
+    ) -> None:
+        if isinstance(message, wire.CheckWaits):
+            self._polling = asyncio.ensure_future(self._context.function().poll())
+        elif isinstance(message, wire.ShutdownRequested):
+            self._context.function().waits.consider()
+        elif (future := self._asked.get(message.number)) is not None and not future.done():
+            future.set_result(message)
+
+
+class PipeChunkBuffer:
+    """Stands in for `ChunkBuffer` in a pool process."""
+
+    def __init__(self, send: Callable[[wire.StreamChunk], None]) -> None:
+        self._send = send
+
+    def put(self, step: bytes, text: None) -> None:
+        self._send(wire.StreamChunk(text, step))
+
+    async def taken(self) -> None:
+        """Returns at once. The worker itself waits for the chunks before it saves the step."""
+
+
+class ProcessSteps:
+    """The worker's side of a `PipeStore`, which passes its requests on to the cluster."""
+
+    def __init__(self, context: Context, process: PoolProcess) -> None:
+        self._context = context
+        self._process = process
+        self._store: Store | None = None  # created at the first step
+        self._answering: set[asyncio.Task[None]] = set()
+
+    def poll(self) -> None:
+        """Tells the process that one of its waits may have ended."""
+        if self._store is not None:
+            self._process.send(wire.CheckWaits())
+
+    def ask(self, message: wire.StoreRequest) -> None:
+        """Handles a request, in order. Requests from leftover threads of earlier jobs are
+        ignored."""
+        if (
+            message.job_number,
+            message.attempt,
+        ) == self._context.key:
+            task = asyncio.get_running_loop().create_task(self._answer(message))
+            self._answering.add(task)
+            task.add_done_callback(self._answering.discard)
+
+    async def _answer(self, message: wire.StoreRequest) -> None:
+        answer: MoveAnswer | StepsAnswer
+        store = self._store = self._store or self._context.step_store()
+        try:
+            if message.said:
+                move = msgspec.json.decode(message.said, type=StepMove)
+                await settled(self._context)
+                answer = await (
+                    held(store, store.send_move) if move == ASKS else store.send_move(move)
+                )
+            else:
+                answer = await store.read(message.after, news=message.news)
+        except QuorateError as error:
+            later_ms = retry_after_ms(error) if is_postponed(error) else None
+            response = str(error) or error.code
+            self._process.send(wire.StoreResponse(message.number, b"", response, later_ms))
+            return
+        self._process.send(wire.StoreResponse(message.number, msgspec.json.encode(answer)))
+
+    def close(self) -> None:
+        """Stops waiting for responses. Moves that were sent still reach the cluster."""
+        for task in self._answering:
+            task.cancel()

@@ -1,0 +1,365 @@
+"""Runs the attempts of a job in the thread of the test. The node decides what follows from each."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import sys
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
+
+import msgspec
+
+from ..application.attempts.exception_reports import retry_after_ms, text_of, trace_of, type_name
+from ..application.context import CURRENT
+from ..application.durable.child_calls import INHERITED, INHERITED_BY_DEFAULT
+from ..application.durable.step_names import _PARTS
+from ..application.durable.step_threads import STEP
+from ..clients import payloads
+from ..clients.deadlock_detection import LOCK_OWNERS
+from ..errors import BeginAgain, NonRetryable, RetryLater
+from ..wire.parsing.payload_whitespace_flags import given
+from .memory_step_store import MemoryStore
+from .run_single_attempt import run_alone
+from .stub_context import ContextStub, HasLeft
+
+if TYPE_CHECKING:
+    from ..application.durable.child_calls import PreparedCall
+    from ..application.durable.step_store_interface import StepMove
+    from ..application.tasks import Task
+    from ..clients.requests import JobRequest
+    from ..wire.durable import MoveAnswer
+    from ..wire.frames.from_node import Assignment
+    from ..wire.questions import Asked
+    from .eager_mailbox import NodeMailbox
+
+POSTPONED_MAX = 100  # After this many postponements, the job is assumed to wait forever.
+PARKED_MS = 86_400_000  # The delay of a job that has reached POSTPONED_MAX.
+CLOCK_SECONDS = 0.1  # The tolerance between two readings of a clock.
+
+
+def has_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+@contextmanager
+def without_loop() -> Iterator[None]:
+    """Hides the running event loop. A worker runs synchronous functions without one, and libraries
+    rely on that."""
+    loop = asyncio._get_running_loop()
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(loop)
+
+
+class Exited(Exception):
+    """Carries the SystemExit of an async function, which would stop the test's event loop."""
+
+
+def ends_test(error: BaseException) -> bool:
+    """Whether an exception is meant for the test and not for the job: Ctrl-C, the cancellation of
+    the caller, or `pytest.fail` and its relatives."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(ends_test, error.exceptions))
+    if isinstance(error, asyncio.CancelledError):
+        caller = asyncio.current_task() if has_loop() else None
+        return caller is not None and caller.cancelling() > 0
+    if isinstance(error, Exception):
+        return False
+    is_of_pytest = any(kind.__module__.startswith("_pytest") for kind in type(error).__mro__)
+    return is_of_pytest or isinstance(error, KeyboardInterrupt | GeneratorExit)
+
+
+class Completed(NamedTuple):
+    output: bytes
+    log: str | None
+
+
+class Failed(NamedTuple):
+    """A failed attempt. If `postpones` is set, the job only asked to run again later."""
+
+    error_type: str
+    error_message: str
+    retryable: bool
+    log: str | None
+    retry_after_ms: int | None = None
+    postpones: bool = False
+
+
+Outcome = Completed | Failed | None  # None: the attempt was stopped
+
+
+class Run:
+    """The attempts of one job, and what its function keeps between them. `events` were sent between
+    the job's submission and its first attempt. `run_call` runs the job of a `ctx.call`."""
+
+    def __init__(
+        self,
+        task: Task[Any],
+        assignment: Assignment,
+        events: Iterable[tuple[str, Any]],
+        run_call: Callable[[Run, PreparedCall], Awaitable[Any]],
+        mailbox: NodeMailbox,
+    ) -> None:
+        self.assignment = assignment  # The assignment of the latest attempt.
+        self._task = task
+        self._raw = b""
+        self._run_call = partial(run_call, self)
+        self.undos: list[tuple[JobRequest, str]] = []  # Each with the id of the called job.
+        self._postponed = 0
+        self._context: ContextStub | None = None
+        self._store, self._mailbox = EagerStore(), mailbox
+        self._early_events = [*events]
+        self._interrupt: Callable[[], object] = lambda: None
+        self._is_stopped = self._has_ended = False
+        self.is_away = False  # The function is suspended until an event or an answer arrives.
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether the job's pause must not be skipped, because another attempt would be in vain."""
+        return self.is_away or self._postponed >= POSTPONED_MAX
+
+    async def attempt(self, payload: bytes) -> Outcome:
+        """Runs one attempt. `payload` is the job's payload with its secrets filled in."""
+        self._raw = self._raw or payload
+        if self.is_away:  # the test has moved the clock to the end of the wait
+            self._store.jump(self._store.away_seconds)
+        self.is_away = self._is_stopped = self._has_ended = False
+        context = self._context = self._next_context()
+        # A job that is submitted inside a step of another job is not part of that step.
+        step, parts, owners = STEP.set(None), _PARTS.set(()), LOCK_OWNERS.set(())
+        inherited = INHERITED.set(INHERITED_BY_DEFAULT)
+        try:
+            outcome = await self._outcome(context)
+        finally:
+            INHERITED.reset(inherited)
+            STEP.reset(step)
+            _PARTS.reset(parts)
+            LOCK_OWNERS.reset(owners)
+            self._interrupt = lambda: None
+        if self._is_stopped:
+            return None
+        if context.stop_at and time.monotonic() >= context.stop_at:
+            message = f"ran longer than its timeout of {self.assignment.timeout_ms / 1000:g} s"
+            return Failed("timeout", message, "timeout" in self._task.repeats, context.log_text())
+        return outcome
+
+    def stop(self) -> None:
+        """Stops the running attempt, because the job was cancelled."""
+        self._is_stopped = True
+        self._interrupt()
+
+    def end(self) -> None:
+        """Records that the job is a dead letter. If it is retried, the failed step runs again."""
+        self.is_away, self._postponed, self._has_ended = False, 0, True
+        ended = self._store.ended
+        while ended and ended[-1].status in ("failed", "retrying"):
+            ended.pop()
+
+    async def _outcome(self, context: ContextStub) -> Outcome:
+        try:
+            return Completed(payloads.encode_result(await self._call(context)), context.log_text())
+        except HasLeft:
+            self.is_away = True
+            after_ms = math.ceil(self._store.away_seconds * 1000)
+            return Failed("retry_later", "waits", True, context.log_text(), after_ms, True)
+        except BeginAgain as again:
+            self._raw = given(payloads.encode(again.payload))
+            self._store, self.undos = EagerStore.after(self._store), []
+            self._mailbox.begin_again()
+            return self._postpone(context, again)
+        except RetryLater as later:
+            return self._postpone(context, later)
+        except BaseException as caught:
+            error = caught.args[0] if isinstance(caught, Exited) else caught
+            if ends_test(error):
+                raise
+            is_final = isinstance(error, (NonRetryable, *self._task.non_retryable))
+            is_final = is_final or (context.has_steps and context.function().has_raised(error))
+            if trace := trace_of(error):
+                context.keep_log(trace)
+            kind = "cancelled" if isinstance(error, asyncio.CancelledError) else type_name(error)
+            log = context.log_text()
+            return Failed(kind, text_of(error) or kind, not is_final, log, retry_after_ms(error))
+
+    def _postpone(self, context: ContextStub, error: BaseException) -> Failed:
+        self._postponed += 1  # some functions never end
+        after_ms = PARKED_MS if self.is_parked else retry_after_ms(error)
+        return Failed("retry_later", text_of(error), True, context.log_text(), after_ms, True)
+
+    def _next_context(self) -> ContextStub:
+        job = self.assignment
+        context = ContextStub(
+            str(job.job_id),
+            attempt=job.attempt,
+            name=job.name,
+            queue=job.queue,
+            failures=job.failures,
+            max_retries=job.max_retries,
+            after=self._context,
+        )
+        context.logical_time = job.logical
+        context.stop_at = time.monotonic() + job.timeout_ms / 1000 if job.timeout_ms else 0.0
+        context.recorder.non_retryable = self._task.non_retryable
+        self._store.mailbox = self._mailbox
+        context.recorder.store, self._store.run_call = self._store, self._run_call
+        self._interrupt = context.request_stop
+        while self._early_events:
+            self._store.send(*self._early_events.pop(0))
+        return context
+
+    async def _await(self, work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
+        """Cancels an async function when its time is up or its job is cancelled."""
+        loop = asyncio.get_running_loop()
+        seconds = context.stop_at - time.monotonic() if context.stop_at else None
+        async with asyncio.timeout(seconds) as limit:
+
+            def interrupt() -> None:
+                context.request_stop()
+                with suppress(RuntimeError):  # the function has ended in the meantime
+                    limit.reschedule(0)
+
+            self._interrupt = partial(loop.call_soon_threadsafe, interrupt)
+            return await run_alone(_finished(work, context), context)
+
+    async def _call(self, context: ContextStub) -> Any:
+        task, signature = self._task, self._task.signature()
+        arguments = signature.bind(self._raw)
+        if task.batch is not None:  # A batch that holds only this job.
+            arguments = {name: [value] for name, value in arguments.items()}
+        if signature.context is not None:
+            arguments[signature.context] = context
+        value = _begin(task.app.hooks.wrap(task), arguments, context)
+        if inspect.iscoroutine(value):
+            run = self._await(value, context)
+            value = await run if has_loop() else asyncio.run(run)
+        if task.batch is None or value is None:
+            return value
+        (result,) = value
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    # -- events ----------------------------------------------------------------------------------
+
+    def hear(self, event: str, payload: Any) -> bool:
+        """Gives an event to the function. Returns whether the function was waiting for it."""
+        is_woken = not self._has_ended and self._store.hear(event, payload)
+        self.is_away &= not is_woken
+        return is_woken
+
+    def check_mailbox(self) -> None:
+        """Delivers a new message. A function that restarts after each message is not stuck."""
+        self._postponed = 0
+        if not self._has_ended and self._store.hear_of_message():
+            self.is_away = False
+
+    @property
+    def questions(self) -> Mapping[int, Asked]:
+        """The open questions of the function, by the number of their wait."""
+        return {} if self._has_ended else self._store.questions
+
+    def answer(self, number: int, value: msgspec.Raw) -> None:
+        self._store.answer(number, value)
+        self.is_away = False
+
+    @property
+    def waits_for(self) -> str:
+        """The events and questions that the function waits for."""
+        asked = self.questions
+        return ", ".join(
+            repr(asked[wait.number].text if wait.number in asked else wait.event)
+            for wait in self._store.waiting
+        )
+
+
+async def _finished(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
+    """Runs the function, and then returns the messages of cancelled receives to the mailbox, as a
+    worker does."""
+    try:
+        return await work
+    except SystemExit as exiting:
+        raise Exited(exiting) from None
+    finally:
+        error = sys.exception()
+        if context.has_steps and (error is None or isinstance(error, BeginAgain)):
+            await context.function().finish(error)
+
+
+def _begin(function: Any, arguments: dict[str, Any], context: ContextStub) -> Any:
+    """Calls the function. A synchronous function runs in this thread, so that it shares the test's
+    database transaction."""
+    token = CURRENT.set(lambda: context)
+    try:
+        if inspect.iscoroutinefunction(function):
+            return function(**arguments)
+        with without_loop():
+            return function(**arguments)
+    finally:
+        CURRENT.reset(token)
+        context.recorder.tell_end()
+
+
+class EagerStore(MemoryStore):
+    """A step store that skips sleeps, and suspends the function while it waits for an event that
+    the test will send later."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._loop: asyncio.AbstractEventLoop | None = None  # None while the function is suspended.
+        self.away_seconds = 0.0  # The time from the last suspension until the first wait times out.
+
+    def time(self) -> float:
+        """Works without an event loop, because the test moves this clock between attempts."""
+        return time.monotonic() + self._skipped
+
+    @classmethod
+    def after(cls, store: MemoryStore) -> Self:
+        """Returns the store for a function that restarts with BeginAgain."""
+        made = cls()
+        made.ended = store.take_unclaimed()
+        for event in store.unread:
+            made.send(event.name, event.payload)
+        return made
+
+    def listen(self, listener: Callable[[], None]) -> None:
+        super().listen(listener)
+        self._loop = asyncio.get_running_loop()
+
+    async def send_move(self, move: StepMove) -> MoveAnswer:
+        if move.kind == "leave":
+            ends = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
+            is_for_event = ends <= self.time() + move.seconds + CLOCK_SECONDS
+            self.idle = "leave" if is_for_event else "jump"
+        answer = await super().send_move(move)
+        if move.kind == "leave" and not answer.code:
+            self._loop, self._listeners, self.away_seconds = None, [], move.seconds
+        return answer
+
+    def hear_of_message(self) -> bool:
+        """Delivers new messages. Returns whether an open receive got one."""
+        loop = self._loop
+        if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():
+            loop.call_soon_threadsafe(self.check_mailbox)
+            return False
+        return self.check_mailbox()
+
+    def hear(self, event: str, payload: Any) -> bool:
+        """Delivers an event. Returns whether the function was waiting for it."""
+        loop = self._loop
+        if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():
+            loop.call_soon_threadsafe(self.send, event, payload)
+            return False
+        count = len(self.waiting)
+        self.send(event, payload)
+        return len(self.waiting) < count

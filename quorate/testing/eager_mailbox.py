@@ -1,0 +1,63 @@
+"""The mailbox of a job under `eager`. It lives on the node in memory, where clients reach it, while
+the waits of the function live in its `EagerStore`.
+
+This changes the node's state directly, which is safe because there is no log and no replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Raw
+
+from cluster.api.jobs.child_calls import refused
+from cluster.api.jobs.mailbox_log_records import mailbox_move
+from cluster.machine.durable.step_journal import MailboxMove
+from cluster.machine.effects import new_effects
+from cluster.machine.mailboxes import delivery
+
+from ..application.durable.step_store_interface import StepMove
+from ..wire.durable import Move, MoveAnswer
+from .memory_mailbox import Taken
+
+if TYPE_CHECKING:
+    from .memory_node import MemoryNode
+
+
+class NodeMailbox:
+    """A job's mailbox in the state of the in-memory node. `lock` guards the node."""
+
+    def __init__(self, node: MemoryNode, lock: AbstractContextManager[Any], job_id: int) -> None:
+        self._node, self._lock, self._job_id = node, lock, job_id
+
+    def _is_live(self) -> bool:
+        return self._job_id in self._node.state.tables.jobs
+
+    def take(self, topics: Collection[str]) -> Taken | None:
+        with self._lock:
+            if not self._is_live():
+                return None
+            message = delivery.take(self._node.state, self._job_id, topics)
+        if message is None:
+            return None
+        return Taken(str(message.id), message.topic, Raw(message.payload))
+
+    def apply(self, said: StepMove) -> MoveAnswer:
+        asked = Move(
+            str(self._job_id), 1, 1, said.kind, value=said.value, events=[*said.events],
+            wait=said.wait,
+        )  # fmt: skip
+        with self._lock:
+            state = self._node.state
+            move = mailbox_move(self._node.services, state.now_ms, self._job_id, asked)
+            assert isinstance(move, MailboxMove)
+            job = state.tables.jobs.get(self._job_id)
+            code = 0 if job is None else delivery.apply_move(state, job, move, new_effects())
+        return refused(code) if code else MoveAnswer()
+
+    def begin_again(self) -> None:
+        with self._lock:
+            if (job := self._node.state.tables.jobs.get(self._job_id)) is not None:
+                delivery.begin_again(self._node.state, job)

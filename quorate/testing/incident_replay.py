@@ -1,0 +1,30 @@
+"""Runs a file from `quorate incident export` as a regression test."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import subprocess
+from contextlib import redirect_stdout
+
+from ..cli.bisect_and_incident import show_replay
+from ..launch import command_of
+
+
+def check_incident(file: str | os.PathLike[str]) -> None:
+    """Replays a recorded incident with the installed release. Raises AssertionError if the
+    recorded problem occurs, and ValueError if the file is not an incident. No cluster is contacted,
+    so fixing the cluster does not change the result.
+
+    def test_mail_is_sent() -> None:
+        check_incident("mail.incident")
+    """
+    command = command_of("cluster.insight.replay", "run", os.fspath(file))
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode and not done.stdout:
+        raise ValueError(done.stderr.strip())
+    if done.returncode:
+        with redirect_stdout(io.StringIO()) as report:
+            show_replay(json.loads(done.stdout))
+        raise AssertionError(f"the recorded problem still occurs:\n{report.getvalue()}")

@@ -1,0 +1,283 @@
+"""An in-memory step store for one job. Its clock jumps, so that no wait takes real time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from datetime import UTC, datetime, timedelta
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+from msgspec import UNSET, Raw, UnsetType
+from msgspec.structs import replace
+
+from ..application.durable import step_names as names
+from ..application.durable.step_names import Name
+from ..application.durable.step_store_interface import StepMove, Store, SuspendTimeouts
+from ..clients import payloads
+from ..wire.durable import UNCLAIMED_EVENT, MoveAnswer, StepsAnswer, StepView, size_fault
+from ..wire.questions import Asked
+from .memory_mailbox import MOVES, Mailbox, MemoryMailbox
+
+IDLE = SuspendTimeouts(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=0.0)
+NULL = Raw(b"null")
+WAITS = ("event", "message")
+ENDS = {"completed": "completed", "failed": "failed", "tried": "retrying"}
+
+
+class Sent(NamedTuple):
+    """An event that the test has sent. `number` counts the events from 1."""
+
+    number: int
+    name: str
+    payload: Raw
+
+
+class MemoryStore(Store):
+    """The step store that all attempts of one job share.
+
+    `idle` says what happens when the function can only wait:
+
+    * `jump`: the clock advances to the end of the next wait.
+    * `leave`: the function is suspended, as on a worker after a minute. `enter` then advances the
+      clock to its next attempt.
+    * `stay`: the function waits until the test calls `jump` or `send`.
+    """
+
+    is_alone = True
+
+    def __init__(
+        self, *, idle: Literal["jump", "leave", "stay"] = "jump", retry_seconds: float = 1.0
+    ) -> None:
+        self.idle = idle
+        self.retry_seconds = retry_seconds  # The delay between two tries of a step.
+        self.suspend_timeouts = IDLE if idle != "stay" else SuspendTimeouts()
+        self.ended: list[StepView] = []
+        self.waiting: list[StepView] = []
+        self.sent: list[Sent] = []
+        self.away_until: float | None = None  # When the suspended function is due again.
+        self.restarts = 0
+        self.holds = False  # Whether the job holds resources that other jobs may need.
+        self.logged: list[int] = []  # The attempts whose log is kept.
+        self.renewed_with: Raw | UnsetType = UNSET  # The payload of the latest BeginAgain.
+        self.said: list[StepMove] = []  # Every operation, for tests to inspect.
+        self.on_stay: Callable[[Collection[asyncio.Task[Any]], float], None] = lambda *_: None
+        self.questions: dict[int, Asked] = {}  # Open questions, by wait number.
+        self.answers: dict[bytes, Raw] = {}  # Prepared answers, by question name.
+        self.mailbox: Mailbox = MemoryMailbox()
+        self._heard: dict[str, int] = {}
+        self._unclaimed: set[int] = set()  # The numbers of events that were given back.
+        self._skipped = 0.0
+        self._due: dict[int, float] = {}  # When each sleep, wait and retry delay ends, by number.
+        self._listeners: list[Callable[[], None]] = []
+
+    # -- for tests -------------------------------------------------------------------------------
+
+    def time(self) -> float:
+        """Returns the store's monotonic time in seconds."""
+        return asyncio.get_running_loop().time() + self._skipped
+
+    def now(self) -> datetime:
+        """The real time of day, plus all the time that was skipped."""
+        return datetime.now(UTC) + timedelta(seconds=self._skipped)
+
+    def jump(self, seconds: float) -> None:
+        """Advances the clock and wakes the function."""
+        self._skipped += max(seconds, 0.0)
+        self._notify()
+
+    def enter(self) -> None:
+        """Advances the clock to when the suspended function is due again."""
+        if self.away_until is not None:
+            away, self.away_until = self.away_until, None
+            self.jump(away - self.time())
+
+    def send(self, event: str, payload: Any = None) -> None:
+        """Sends an event. It is kept if the function does not wait for it yet."""
+        self.sent.append(Sent(len(self.sent) + 1, event, Raw(payloads.encode(payload))))
+        for wait in self.waiting:
+            if self._take_event(wait):
+                break
+        self._notify()
+
+    def check_mailbox(self) -> bool:
+        """Gives unread messages to the open receives. Returns whether one of them got any."""
+        taken = [self._take_event(wait) for wait in [*self.waiting] if wait.kind == "message"]
+        self._notify()
+        return any(taken)
+
+    def answer(self, number: int, value: Raw, by: str = "test") -> None:
+        """Answers the open question with this wait number."""
+        del self.questions[number]
+        wait = next(wait for wait in self.waiting if wait.number == number)
+        self._end(wait, "completed", value, by=by)
+        self._notify()
+
+    def put(self, name: Name, value: Any) -> None:
+        """Records a step as completed with this result."""
+        self._add(names.key_of(name), "step", "completed", Raw(payloads.encode_result(value)))
+
+    @property
+    def names(self) -> list[Any]:
+        """The names of the finished steps and waits, in the order in which they finished."""
+        return [item.name for item in self.ended]
+
+    def due_of(self, wait: StepView) -> float:
+        """Returns when the wait times out, on the store's clock."""
+        return self._due[wait.number]
+
+    @property
+    def unread(self) -> list[Sent]:
+        """Events that the function has not waited for."""
+        return [each for each in self.sent if each.number > self._heard.get(each.name, 0)]
+
+    def _notify(self) -> None:
+        for listener in self._listeners:
+            listener()
+
+    def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
+        self.on_stay(tasks, seconds)
+
+    # -- for functions ---------------------------------------------------------------------------
+
+    def listen(self, listener: Callable[[], None]) -> None:
+        self._listeners = [listener]  # Only the latest attempt listens.
+
+    async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
+        ended = [self._now(item) for item in self.ended[after:]]
+        now = self.time()
+        waiting = [
+            replace(item, due_seconds=max(self._due[item.number] - now, 0.0))
+            for item in self.waiting
+        ]
+        return StepsAnswer(
+            [*ended, *waiting],
+            created_at=_moment(0),
+            restarts=self.restarts,
+            holds=self.holds,
+            logged=self.logged,
+        )
+
+    def _now(self, item: StepView) -> StepView:
+        due = self._due.get(item.number, 0.0)
+        left = due - self.time()
+        if left <= 0:
+            return replace(item, ended_at=_moment(due)) if due and item.kind == "sleep" else item
+        status = "waiting" if item.kind == "sleep" else item.status
+        return replace(item, status=status, ended_at=None, due_seconds=left)
+
+    async def send_move(self, move: StepMove) -> MoveAnswer:
+        self.said.append(move)
+        if move.value is not UNSET and (fault := size_fault(len(bytes(move.value)))):
+            return MoveAnswer("payload_too_large", fault)
+        if move.kind == "leave":
+            return self._leave(move)
+        if move.kind in MOVES:
+            return self._give_back(move) if move.known else self.mailbox.apply(move)
+        if move.kind in ("wait", "receive"):
+            self._open(move)
+        elif move.kind == "missed":
+            found = [item for item in self.waiting if item.number == move.wait]
+            if not found:
+                return MoveAnswer("news")
+            self._end(found[0], "missed")
+            return MoveAnswer(number=len(self.ended))
+        elif move.kind == "again":
+            self.ended, self.waiting, self.renewed_with = self.take_unclaimed(), [], move.value
+            self.restarts += 1
+        elif move.kind == "close":
+            self.waiting = [item for item in self.waiting if item.number != move.wait]
+        elif move.kind in ("sleep", "slept"):
+            value = move.value if move.value is not UNSET else NULL
+            number = self._add(move.name, "sleep", "completed", value, move.began)
+            self._due[number] = self.time() + move.seconds
+            return MoveAnswer(number=number)
+        else:
+            value = move.value if move.value is not UNSET else NULL
+            number = self._add(move.name, "step", ENDS[move.kind], value, move.began)
+            if move.kind == "tried":
+                pause = move.pause if move.pause is not None else self.retry_seconds
+                self._due[number] = self.time() + pause
+                return MoveAnswer(seconds=pause, number=number)
+            return MoveAnswer(number=number)
+        return MoveAnswer()
+
+    def _give_back(self, move: StepMove) -> MoveAnswer:
+        self._unclaimed.add(move.known)
+        return MoveAnswer()
+
+    def take_unclaimed(self) -> list[StepView]:
+        """The events that only cancelled waits have got, as the first records of the next round."""
+        numbers, self._unclaimed = sorted(self._unclaimed), set()
+        return [
+            replace(self.ended[old - 1], name=[UNCLAIMED_EVENT, new], number=new, began=0)
+            for new, old in enumerate(numbers, 1)
+        ]
+
+    def _leave(self, move: StepMove) -> MoveAnswer:
+        if move.known != sum(item.kind in WAITS and not _is_missed(item) for item in self.ended):
+            return MoveAnswer("news")
+        if self.idle == "leave":
+            self.away_until = self.time() + move.seconds
+            return MoveAnswer()
+        if self.idle == "jump":
+            self.jump(move.seconds)
+        return MoveAnswer("news")
+
+    def _open(self, move: StepMove) -> None:
+        kind = "message" if move.kind == "receive" else "event"
+        wait = StepView(
+            msgspec.json.decode(move.name), kind, "waiting", move.wait, move.began,
+            event="\n".join(move.events),
+        )  # fmt: skip
+        self._due[move.wait] = self.time() + move.seconds
+        self.waiting.append(wait)
+        if move.question is not None:
+            self.questions[move.wait] = move.question
+            if (value := self.answers.get(move.name)) is not None:
+                self.answer(move.wait, value)
+        elif self._take_event(wait):
+            self._notify()
+
+    def _take_event(self, wait: StepView) -> bool:
+        """Completes the wait with its oldest undelivered event or message. Returns whether there
+        was one."""
+        asked = (wait.event or "").split("\n")
+        if wait.kind == "message":
+            if (message := self.mailbox.take(asked)) is not None:
+                self._end(wait, "completed", message.payload, message.topic)
+                self.ended[-1] = replace(self.ended[-1], message_id=message.id)
+            return message is not None
+        found = [e for e in self.sent if e.name in asked and e.number > self._heard.get(e.name, 0)]
+        if found:
+            self._heard[found[0].name] = found[0].number
+            self._end(wait, "completed", found[0].payload, found[0].name)
+        return bool(found)
+
+    def _end(
+        self, wait: StepView, status: str, value: Raw = NULL, event: str = "", by: str = ""
+    ) -> None:
+        self.waiting.remove(wait)
+        self.questions.pop(wait.number, None)
+        self._add(names.read(wait.name), wait.kind, status, value, wait.began, event, by)
+
+    def _add(
+        self, name: bytes, kind: str, status: str,
+        value: Raw = NULL, began: int = 0, event: str = "", by: str = "",
+    ) -> int:  # fmt: skip
+        number = len(self.ended) + 1
+        self.ended.append(
+            StepView(
+                msgspec.json.decode(name), kind, status, number, began, value, event or None,
+                ended_at=_moment(self.time()), by=by or None,
+            )
+        )  # fmt: skip
+        return number
+
+
+def _is_missed(item: StepView) -> bool:
+    return item.status == "missed"
+
+
+def _moment(seconds: float) -> datetime:
+    return datetime.fromtimestamp(seconds, UTC)

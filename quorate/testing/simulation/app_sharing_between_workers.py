@@ -1,0 +1,108 @@
+"""Lets simulated workers share the application's objects with each other and with the test.
+
+Real workers each have their own client. Here a shared object must not die with the worker that
+happened to use it first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import aiohttp
+from aiohttp.connector import Connection
+
+from ...clients.connection.per_loop_storage import PerLoop
+from .bypass_aiohttp_mocks import reach_nodes
+from .monkeypatching import replace
+from .process_task_tracking import PROCESS, Process
+
+KEPT_S = 1e9  # The keep-alive timeout of connections. It is long because idle time is skipped.
+
+
+def clients_apart(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
+    """Gives each simulated process its own copy of a client's per-loop state: the connections, the
+    task that sends submissions and the task that waits for results."""
+    get, take_all = PerLoop.get, PerLoop.take_all
+
+    def process_here() -> Process | None:
+        return PROCESS.get() if asyncio._get_running_loop() is loop else None
+
+    def get_own(self: PerLoop[Any]) -> Any:
+        if (process := process_here()) is None:
+            return get(self)
+        owned = _by_process(self)
+        if process not in owned:
+            for dead in [other for other in owned if other.is_dead]:
+                del owned[dead]
+            owned[process] = self._make()
+        return owned[process]
+
+    def take_own(self: PerLoop[Any]) -> list[tuple[asyncio.AbstractEventLoop, Any]]:
+        """Takes only this process's state. Closing another process's connections could wait
+        forever, because that process may die."""
+        if (process := process_here()) is None:
+            return take_all(self)
+        owned = _by_process(self)
+        return [(loop, owned.pop(process))] if process in owned else []
+
+    replace(stack, PerLoop, "get", get_own)
+    replace(stack, PerLoop, "take_all", take_own)
+
+
+def _by_process(things: PerLoop[Any]) -> dict[Process, Any]:
+    """Returns the state by process. It is stored in the client, because a global table would keep
+    unclosed clients alive."""
+    owned: dict[Process, Any] = vars(things).setdefault("_by_process", {})
+    return owned
+
+
+def known_sessions(stack: ExitStack) -> None:
+    """Tracks the sessions of killed processes, which aiohttp would report as unclosed. They stay
+    open until `stack` closes, because other processes may share them."""
+    begin = aiohttp.ClientSession.__init__
+    orphans: list[aiohttp.ClientSession] = []
+    stack.callback(_abandon, orphans)
+
+    def leave(session: aiohttp.ClientSession) -> None:
+        if not session.closed:
+            orphans.append(session)
+
+    def init(self: aiohttp.ClientSession, *args: Any, **options: Any) -> None:
+        begin(self, *args, **options)
+        reach_nodes(self)
+        if isinstance(self.connector, aiohttp.TCPConnector):
+            self.connector._keepalive_timeout = KEPT_S
+        if (process := PROCESS.get()) is not None:
+            process.on_kill[partial(leave, self)] = None
+
+    replace(stack, aiohttp.ClientSession, "__init__", init)
+    _known_connections(stack)
+
+
+def _known_connections(stack: ExitStack) -> None:
+    """Closes the connections of a killed process, which aiohttp would otherwise report as unclosed
+    during garbage collection."""
+    begin = Connection.__init__
+
+    def init(self: Connection, *args: Any, **options: Any) -> None:
+        begin(self, *args, **options)
+        if (process := PROCESS.get()) is not None:
+            process.on_kill[self.close] = None
+            self.add_callback(partial(_forget, process, self))
+
+    replace(stack, Connection, "__init__", init)
+
+
+def _forget(process: Process, connection: Connection) -> None:
+    process.on_kill.pop(connection.close, None)
+
+
+def _abandon(sessions: list[aiohttp.ClientSession]) -> None:
+    while sessions:
+        session = sessions.pop()
+        if session.connector is not None:
+            session.connector._closed = True
+        session.detach()

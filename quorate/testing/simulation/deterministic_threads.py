@@ -1,0 +1,216 @@
+"""Runs synchronous functions deterministically. Each has a thread, and the event loop stands still
+until that thread ends or waits. The functions may therefore block, call their context and submit
+jobs without changing the order of events."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ...application.durable.interruptible_thread_call import ThreadStopped
+from ...clients.minimal_thread_pool import Future, JobThreads
+from .process_task_tracking import PROCESS, Process
+
+if TYPE_CHECKING:
+    from .patch_running_loop import SimulatedLoop
+
+T = TypeVar("T")
+LOOK_S = 1.0  # The real time between two checks of a thread that has not yielded.
+
+
+class Baton:
+    """The lock on which a thread waits for its turn. `Condition` wakes it through `release`."""
+
+    __slots__ = ("_lock", "_turns", "is_given")
+
+    def __init__(self, turns: Turns) -> None:
+        self._lock = threading.Lock()
+        self._lock.acquire()
+        self._turns = turns
+        self.is_given = False
+
+    def take(self) -> None:
+        """Blocks the calling thread until its turn comes."""
+        self._lock.acquire()
+
+    def pass_on(self) -> None:
+        """Lets the thread run until it waits or ends. Call this from the event loop."""
+        if not self.is_given:
+            self.is_given = True
+            self._turns.go_on(self._lock.release)
+
+    def release(self) -> None:
+        """Schedules the thread's turn. Any thread may call this."""
+        self._turns.loop.call_soon_threadsafe(self.pass_on)
+
+
+class Turns:
+    """Ensures that only the event loop or one thread runs at a time."""
+
+    def __init__(self, loop: SimulatedLoop) -> None:
+        self.loop = loop
+        self.home = threading.get_ident()
+        self.threads: dict[int, None] = {}  # The ids of the threads that take turns with the loop.
+        # Returns True to abandon the thread.
+        self.on_wait: Callable[[float], bool] = lambda real_s: False
+        self.is_over = False
+        self.running = 0  # The thread that had the last turn.
+        self.is_waiting = False  # Whether the loop waits for that thread.
+        self._back = threading.Lock()
+        self._back.acquire()
+        self._resting: dict[Baton, None] = {}
+
+    def is_here(self) -> bool:
+        """Returns whether the calling thread belongs to the simulation. Other threads, such as a
+        library's periodic reporter, run in real time."""
+        ident = threading.get_ident()
+        return ident == self.home or ident in self.threads
+
+    def is_stepped(self) -> bool:
+        return threading.get_ident() in self.threads
+
+    def go_on(self, wake: Callable[[], object]) -> None:
+        """Wakes a thread, and returns when it waits or has ended. Call this from the event loop."""
+        self.is_waiting = True
+        wake()
+        waited_s = 0.0
+        while not self._back.acquire(timeout=LOOK_S):
+            waited_s += LOOK_S
+            if self.on_wait(waited_s):
+                break
+        self.is_waiting = False
+
+    def begin(self) -> None:
+        """Registers the calling thread at its first turn."""
+        self.running = threading.get_ident()
+        self.threads[self.running] = None
+
+    def end(self) -> None:
+        del self.threads[threading.get_ident()]
+        self._give_back()
+
+    def _give_back(self) -> None:
+        with suppress(RuntimeError):  # The loop has abandoned this thread.
+            self._back.release()
+
+    def rest(self, baton: Baton) -> None:
+        """Yields the calling thread's turn until `baton` wakes it. Raises ThreadStopped when the
+        simulation ends or the thread's worker is killed, so that the thread releases its locks."""
+        process = PROCESS.get()
+        self._check(process)
+        self._resting[baton] = None
+        if process is not None:
+            process.on_kill[baton.pass_on] = None
+        self._give_back()
+        baton.take()
+        self.running = threading.get_ident()
+        self._resting.pop(baton, None)
+        if process is not None:
+            process.on_kill.pop(baton.pass_on, None)
+        self._check(process)
+
+    def _check(self, process: Process | None) -> None:
+        if self.is_over or (process is not None and process.is_dead):
+            raise ThreadStopped
+
+    def begin_with(self, baton: Baton) -> bool:
+        """Waits for a new thread's first turn. Returns False if the simulation ends before it."""
+        baton.take()
+        self._resting.pop(baton, None)
+        self.begin()
+        return not self.is_over
+
+    def new_thread(self) -> Baton:
+        """Returns the baton for a new thread's first turn."""
+        baton = Baton(self)
+        self._resting[baton] = None
+        return baton
+
+    def pause(self, seconds: float) -> None:
+        """Sleeps in virtual time. This replaces `time.sleep` in simulated threads."""
+        baton = Baton(self)
+        self.loop.call_later(max(seconds, 0.0), baton.pass_on)
+        self.rest(baton)
+
+    def close(self) -> None:
+        """Wakes all waiting threads so that they end."""
+        self.is_over = True
+        while self._resting:
+            self._resting.popitem()[0].pass_on()
+
+
+class SteppedThreads(JobThreads):
+    """The threads of one simulated worker, or of `asyncio.to_thread`."""
+
+    def __init__(self, turns: Turns) -> None:
+        super().__init__()
+        self._turns = turns
+
+    def run(self, function: Callable[[], Any], waiter: Future | None = None) -> Future:
+        begun: list[asyncio.Future[Any]] = []
+        run = super().run
+        self._turns.go_on(lambda: begun.append(run(function, waiter)))
+        return begun[0]
+
+    def _answer(self, ended: Future, function: Callable[[], Any], waiter: Future | None) -> None:
+        self._turns.begin()
+        try:
+            super()._answer(ended, function, waiter)
+        finally:
+            self._turns.end()
+
+    def _notify(
+        self, ended: Future, value: Any, error: BaseException | None, waiter: Future | None
+    ) -> None:
+        super()._notify(ended, value, error, waiter)
+        if isinstance(error, ThreadStopped) and not ended.cancelled():
+            # Retrieve the exception, or asyncio would log it for a killed worker.
+            ended.exception()
+
+
+class SteppedQueue:
+    """Replaces the SimpleQueue through which the event loop sends work to a thread."""
+
+    def __init__(self, turns: Turns) -> None:
+        self._turns = turns
+        self._items: deque[Any] = deque()
+        self._waiting: Baton | None = None
+
+    def put(self, item: Any) -> None:
+        self._items.append(item)
+        if (baton := self._waiting) is not None:
+            self._waiting = None
+            baton.pass_on()
+
+    def get(self, timeout: float | None = None) -> Any:
+        if not self._items:
+            self._waiting = Baton(self._turns)
+            self._turns.rest(self._waiting)
+        return self._items.popleft()
+
+
+class OwnLoop:
+    """Runs an application's blocking calls on the simulated loop instead of a loop thread."""
+
+    is_alive = True
+
+    def __init__(self, loop: SimulatedLoop) -> None:
+        self._loop = loop
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        if asyncio._get_running_loop() is not None:
+            work.close()
+            raise RuntimeError(
+                "a blocking call within async code would stop the simulation: await the same call "
+                "without _sync"
+            )
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+
+    call = run
+
+    def stop(self) -> None:
+        """Does nothing, because the loop belongs to the test."""

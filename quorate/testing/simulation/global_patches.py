@@ -1,0 +1,107 @@
+"""Patches clocks, randomness, sockets and integrations for the duration of a simulation.
+
+The patches apply only to the simulation's threads, because earlier tests may have left other
+threads running.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import random
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any
+
+from ...application import django_connections
+from ...application.durable import blocking_calls
+from ...application.telemetry_observers import WATCHERS
+from ...clients.transport import Transport
+from ...errors import NonRetryable
+from .app_sharing_between_workers import clients_apart, known_sessions
+from .bypass_aiohttp_mocks import NODES
+from .deterministic_threads import SteppedQueue, Turns
+from .monkeypatching import replace
+from .network import NO_NETWORK, NoNetwork
+from .patched_time import virtual_time
+from .threading_patches import stepped_threads
+
+if TYPE_CHECKING:
+    from .node import WorldClock
+
+ELSEWHERE = (
+    "a simulation has no node at {}. Only the Scheduler that was passed to simulated() "
+    "is connected: declare all tasks on that Scheduler and use its `client`, or record "
+    "the submissions of another Scheduler with quorate.testing.submitted(other)"
+)
+
+
+@contextmanager
+def undisturbed() -> Iterator[None]:
+    """Disables integrations that other tests may have set up: Django, whose threads ignore virtual
+    time, and Sentry, which expects the context of a real worker."""
+    with ExitStack() as stack:
+        replace(stack, django_connections, "are_used", lambda: False)
+        watchers = WATCHERS[:]
+        WATCHERS.clear()
+        stack.callback(lambda: WATCHERS.__setitem__(slice(None), watchers))
+        yield
+
+
+@contextmanager
+def surroundings(clock: WorldClock, turns: Turns, seed: int) -> Iterator[None]:
+    """Makes clocks and random numbers follow the seed, and blocks real sockets."""
+    with ExitStack() as stack:
+        stack.enter_context(undisturbed())
+        # With the default thresholds, garbage collection takes a quarter of the time.
+        stack.callback(gc.set_threshold, *gc.get_threshold())
+        gc.set_threshold(50_000, 20, 50)
+        virtual_time(stack, clock, turns)
+        _seed_randomness(stack, turns, seed)
+        stepped_threads(stack, turns)
+        replace(
+            stack, blocking_calls, "SimpleQueue",
+            lambda: SteppedQueue(turns) if turns.is_here() else SimpleQueue(),
+        )  # fmt: skip
+        clients_apart(stack, turns.loop)
+        known_sessions(stack)
+        connect = socket.socket.connect
+
+        def refuse(sock: socket.socket, address: Any) -> None:
+            if sock.family in (socket.AF_INET, socket.AF_INET6) and turns.is_here():
+                raise NoNetwork(*address[:2])
+            connect(sock, address)
+
+        replace(stack, socket.socket, "connect", refuse)
+        replace(stack, Transport, "_ask", _asks_only_here(turns))
+        yield
+
+
+def _seed_randomness(stack: ExitStack, turns: Turns, seed: int) -> None:
+    """Seeds `random`, and the entropy source of `uuid` and `secrets`."""
+    stack.callback(random.setstate, random.getstate())
+    random.seed(seed)
+    entropy, drawn = os.urandom, random.Random(f"entropy {seed}")
+
+    def urandom(size: int, /) -> bytes:
+        return drawn.randbytes(size) if turns.is_here() else entropy(size)
+
+    replace(stack, os, "urandom", urandom)
+    replace(stack, random, "_urandom", urandom)
+
+
+def _asks_only_here(turns: Turns) -> Callable[..., Any]:
+    """Makes a request to a node outside the simulation fail at once. The client would otherwise
+    retry as it does during an outage."""
+    ask = Transport._ask
+
+    async def checked_ask(self: Transport, node: str, *args: Any, **options: Any) -> Any:
+        outcome = await ask(self, node, *args, **options)
+        is_own = f"//{NODES}" in node or not turns.is_here()
+        if not is_own and NO_NETWORK in str(getattr(outcome, "error", "")):
+            raise NonRetryable(ELSEWHERE.format(node))
+        return outcome
+
+    return checked_ask

@@ -1,0 +1,127 @@
+"""Skips replication work while no fault is near, so that a simulated year takes seconds.
+
+A follower applies the log only when it becomes the leader or its state is read. The state is a
+function of the log, so the delay cannot be observed. While no fault is near, an entry commits as
+soon as it is proposed: the clock advances by the commit latency, but no timer is needed.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING, Any, cast
+
+from cluster.consensus import Role
+from cluster.raft_state import RaftState
+
+from .consensus import SimConsensus
+from .replicated_log import Ledger
+
+if TYPE_CHECKING:
+    from .patch_running_loop import Passing
+
+REPLAYED_MAX = 100  # A follower that lags by more entries copies another node's state instead.
+UPSET_S = 30.0  # How long commits stay realistic after a fault.
+CALM_COMMIT_S = (0.001, 0.008)
+SLOW_PROBABILITY = 0.03  # The share of entries that take the realistic path anyway.
+
+
+class CalmLedger(Ledger):
+    """A replicated log that commits at once, except around faults. There it simulates latency, so
+    that faults hit entries in flight."""
+
+    faults_expected = 0
+    _calm_from_s = 0.0
+
+    def __init__(self, loop: Any, rng: Random, size: int, clock: Passing) -> None:
+        super().__init__(loop, rng, size)
+        self._clock = clock
+
+    def struck(self) -> None:
+        """Records a fault, which turns on realistic commits for `UPSET_S`."""
+        self._calm_from_s = self._clock.awake_s + UPSET_S
+
+    def appended(self, member: SimConsensus) -> None:
+        is_calm = not self.faults_expected and self._clock.awake_s >= self._calm_from_s
+        if not is_calm or self._commit_timer is not None or self.rng.random() < SLOW_PROBABILITY:
+            super().appended(member)
+        elif member.tail and self.is_effective(member):
+            self._commit_timer = self.loop.call_soon(self._commit_calmly, context=member.context)
+
+    def _commit_calmly(self) -> None:
+        self._commit_timer = None
+        leader = self.leader
+        if leader is None or not leader.tail or not self.is_effective(leader):
+            return
+        self._clock.awake_s += self.rng.uniform(*CALM_COMMIT_S)
+        while leader.tail:
+            proposal = leader.tail.popleft()
+            self.entries.append(proposal.entry)
+            proposal.index = len(self.entries)
+            leader.awaiting.append(proposal)
+        leader._advance(len(self.entries))
+
+
+class LateConsensus(SimConsensus):
+    """A member that applies entries as they commit only while it is the leader."""
+
+    _machine: LateState
+    _is_catching_up = False
+
+    async def start(self) -> None:
+        await super().start()
+        self._machine.hide()
+
+    def learn(self, delay_s: float) -> None:
+        if self.role is Role.LEADER:
+            super().learn(delay_s)
+
+    def catch_up(self) -> None:
+        """Applies all committed entries, unless this member is partitioned."""
+        ledger = self._ledger
+        is_current = self.applied_index == len(ledger.entries)
+        if is_current or self.role is Role.LEADER or self._is_catching_up or not self.alive:
+            return
+        self._is_catching_up = True
+        self._machine.show()
+        try:
+            self.context.copy().run(self._catch_up)
+        finally:
+            self._machine.hide()
+            self._is_catching_up = False
+
+    def _catch_up(self) -> None:
+        ledger = self._ledger
+        if self.node_id in ledger.isolated:
+            return
+        ahead = max(ledger.members.values(), key=lambda member: member.applied_index)
+        if ahead.applied_index - self.applied_index > REPLAYED_MAX:
+            self.install(ahead.applied_index, list(ahead._machine.snapshot()))
+        self._advance(len(ledger.entries))
+
+    def lead(self, term: int, inherited: list[bytes]) -> None:
+        self.catch_up()
+        self._machine.show()
+        super().lead(term, inherited)
+
+    def _follow(self, term: int, leader_id: str | None) -> None:
+        if self.role is Role.LEADER:
+            self._machine.hide()
+        super()._follow(term, leader_id)
+
+
+class LateState(RaftState):
+    """A replica that catches up when it is read. One that may be behind has no attribute `state`,
+    so that reading a leader's costs nothing."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name != "state":
+            raise AttributeError(name)
+        cast(LateConsensus, self.consensus).catch_up()
+        return self._behind
+
+    def show(self) -> None:
+        if "state" not in self.__dict__:
+            self.state = self.__dict__.pop("_behind")
+
+    def hide(self) -> None:
+        self._behind = self.__dict__.pop("state")

@@ -1,0 +1,277 @@
+"""Gives a test's running event loop virtual time and an in-memory network.
+
+Time passes in two ways. While the cluster is busy, the clock jumps from timer to timer ("awake"
+time). While it is idle, whole periods are skipped ("leaps"). Tests and tasks see both kinds of
+time. Heartbeats, polls and long requests see only awake time, because they would only confirm that
+nothing has changed. An idle year therefore costs nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import heapq
+import itertools
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakKeyDictionary, WeakSet
+
+from .network import Network
+from .process_task_tracking import LIVES, PROCESS, call_as, inherited, own_task
+
+if TYPE_CHECKING:
+    from .deterministic_threads import SteppedThreads
+
+# Time is not skipped while a timer is this near, because a response may depend on it.
+NEAR_S = 0.02
+LEAP_S_MIN = 0.05
+TURNS_MAX = 300_000
+NEVER = float("inf")
+NOTHING_LEFT = "the simulation is deadlocked: no task can run, and no timer is set"
+TURNS = "the event loop keeps running without time passing, as in a loop of sleep(0)"
+BEGIN_S = 1000.0  # Fixed, because floating-point sums depend on the start time.
+RESOLUTION_S = 1e-6  # Allows for floating-point error after a thousand simulated years.
+TIMERS_MAX = 1000  # Cancelled timers are removed when the heap grows beyond this size.
+
+
+class SimulatedLoop(asyncio.SelectorEventLoop):
+    """An event loop in virtual time. `begin` converts a running asyncio loop to this class."""
+
+    clock: Passing
+    network: Network
+    threads: SteppedThreads  # The threads of `asyncio.to_thread`.
+    before: tuple[list[asyncio.TimerHandle], bool]  # The timers and the debug flag before `begin`.
+    _ready: deque[asyncio.Handle]
+
+    def _run_once(self) -> None:
+        """Runs one iteration without the system call that asyncio makes for I/O events."""
+        ready = self._ready
+        self.clock.turn(ready)
+        for _ in range(len(ready)):
+            handle = ready.popleft()
+            if not handle._cancelled:
+                handle._run()
+
+    def time(self) -> float:
+        clock = self.clock
+        return clock.awake_s + clock.leapt_s if LIVES.get() else clock.awake_s
+
+    def call_soon(  # type: ignore[override]
+        self, callback: Any, *args: Any, context: Any = None
+    ) -> asyncio.Handle:
+        context = contextvars.copy_context() if context is None else inherited(context, callback)
+        handle = asyncio.Handle(callback, args, self, context)
+        process = context.get(PROCESS)
+        if process is not None and process.is_dead:
+            handle.cancel()
+        else:
+            self._ready.append(handle)
+        return handle
+
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]  # nobody sleeps who must be woken
+
+    def call_at(  # type: ignore[override]
+        self, when: float, callback: Any, *args: Any, context: Any = None
+    ) -> asyncio.TimerHandle:
+        handle = asyncio.TimerHandle(when, callback, args, self, inherited(context))
+        if (process := PROCESS.get()) is not None and process.is_dead:
+            handle.cancel()
+            return handle
+        clock = self.clock
+        if not LIVES.get():
+            clock.awake.add(when, handle)
+        elif _is_of_request(callback):
+            clock.awake.add(when - clock.leapt_s, handle)
+        else:
+            clock.lived.add(when, handle)
+        return handle
+
+    def handles(self) -> list[asyncio.Handle]:
+        """Returns all scheduled callbacks, both ready ones and timers."""
+        timers = (*self.clock.awake.left(), *self.clock.lived.left())
+        return [*self._ready, *(handle for _, handle in timers)]
+
+    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
+        """Does nothing. A cancelled timer is dropped when it becomes due."""
+
+    def run_in_executor(  # type: ignore[override]
+        self, executor: Any, func: Callable[..., Any], *args: Any
+    ) -> Any:
+        """Runs a function of a node or a worker at once. A function of a test or a task gets a
+        thread, because it may sleep."""
+        if LIVES.get():
+            call = partial(func, *args)
+            if isinstance(executor, ThreadPoolExecutor):
+                return asyncio.wrap_future(executor.submit(call), loop=self)
+            return self.threads.run(partial(call_as, PROCESS.get(), call))
+        future = self.create_future()
+        try:
+            future.set_result(func(*args))
+        except Exception as error:
+            future.set_exception(error)
+        return future
+
+    # -- network ---------------------------------------------------------------------------------
+
+    async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
+        return self.network.find(host, port)
+
+    async def sock_connect(self, sock: Any, address: Any) -> None:
+        self.network.dial(sock, address)
+
+    async def create_server(
+        self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any
+    ) -> Any:
+        return self.network.listen(protocol_factory, host, port)
+
+    async def create_connection(
+        self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any
+    ) -> Any:
+        sock = options.get("sock")
+        address = (host, port) if sock is None else self.network.dialled(sock)
+        return self.network.connect(protocol_factory, address)
+
+    async def subprocess_exec(self, *args: Any, **options: Any) -> Any:
+        raise RuntimeError("a simulation cannot start processes: mock the code that starts one")
+
+    subprocess_shell = subprocess_exec
+
+
+def _is_of_request(callback: Any) -> bool:
+    owner = getattr(callback, "__self__", callback)
+    return str(getattr(owner, "__module__", "")).startswith("aiohttp")
+
+
+class Timers:
+    """A heap of the timers of one clock."""
+
+    def __init__(self) -> None:
+        self._heap: list[tuple[float, int, asyncio.TimerHandle]] = []
+        self._numbers = itertools.count()
+        self._size_max = TIMERS_MAX
+
+    def add(self, when: float, handle: asyncio.TimerHandle) -> None:
+        heapq.heappush(self._heap, (when, next(self._numbers), handle))
+        if len(self._heap) > self._size_max:  # Most are cancelled timeouts of answered requests.
+            self._heap = [each for each in self._heap if not each[2]._cancelled]
+            heapq.heapify(self._heap)
+            self._size_max = max(TIMERS_MAX, 2 * len(self._heap))
+
+    def next_s(self) -> float:
+        """Returns when the earliest timer is due."""
+        heap = self._heap
+        while heap and heap[0][2]._cancelled:
+            heapq.heappop(heap)
+        return heap[0][0] if heap else NEVER
+
+    def take(self, until_s: float, ready: deque[asyncio.Handle]) -> None:
+        heap = self._heap
+        while heap and heap[0][0] <= until_s:
+            ready.append(heapq.heappop(heap)[2])
+
+    def left(self) -> list[tuple[float, asyncio.TimerHandle]]:
+        return [(when, each) for when, _, each in sorted(self._heap) if not each._cancelled]
+
+
+class Passing:
+    """The virtual clock, which advances when the loop has nothing to run."""
+
+    def __init__(self, loop: SimulatedLoop, awake_s: float) -> None:
+        self.awake_s = awake_s
+        self.leapt_s = 0.0
+        self.awake, self.lived = (
+            Timers(),
+            Timers(),
+        )  # Timers in `lived` also count skipped time.
+        # Tasks that belong to no simulated process.
+        self.of_test: WeakSet[asyncio.Task[Any]] = WeakSet()
+        # Killed tasks, with the name of their process.
+        self.killed: WeakKeyDictionary[asyncio.Task[Any], str] = WeakKeyDictionary()
+        self.turns = self.leaps = 0
+        # Returns the seconds until the cluster has work.
+        self.next_s: Callable[[], float] = lambda: NEVER
+        self.is_steady: Callable[[], bool] = lambda: True
+        self.on_leap: list[Callable[[float], None]] = []
+        self.on_stuck: Callable[[str], None] = lambda why: None
+        self._still = 0
+
+    def turn(self, ready: deque[asyncio.Handle]) -> None:
+        """Adds the due timers to `ready`. If nothing is ready, first advances time to the next
+        timer."""
+        self.turns += 1
+        if ready:
+            self._still += 1
+            if self._still > TURNS_MAX:
+                self._still = 0
+                self.on_stuck(TURNS)
+        else:
+            self._pass()
+        self.awake.take(self.awake_s + RESOLUTION_S, ready)
+        self.lived.take(self.awake_s + self.leapt_s + RESOLUTION_S, ready)
+
+    def _pass(self) -> None:
+        lived_s = self.lived.next_s() - self.awake_s - self.leapt_s
+        wait_s = min(self.awake.next_s() - self.awake_s, lived_s)
+        if wait_s <= 0:
+            return
+        self._still = 0
+        if wait_s >= NEAR_S and self.is_steady() and self._leap(lived_s):
+            return
+        if wait_s == NEVER:
+            self.on_stuck(NOTHING_LEFT)
+        else:
+            self.awake_s += wait_s
+
+    def _leap(self, lived_s: float) -> bool:
+        """Skips time up to the next event. Returns False if that event is too near."""
+        ahead_s = min(lived_s, self.next_s())
+        if ahead_s < LEAP_S_MIN:
+            return False
+        if ahead_s == NEVER:
+            self.on_stuck(NOTHING_LEFT)
+            return False
+        self.leaps += 1
+        self.leapt_s += ahead_s
+        for call in self.on_leap:
+            call(ahead_s)
+        return True
+
+
+def begin(loop: asyncio.AbstractEventLoop) -> SimulatedLoop:
+    """Switches the loop to virtual time. Raises RuntimeError unless it is asyncio's selector
+    loop."""
+    if type(loop) is not asyncio.SelectorEventLoop:
+        raise RuntimeError(
+            f"simulated() needs asyncio's own event loop, and this one is a {type(loop).__name__}: "
+            "run the test without uvloop, and one simulation at a time"
+        )
+    known: Any = loop
+    now_s, older = loop.time(), known._scheduled
+    loop.__class__ = SimulatedLoop
+    changed = cast(SimulatedLoop, loop)
+    changed.clock = Passing(changed, BEGIN_S)
+    changed.network = Network(changed)
+    for handle in sorted(older):
+        changed.clock.awake.add(BEGIN_S + handle.when() - now_s, handle)
+    # Debug mode rejects calls from other threads, which here take turns with the loop's thread.
+    changed.before, known._scheduled, known._debug = (older, known._debug), [], False
+    loop.set_task_factory(own_task)  # type: ignore[arg-type]
+    return changed
+
+
+def end(loop: SimulatedLoop) -> None:
+    """Returns the loop to real time. Timers of the simulation are cancelled, and older timers keep
+    their remaining delay."""
+    known: Any = loop
+    clock, (older, known._debug) = loop.clock, loop.before
+    loop.set_task_factory(None)
+    loop.__class__ = asyncio.SelectorEventLoop  # type: ignore[assignment]
+    for when, handle in (*clock.awake.left(), *clock.lived.left()):
+        if handle in older:
+            handle._when = loop.time() + when - clock.awake_s  # type: ignore[attr-defined]
+            heapq.heappush(known._scheduled, handle)
+        else:
+            handle.cancel()

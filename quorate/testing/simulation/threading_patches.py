@@ -1,0 +1,251 @@
+"""Patches threading, so that threads which user code starts in a simulation take turns with the
+event loop and wait in virtual time."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextvars
+import selectors
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor as Pool
+from contextlib import ExitStack, suppress
+from functools import partial
+from threading import Condition, Thread
+from types import MethodType
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+from ...application.durable.interruptible_thread_call import ThreadStopped
+from ...clients.minimal_thread_pool import JobThread
+from .deterministic_threads import Baton
+from .monkeypatching import replace
+from .process_task_tracking import LIVES, PROCESS, Process, call_as
+
+if TYPE_CHECKING:
+    from .deterministic_threads import Turns
+
+BLOCKED_S = 10.0  # The real time for which the event loop may block on a thread.
+Call = tuple[concurrent.futures.Future[Any], Callable[[], Any], Process | None]
+
+
+def stepped_threads(stack: ExitStack, turns: Turns) -> None:
+    """Patches threads, conditions, thread pools and selectors until `stack` closes."""
+    ended: WeakKeyDictionary[Thread, threading.Event] = WeakKeyDictionary()
+    replace(stack, Condition, "wait", _stepped_wait(turns, Condition.wait))
+    replace(stack, Thread, "start", _stepped_start(turns, Thread.start, ended))
+    replace(stack, Thread, "join", _stepped_join(turns, Thread.join, ended))
+    pools: WeakKeyDictionary[Pool, Calls] = WeakKeyDictionary()
+    replace(stack, Pool, "submit", _stepped_submit(turns, Pool.submit, pools))
+    replace(stack, Pool, "shutdown", _stepped_shutdown(turns, Pool.shutdown, pools))
+    kind = selectors.DefaultSelector
+    replace(stack, kind, "select", _stepped_select(turns, kind.select))
+
+
+def _stepped_wait(turns: Turns, real: Callable[..., bool]) -> Callable[..., bool]:
+    """Wraps `Condition.wait`, on which Event, Queue, Semaphore and Future are built."""
+
+    def wait(self: Any, timeout: float | None = None) -> bool:
+        if not turns.is_here():
+            return real(self, timeout)
+        if not turns.is_stepped():
+            if real(self, BLOCKED_S if timeout is None else min(timeout, BLOCKED_S)):
+                return True
+            if timeout is None:
+                raise RuntimeError(
+                    "async code is blocking on a thread, which cannot run meanwhile in a "
+                    "simulation: await asyncio.to_thread(...) instead"
+                )
+            return False
+        if not self._is_owned():
+            raise RuntimeError("cannot wait on un-acquired lock")
+        if timeout is not None and timeout <= 0:
+            return False
+        baton = Baton(turns)
+        self._waiters.append(baton)
+        held = self._release_save()
+        try:
+            timer = None
+            if timeout is not None:
+                timer = turns.loop.call_later(timeout, baton.pass_on)
+            turns.rest(baton)
+            if timer is not None:
+                timer.cancel()
+        finally:
+            self._acquire_restore(held)
+            is_notified = baton not in self._waiters
+            if not is_notified:
+                self._waiters.remove(baton)
+        return is_notified
+
+    return wait
+
+
+def _stepped_start(
+    turns: Turns, real: Callable[..., None], ended: WeakKeyDictionary[Thread, threading.Event]
+) -> Callable[..., None]:
+    def start(self: Thread) -> None:
+        if not turns.is_here() or not _takes_turns(self):
+            _outside(turns, partial(real, self))
+            return
+        run, baton, over = self.run, turns.new_thread(), threading.Event()
+        variables = contextvars.Context()
+        variables.run(PROCESS.set, PROCESS.get())
+        variables.run(LIVES.set, LIVES.get())
+
+        def take_turns(_: Thread) -> None:
+            try:
+                if turns.begin_with(baton):
+                    with suppress(ThreadStopped):
+                        variables.run(run)
+            finally:
+                over.set()
+                turns.end()
+
+        # This must be a bound method, because tracers such as Sentry wrap its function.
+        self.run = MethodType(take_turns, self)  # type: ignore[method-assign]
+        _outside(turns, partial(real, self))
+        ended[self] = over
+        if turns.is_stepped():
+            baton.release()
+        else:
+            baton.pass_on()
+
+    return start
+
+
+def _outside(turns: Turns, begin: Callable[[], None]) -> None:
+    """Starts a thread while the caller waits in real time. A new thread signals that it has started
+    before it waits for its turn."""
+    ident = threading.get_ident()
+    is_stepped = ident in turns.threads
+    turns.threads.pop(ident, None)
+    try:
+        begin()
+    finally:
+        if is_stepped:
+            turns.threads[ident] = None
+
+
+def _takes_turns(thread: Thread) -> bool:
+    """Returns whether a thread joins the simulation. The threads of nodes and workers, and the
+    daemon threads of libraries, do not."""
+    if isinstance(thread, PoolThread):
+        return True
+    code = getattr(getattr(thread, "_target", None) or type(thread).run, "__code__", None)
+    is_of_library = thread.daemon and "site-packages" in getattr(code, "co_filename", "")
+    return LIVES.get() and not isinstance(thread, JobThread) and not is_of_library
+
+
+def _stepped_join(
+    turns: Turns, real: Callable[..., None], ended: WeakKeyDictionary[Thread, threading.Event]
+) -> Callable[..., None]:
+    def join(self: Thread, timeout: float | None = None) -> None:
+        over = ended.get(self)
+        if over is None or not turns.is_here() or over.wait(timeout):
+            real(self, timeout)
+
+    return join
+
+
+class PoolThread(Thread):
+    """A thread of a ThreadPoolExecutor. Processes may share the pool, so none of them owns it."""
+
+
+class Calls:
+    """Runs the calls of one ThreadPoolExecutor in simulated threads."""
+
+    def __init__(self, pool: Any) -> None:
+        if hasattr(pool, "_create_worker_context"):  # from Python 3.14 on
+            self._pool = pool._create_worker_context().initialize, ()
+        else:
+            self._pool = pool._initializer, pool._initargs
+        self._free = pool._max_workers
+        self._waiting: deque[Call] = deque()
+        self.left: set[concurrent.futures.Future[Any]] = set()
+
+    def add(self, call: Callable[[], Any]) -> concurrent.futures.Future[Any]:
+        future: concurrent.futures.Future[Any] = concurrent.futures.Future()
+        self.left.add(future)
+        future.add_done_callback(self.left.discard)
+        self._waiting.append((future, call, PROCESS.get()))
+        if self._free:
+            self._free -= 1
+            # The thread must start even if the caller is killed first.
+            call_as(None, PoolThread(target=self._work, daemon=True).start)
+        return future
+
+    def _work(self) -> None:
+        begin, arguments = self._pool
+        try:
+            if begin is not None:
+                begin(*arguments)
+            while self._waiting:
+                future, call, process = self._waiting.popleft()
+                if process is not None and process.is_dead:
+                    future.cancel()
+                if future.set_running_or_notify_cancel():
+                    _answer(future, call, process)
+        finally:
+            self._free += 1
+
+
+def _answer(
+    future: concurrent.futures.Future[Any], call: Callable[[], Any], process: Process | None
+) -> None:
+    try:
+        value = call_as(process, call)
+    except ThreadStopped:
+        if process is None or not process.is_dead:
+            raise
+        # The thread keeps serving other processes, and a shutdown must not wait for this call.
+        call_as(process, partial(future.set_exception, concurrent.futures.CancelledError()))
+    except BaseException as error:  # The future passes the exception on.
+        future.set_exception(error)
+    else:
+        future.set_result(value)
+
+
+def _stepped_submit(
+    turns: Turns, real: Callable[..., Any], pools: WeakKeyDictionary[Pool, Calls]
+) -> Callable[..., Any]:
+    def submit(self: Pool, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if not turns.is_here():
+            return real(self, fn, *args, **kwargs)
+        if self._shutdown:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+        if self not in pools:
+            pools[self] = Calls(self)
+        return pools[self].add(partial(fn, *args, **kwargs))
+
+    return submit
+
+
+def _stepped_shutdown(
+    turns: Turns, real: Callable[..., None], pools: WeakKeyDictionary[Pool, Calls]
+) -> Callable[..., None]:
+    def shutdown(self: Pool, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        left = [*pools[self].left] if self in pools and turns.is_here() else []
+        if cancel_futures:
+            for future in left:
+                future.cancel()
+        if wait:
+            concurrent.futures.wait(left)
+        real(self, wait, cancel_futures=cancel_futures)
+
+    return shutdown
+
+
+def _stepped_select(turns: Turns, real: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps `select`, so that `asyncio.run` inside a synchronous function waits in virtual time."""
+
+    def select(self: Any, timeout: float | None = None) -> Any:
+        if timeout is None or timeout <= 0 or not turns.is_stepped():
+            return real(self, timeout)
+        if not (ready := real(self, 0)):
+            turns.pause(timeout)
+            ready = real(self, 0)
+        return ready
+
+    return select

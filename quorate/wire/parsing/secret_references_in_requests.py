@@ -1,0 +1,107 @@
+"""Explicit references to secrets in requests: `{secret:stripe:MARKER}` inside a payload's string.
+
+An application often puts other people's JSON into a payload, so a fixed form such as `{"$secret":
+"stripe"}` could be forged by anybody who can send it data. A reference therefore contains a random
+marker, which the sender chooses and names outside the body, in a header. Like a MIME boundary, the
+marker is trusted because the data's author cannot know it.
+
+`resolved` rewrites such references to the stored spelling (see `stored_secret_references`), so the
+marker is never stored. The node does that for HTTP clients. The Python client does it before it
+sends a request, which also works with older nodes, and then sends VERBATIM in the header.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+from msgspec import Raw
+
+from .stored_secret_references import DEPTH_MAX, EXPLICIT, NAME, QUOTED, quoted, without_explicit
+
+HEADER = "X-Quorate-Secret-Marker"
+VERBATIM = "verbatim"
+MARKER = re.compile(r"[A-Za-z0-9_-]{16,64}")
+MARKER_RULE = "16 to 64 letters, digits, - and _, chosen at random"
+
+_PAYLOADS = frozenset(("payload", "payload_merge", "each"))
+_DATA = frozenset(("output", "state", "value", "metadata"))  # names inside them mean nothing
+# These fields are decoded and encoded again, so a reference in them would turn into text.
+_REFUSED = {
+    "command": "a secret cannot be used in the `command` shorthand: submit the task `command` with "
+    'a payload such as {"command": "...", "env": {"KEY": <the secret>}}',
+    "parameters": "a secret cannot be a parameter of a template: put it into its payload",
+}
+_fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
+_items_of = msgspec.json.Decoder(list[Raw]).decode
+
+
+class Misplaced(ValueError):
+    """A secret reference is in a field that cannot hold one."""
+
+
+def reference(name: str, marker: str) -> str:
+    return f"{{secret:{name}:{marker}}}"
+
+
+def _pattern(marker: str) -> re.Pattern[bytes]:
+    """Returns the pattern of a reference. Group 1 is the name, and group 2 is the following
+    character if it could be read as a part of the name."""
+    return re.compile(rf"\{{secret:({NAME}):{marker}\}}([A-Za-z0-9_-]?)".encode())
+
+
+def _spelled(text: bytes, marker: str, start: bytes) -> bytes:
+    def spell(found: re.Match[bytes]) -> bytes:
+        return start + found[1] + (rb"\u%04x" % found[2][0] if found[2] else b"")
+
+    return _pattern(marker).sub(spell, text)
+
+
+def resolved_payload(payload: bytes, marker: str) -> bytes:
+    """The payload as it is stored. If it has an explicit reference, all its other text is data."""
+    if marker.encode() not in payload:
+        return without_explicit(payload)
+    return _spelled(quoted(payload), marker, EXPLICIT)
+
+
+def resolved(body: bytes, marker: str) -> bytes:
+    """The request body with the stored spelling in each of its payloads. The body is JSON, or one
+    JSON value per line; the decoder reports anything else later. Raises Misplaced."""
+    body = without_explicit(body)
+    try:
+        return _resolved(body.strip(), marker, DEPTH_MAX)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        lines = body.split(b"\n")
+        return body if len(lines) == 1 else b"\n".join(resolved(line, marker) for line in lines)
+
+
+def _resolved(text: bytes, marker: str, depth: int) -> bytes:
+    if marker.encode() not in text:
+        return text
+    if depth and text[:1] == b"[":
+        items = (_resolved(bytes(item), marker, depth - 1) for item in _items_of(text))
+        return b"[%b]" % b",".join(items)
+    if not depth or text[:1] != b"{":
+        return _spelled(text, marker, QUOTED)  # outside of payloads a reference is only text
+    fields = _fields_of(text)
+    for key, value in fields.items():
+        fields[key] = Raw(_field(key, bytes(value), marker, depth))
+    return msgspec.json.encode(fields)
+
+
+def _field(key: str, text: bytes, marker: str, depth: int) -> bytes:
+    if marker.encode() not in text:
+        return text
+    if key in _PAYLOADS:
+        return resolved_payload(text, marker)
+    if key == "payloads" and text[:1] == b"[":
+        return b"[%b]" % b",".join(resolved_payload(bytes(p), marker) for p in _items_of(text))
+    if key in _REFUSED:
+        raise Misplaced(_REFUSED[key])
+    return _resolved(text, marker, 0 if key in _DATA else depth - 1)
+
+
+def with_marker(text: bytes, marker: str) -> bytes:
+    """The inverse of `resolved`, for a request that was stored on its way to the cluster."""
+    pattern = re.escape(EXPLICIT) + b"(%b)" % NAME.encode()
+    return re.sub(pattern, lambda found: reference(found[1].decode(), marker).encode(), text)

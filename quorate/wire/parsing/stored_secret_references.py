@@ -1,0 +1,141 @@
+r"""References to secrets in stored payloads.
+
+JSON has several spellings for the same string. A stored payload uses them to record who wrote a
+reference. All three spellings below decode to `secret://stripe`:
+
+    secret:\//stripe       explicit: the submitter asked (see `secret_references_in_requests`)
+    secret://stripe        text: the submitter sent this text, but may have it from anybody
+    secret\u003a//stripe   quoted: the text is data, such as a webhook body, and is never expanded
+
+The spelling goes wherever the payload's bytes go: through the log, snapshots, encryption, backups,
+retries and clones. Workers of every release search those bytes for the first two spellings only,
+so no worker expands quoted text or fails because of it.
+
+Invariant: code that decodes a stored payload and encodes it again must keep the spelling. No JSON
+encoder writes the explicit spelling, so decoding and encoding can never create it, but it turns
+quoted text back into a text reference. `respelled` repairs that.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container
+
+import msgspec
+from msgspec import Raw
+
+from .payload_whitespace_flags import mark_of
+
+MARK = b"secret:"  # in every payload that has a reference: searching for it is almost free
+SECRET_CHARACTERS_MIN, SECRET_BYTES_MAX = 8, 16 << 10
+BOUND_TASKS_MAX = 100
+NAME = r"[A-Za-z0-9_-]{1,100}"
+TEXT, EXPLICIT, QUOTED = b"secret://", rb"secret:\//", rb"secret\u003a//"
+DEPTH_MAX = 32  # of the recursion through a JSON text; each level reads the text once more
+
+# Some JSON libraries escape every slash.
+_REFERENCE = re.compile(rb"secret:(?:\\?/){2}(%b)" % NAME.encode())
+_EXPLICIT = re.compile(re.escape(EXPLICIT) + b"(%b)" % NAME.encode())
+# These two do not consume the name: in `secret://asecret://b` a second reference starts inside it.
+_TEXT = re.compile(rb"secret:(?:/\\?/|\\/\\/)(?=(%b))" % NAME.encode())
+_MENTION = re.compile(rb"secret:(?:\\?/){2}(?=(%b))" % NAME.encode())
+_START = re.compile(rb"secret:(?:\\?/){2}")
+_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
+_ESCAPED_ASCII = re.compile(rb"\\u00([2-7][0-9a-fA-F])")
+
+_fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
+_items_of = msgspec.json.Decoder(list[Raw]).decode
+
+
+def named_in(payload: bytes) -> set[str]:
+    """The names in the payload's explicit references and text references."""
+    return {name.decode() for name in _REFERENCE.findall(payload)}
+
+
+def explicit_in(payload: bytes) -> set[str]:
+    """The names in the payload's explicit references."""
+    return {name.decode() for name in _EXPLICIT.findall(payload)}
+
+
+def has_text_reference(payload: bytes) -> bool:
+    return _TEXT.search(payload) is not None
+
+
+def mentioned_in(text: bytes) -> set[str]:
+    """Every name that follows `secret://` once the JSON text is decoded, in any spelling."""
+    plain = _ESCAPED_ASCII.sub(lambda found: bytes([int(found[1], 16)]), text)
+    return {name.decode() for name in _MENTION.findall(plain)}
+
+
+def filled(payload: bytes, values: dict[str, bytes]) -> bytes:
+    """The payload with values in place of references. A value is the inside of a JSON string."""
+    return _REFERENCE.sub(lambda found: values.get(found[1].decode(), found[0]), payload)
+
+
+def quoted(text: bytes) -> bytes:
+    """The same JSON value, spelled so that nothing in it refers to a secret."""
+    return _START.sub(lambda _: QUOTED, text) if text.find(MARK) >= 0 else text
+
+
+def with_names_quoted(text: bytes, names: Container[str]) -> bytes:
+    """Quotes the text references to these secrets. Explicit references stay."""
+    return _TEXT.sub(lambda found: QUOTED if found[1].decode() in names else found[0], text)
+
+
+def strings_in(text: bytes) -> set[str]:
+    """The strings and keys of a JSON text that contain `secret://` once they are decoded."""
+    if not mentioned_in(text):
+        return set()
+    strings = map(msgspec.json.decode, _STRING.findall(text))
+    return {each for each in strings if TEXT.decode() in each}
+
+
+def with_strings_quoted(text: bytes, strings: Container[str]) -> bytes:
+    """Quotes the text references in the strings and keys that have one of these values."""
+
+    def spell(found: re.Match[bytes]) -> bytes:
+        is_data = has_text_reference(found[0]) and msgspec.json.decode(found[0]) in strings
+        return quoted(found[0]) if is_data else found[0]
+
+    return _STRING.sub(spell, text)
+
+
+def without_explicit(text: bytes) -> bytes:
+    """Turns imitations of the explicit spelling into ordinary text."""
+    return text.replace(EXPLICIT, TEXT)
+
+
+def respelled(new: bytes, old: bytes) -> bytes:
+    """The payload `new`, an edited copy of `old`, with the spellings that the editor has lost.
+
+    A string that has the same value at the same place gets its old spelling. Everywhere else, a
+    name stays a text reference only if `old` did not have it in another spelling."""
+    if not has_text_reference(new):
+        return new
+    names = mentioned_in(_TEXT.sub(b"", old))
+    return _respelled(new, old.strip(), names, DEPTH_MAX) if names else new
+
+
+def _respelled(new: bytes, old: bytes, names: set[str], depth: int) -> bytes:
+    if not has_text_reference(new):
+        return new
+    kind = new[:1] if depth and new[:1] == old[:1] else b""
+    if kind == b'"' and msgspec.json.decode(new) == msgspec.json.decode(old):
+        return old
+    if kind == b"[":
+        before = dict(enumerate(_items_of(old)))
+        items = (
+            _respelled(bytes(item), bytes(before.get(place, b"")), names, depth - 1)
+            for place, item in enumerate(_items_of(new))
+        )
+        return b"[%b]" % b",".join(items)
+    if kind == b"{":
+        known = _fields_of(old)
+        fields = (
+            with_names_quoted(msgspec.json.encode(key), names)
+            + b":"
+            + _respelled(bytes(value), bytes(known.get(key, b"")), names, depth - 1)
+            for key, value in _fields_of(new).items()
+        )
+        return mark_of(new) + b",".join(fields) + b"}"
+    return with_names_quoted(new, names)

@@ -1,0 +1,182 @@
+"""Restricts built-in tasks to certain queues, and describes what a worker runs.
+
+The cluster assigns a worker any task that it offers from any of its queues. So a built-in task with
+its own queues is offered by a companion worker, which starts and stops with the main one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+from .. import extend
+from ..clients.connection.credentials import Credentials
+from ..executors import BUILT_IN, Executor, added_tasks
+from ..executors.engine_settings import ContainerRules, Engines, reached
+
+if TYPE_CHECKING:
+    from ..application.app import Scheduler
+    from . import Worker
+
+logger = logging.getLogger("quorate.worker")
+LOGGED_NAMES_MAX = 20  # task names in the start-up log line
+
+RISKS = {  # what a submitter can do with each task, and the flags that limit it
+    "command": ("run shell commands as user {user}", "--no-command, --command-queues or --sandbox"),
+    "http": ("send HTTP requests from this machine", "--no-http, --http-queues or --http-to"),
+    "container": ("run containers of {images}", "--containers or --container-queues"),
+    "kubernetes": (
+        "run pods in {engines.kubernetes}",
+        "its service account or --kubernetes-queues",
+    ),
+    "ray": ("run programs at {engines.ray}", "--ray-queues"),
+    "dask": ("run programs at {engines.dask}", "--dask-queues"),
+}
+WANTED = {  # errors for tasks that need configuration
+    "container": "the task `container` needs its allowed images: set --containers or containers=",
+    "kubernetes": "the task `kubernetes` needs a namespace: set --kubernetes or engines=",
+    "ray": "the task `ray` needs the address of Ray: set --ray or engines=",
+    "dask": "the task `dask` needs the address of the Dask scheduler: set --dask or engines=",
+}
+
+
+def application_of(value: object) -> Scheduler | None:
+    """Returns the Scheduler of `value`, or None. For None, the application layer is not
+    imported."""
+    if value is None:
+        return None
+    from ..application.find_scheduler_in_app import scheduler_of
+
+    return scheduler_of(value)
+
+
+def left_out(without: Sequence[str], containers: ContainerRules, engines: Engines) -> Sequence[str]:
+    """Returns the built-in tasks that a worker does not run. Raises ValueError for an unknown
+    name."""
+    if unknown := set(without) - {*BUILT_IN, *(task.name for task in added_tasks())}:
+        raise ValueError(f"no built-in task is named {', '.join(sorted(unknown))}")
+    there = reached(containers, engines)
+    return [*without, *(name for name, is_there in there.items() if not is_there)]
+
+
+def require_valid_built_in_queues(
+    bound: Mapping[str, Sequence[str]], without: Sequence[str], app: Scheduler | None
+) -> None:
+    """Validates `built_in_queues`. Raises ValueError."""
+    for name, queues in bound.items():
+        if name not in BUILT_IN:
+            raise ValueError(f"no built-in task is named {name}")
+        if name in WANTED and name in without:
+            raise ValueError(WANTED[name])
+        if name in without:
+            raise ValueError(
+                f"the built-in task {name} is switched off and has queues: leave out one of the two"
+            )
+        if app is not None and name in app.tasks:
+            raise ValueError(
+                f"the application has a {name} of its own, so set the queue on that task instead"
+            )
+        if not queues or isinstance(queues, str):
+            raise ValueError(f"the queues of {name} must be a list of at least one name")
+
+
+def queues_of(app: Scheduler | None) -> list[str]:
+    """Returns the default queues of a worker for this application."""
+    if app is None:
+        return ["default"]
+    named = {str(task.options["queue"]) for task in app.tasks.values() if "queue" in task.options}
+    return sorted(named | app.queues | {"default"})
+
+
+@asynccontextmanager
+async def run_companions(worker: Worker, others: Sequence[Worker]) -> AsyncIterator[None]:
+    """Runs the companion workers during the block. If one fails, `worker` is stopped and the
+    exception is raised."""
+    failures: list[Exception] = []
+
+    async def serve(other: Worker) -> None:
+        try:
+            await other.run()
+        except Exception as error:
+            failures.append(error)
+            worker.stop()
+
+    tasks = [asyncio.create_task(serve(other)) for other in others]
+    try:
+        yield
+    finally:
+        for other in others:
+            other.stop()
+        if tasks:
+            await asyncio.wait(tasks)
+    if failures:
+        raise failures[0]
+
+
+def built_in_task_warnings(workers: Iterable[Worker]) -> list[str]:
+    """Returns a warning for each enabled built-in task that lets submitters act on or from this
+    machine."""
+    warnings = []
+    for worker in workers:
+        for name, (what, flags) in RISKS.items():
+            if worker.runs_built_in(name):
+                held = "; they run in the sandbox"
+                images = " or ".join(worker.containers.images)
+                text = what.format(user=os.getuid(), images=images, engines=worker.engines)
+                warnings.append(
+                    f"whoever may submit to {', '.join(worker.queues)} can {text}"
+                    + (
+                        held
+                        if name == "command" and worker.sandbox
+                        else f"; limit that with {flags}"
+                    )
+                )
+    return warnings
+
+
+def log_tasks(worker: Worker) -> None:
+    """Logs the tasks of the worker, or warns if the application has none."""
+    if worker.app is None:
+        return
+    names, built_in = sorted(worker.app.tasks), [n for n in BUILT_IN if worker.runs_built_in(n)]
+    if names:
+        more = f" and {len(names) - LOGGED_NAMES_MAX} more" if len(names) > LOGGED_NAMES_MAX else ""
+        text = f"runs {', '.join(names[:LOGGED_NAMES_MAX])}{more} from {', '.join(worker.queues)}"
+        logger.info("%s", text)
+        return
+    logger.warning(
+        "%s has no tasks, so this worker runs %s: import the modules that declare them where the "
+        "Scheduler is made",
+        worker.app.name or f"the Scheduler of {worker.app.module}",
+        f"none but the built-in {', '.join(built_in)}" if built_in else "nothing",
+    )
+
+
+def unconfined(worker: Worker) -> list[str]:
+    """Returns the tasks that the sandbox does not cover, because they run in the worker's
+    process."""
+    tasks = worker.app.tasks.values() if worker.app is not None else ()
+    plain = "process" if worker.processes else "thread"
+    return sorted(
+        task.name
+        for task in tasks
+        if (plain if task.is_plain else task.kind) in ("async", "thread")
+    )
+
+
+async def require_engines(containers: ContainerRules, engines: Engines) -> None:
+    """Raises QuorateError if an engine is configured and cannot be used."""
+    if any(reached(containers, engines).values()):
+        await extend.hook("engines.require")(containers, engines)
+
+
+async def end_leftovers(
+    executors: Collection[Executor], nodes: list[str], credentials: Credentials
+) -> None:
+    """While the worker runs, removes work at external engines that no job waits for any more."""
+    if any(getattr(each, "cleans_up_orphans", False) for each in executors):
+        await extend.hook("engines.end_leftovers")(executors, nodes, credentials)

@@ -1,0 +1,52 @@
+"""Logs why a worker cannot reach the cluster: each new reason at once, and then with backoff.
+
+The reason stays near the end of the log, but a long outage does not fill the disk.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from ..clients.texts.secret_masking import masked
+
+logger = logging.getLogger("quorate.worker")
+
+AGAIN_FIRST_SECONDS = 10.0
+AGAIN_MAX_SECONDS = 600.0
+REASONS_MAX = 20
+
+
+class OutageLog:
+    """Rate-limits the log lines of one outage, from the first failure until `over`."""
+
+    def __init__(self) -> None:
+        self._reasons: set[str] = set()
+        self._since = 0.0
+        self._again_at = 0.0
+        self._pause_seconds = AGAIN_FIRST_SECONDS
+
+    def met(self, reason: str) -> None:
+        """Records a failed connection attempt."""
+        now, reason = time.monotonic(), masked(reason)
+        if not self._reasons:
+            self._since, self._pause_seconds = now, AGAIN_FIRST_SECONDS
+            self._again_at = now + AGAIN_FIRST_SECONDS
+        if now >= self._again_at:
+            self._pause_seconds = min(2 * self._pause_seconds, AGAIN_MAX_SECONDS)
+            self._again_at = now + self._pause_seconds
+            logger.warning(
+                "the cluster has been unreachable for %.0f s, still trying: %s",
+                now - self._since,
+                reason,
+            )
+        elif reason not in self._reasons and len(self._reasons) < REASONS_MAX:
+            logger.info("the cluster is not reachable yet: %s", reason)
+        else:
+            logger.debug("the cluster is not reachable yet: %s", reason)
+        if len(self._reasons) < REASONS_MAX:
+            self._reasons.add(reason)
+
+    def over(self) -> None:
+        """Ends the outage, because a node has answered."""
+        self._reasons.clear()

@@ -1,0 +1,174 @@
+"""Sends completed steps to the leader over the worker's stream.
+
+Steps that end in the same loop iteration share a frame. Other moves, and those left unacknowledged
+by a lost link, go by HTTP requests (see step_store.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from msgspec import Raw, Struct
+
+from ..application.attempts.exception_reports import NO_MASK
+from ..clients.texts.secret_masking import Mask
+from ..wire.durable import MoveAnswer, StepsAnswer
+from ..wire.frames import encode
+from ..wire.frames.from_node import Begun, Saved
+from ..wire.frames.from_worker import STEPS_AT_ONCE
+from .frame_decoding import Key
+from .job_lease import JobLease
+
+if TYPE_CHECKING:
+    from ..application.durable.step_store_interface import StepMove
+    from .step_store import StepLink, StepStore
+
+RESULT_BYTES_MAX = 64 << 10  # Larger results would delay other frames.
+FRAME_BYTES_MAX = 512 << 10
+EPOCH, MILLISECOND = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
+
+Beginning = tuple[Key, asyncio.Future[StepsAnswer | None]]
+Item = tuple[int, int, int, bytes, bytes, int, int]
+
+
+class PendingMove(Struct):
+    """A move in flight, with its sequence `number` and the future for its response."""
+
+    store: StepStore
+    said: StepMove
+    answer: asyncio.Future[MoveAnswer]
+    number: int
+
+
+class StepOutbox:
+    """The outgoing steps. Use it only on the event loop. It sets `wake` when there are any."""
+
+    link: StepLink  # sends the moves that do not fit into frames
+
+    def __init__(self, wake: asyncio.Event, mask: Mask = NO_MASK) -> None:
+        self.mask = mask
+        self.is_taken = False  # whether the node takes steps
+        self.hold = JobLease()
+        self._wake = wake
+        self._ready: dict[StepStore, None] = {}  # stores with unsent moves
+        self._new: list[Beginning] = []
+        self._unacked: dict[int, list[PendingMove]] = {}
+        self._begun: dict[int, list[Beginning]] = {}
+
+    @property
+    def has_news(self) -> bool:
+        """Whether there is anything to send."""
+        return bool(self._ready or self._new)
+
+    @property
+    def is_owed(self) -> bool:
+        """Whether any frame is unacknowledged."""
+        return bool(self._unacked or self._begun)
+
+    async def begin(self, key: Key) -> StepsAnswer | None:
+        """Fetches the empty journal of a new function. Returns None if HTTP must be used
+        instead."""
+        if not self.is_taken:
+            return None
+        answer: asyncio.Future[StepsAnswer | None] = asyncio.get_running_loop().create_future()
+        self._new.append((key, answer))
+        self._wake.set()
+        return await answer
+
+    def add(self, store: StepStore) -> None:
+        """Registers a store that has unsent moves and none in flight."""
+        if not self._ready:
+            self._wake.set()
+        self._ready[store] = None
+
+    def frames(self, next_number: Callable[[], int]) -> Iterator[bytes]:
+        """Yields all ready steps as frames. `next_number` supplies the numbers that responses
+        name."""
+        while self._new:
+            new, self._new = self._new[:STEPS_AT_ONCE], self._new[STEPS_AT_ONCE:]
+            seq = next_number()
+            self._begun[seq] = new
+            yield encode(("begin", seq, [key for key, _ in new]))
+        ready, self._ready = self._ready, {}
+        pending_moves, items, size = list[PendingMove](), list[Item](), 0
+        for store in ready:
+            if store.is_busy:  # A request has taken its moves since. Its answer wakes it again.
+                continue
+            job_id, attempt = store.key
+            while store.waiting:
+                said = store.waiting[0][0]
+                if said.kind != "completed" or said.is_shown or not isinstance(said.value, Raw):
+                    break  # This move goes by HTTP.
+                result = bytes(said.value)
+                if len(result) > RESULT_BYTES_MAX:
+                    break
+                pending_moves.append(store.take())
+                took_ms = round(said.seconds * 1000)
+                items.append(
+                    (job_id, attempt, store.number, said.name, result, said.began, took_ms)
+                )
+                size += len(said.name) + len(result)
+                if len(items) == STEPS_AT_ONCE or size > FRAME_BYTES_MAX:
+                    yield self._frame(next_number(), pending_moves, items)
+                    pending_moves, items, size = [], [], 0
+                    break  # The store's further moves wait for the response.
+            if not store.is_busy:
+                self.link.ask(store)
+        if items:
+            yield self._frame(next_number(), pending_moves, items)
+
+    def _frame(self, seq: int, pending_moves: list[PendingMove], items: list[Item]) -> bytes:
+        self._unacked[seq] = pending_moves
+        return encode(("steps", seq, items))
+
+    def take(self, frame: Saved | Begun) -> None:
+        """Handles a response from the node."""
+        if isinstance(frame, Saved):
+            self._saved(frame)
+            return
+        begun = self._begun.pop(frame.seq, [])
+        for (_, answer), at_ms, holds in zip(begun, frame.created_ms, frame.holds, strict=False):
+            if not answer.done():
+                answer.set_result(_fresh(at_ms, holds) if at_ms else None)
+
+    def _saved(self, frame: Saved) -> None:
+        """Resolves the saved steps. Those that got no number are resent by HTTP."""
+        pending_moves, left = self._unacked.pop(frame.seq, ()), []
+        if 0 in frame.numbers:
+            left = [
+                each
+                for each, number in zip(pending_moves, frame.numbers, strict=False)
+                if not number
+            ]
+        asked, free = {pending.store for pending in left}, self.link.free
+        for pending, number in zip(pending_moves, frame.numbers, strict=False):
+            if number and not pending.answer.done():
+                pending.answer.set_result(MoveAnswer(number=number))
+            if pending.store not in asked:
+                free(pending.store)
+        if left:
+            self.link.ask_again(left)
+
+    def close(self) -> None:
+        """Resends everything unacknowledged by HTTP, because the link is lost."""
+        self.is_taken = False
+        self.hold.lost()
+        begun, self._begun = [*self._begun.values(), self._new], {}
+        self._new = []
+        for _, answer in chain.from_iterable(begun):
+            if not answer.done():
+                answer.set_result(None)
+        unacked, self._unacked = self._unacked, {}
+        for pending_moves in unacked.values():
+            self.link.ask_again(pending_moves)
+        ready, self._ready = self._ready, {}
+        for store in ready:
+            self.link.ask(store)
+
+
+def _fresh(created_ms: int, holds: bool) -> StepsAnswer:
+    return StepsAnswer([], created_at=EPOCH + created_ms * MILLISECOND, holds=holds)

@@ -1,0 +1,221 @@
+"""Runs jobs in asyncio tasks, so that `asyncio.timeout`, task groups and aiohttp find the current
+task that they need.
+
+Each job gets a task of its own, unless its function has never awaited anything. Creating a task
+costs more than such a job, so these jobs share a task, one after the other. The shared task ends as
+soon as a job awaits after all, or leaves state behind that the next job could see.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import closing
+from contextvars import Context as Variables
+from contextvars import copy_context
+from typing import Any, cast
+
+from ..application.attempts import forked_child_exit
+from ..application.context import CURRENT, GetContext
+from ..application.telemetry_observers import WATCHERS
+from ..clients import payloads
+from ..executors.async_function import AsyncFunction
+from ..wire.parsing.trace_context_in_payload import split_origin
+from .attempt_outcomes import OutcomeReporter
+from .durable_job_services import FunctionPort
+from .frame_decoding import Key
+from .large_output_store import ASKED_BYTES_MIN, bounded
+from .report_queue import ReportQueue
+from .running_attempt import RunningAttempt
+
+SLICE_SECONDS = 0.005  # After so long, a shared task yields to results and heartbeats.
+
+
+class JobTasks(FunctionPort):
+    """The part of the runner that tracks attempts and runs them in asyncio tasks."""
+
+    def __init__(self, outbox: ReportQueue, lend: Callable[[int], None]) -> None:
+        super().__init__(outbox, lend)
+        self.accepting = True
+        self.finished_count = 0
+        self._running: dict[Key, RunningAttempt] = {}
+        self._stopping: dict[
+            Key, RunningAttempt
+        ] = {}  # attempts that were told to stop and still run
+        self._outcomes = OutcomeReporter(outbox)
+        self._variables = copy_context()  # Every job starts with these context variables.
+        self._queue: deque[RunningAttempt] = deque()
+        # the next shared task, which is already scheduled
+        self._spare: asyncio.Task[None] | None = None
+        self._changed: asyncio.Event | None = None
+        # `fill` resolves the references in a payload. `keep` stores a large output and returns its
+        # reference.
+        self.fill: Callable[[Key, bytes], Awaitable[bytes]] | None = None
+        self.keep: Callable[[Key, bytes], Awaitable[bytes]] | None = None
+
+    @property
+    def running(self) -> dict[Key, RunningAttempt]:
+        """The running attempts, by key. Use it only on the event loop's thread."""
+        return self._running
+
+    @property
+    def running_count(self) -> int:
+        """The number of running attempts. Any thread may read it."""
+        return len(self._running)
+
+    def last_stop_at(self) -> float:
+        """Returns the latest deadline of the running attempts, or 0 if there are none."""
+        return max([run.stop_at or math.inf for run in [*self._running.values()]], default=0.0)
+
+    def _run_alone(self, run: RunningAttempt) -> None:
+        work = self._run(run)
+        if self._loop.get_task_factory() is not None:
+            work = _in_turn(work)
+        run.task = self._loop.create_task(work, context=self._variables.copy())
+
+    def _new_spare(self) -> asyncio.Task[None]:
+        variables = self._variables.copy()
+        work = self._run_queued(variables)
+        if self._loop.get_task_factory() is None:
+            return CommonTask(work, loop=self._loop, context=variables)
+        return self._loop.create_task(_in_turn(work), context=variables)
+
+    async def _run_queued(self, variables: Variables) -> None:
+        """Runs queued jobs until one of them has waited, or has left something behind.
+
+        While anything is queued a spare task is scheduled, so this one may end at any time."""
+        self._spare = None
+        task, queue = cast(CommonTask, asyncio.current_task(self._loop)), self._queue
+        # A task from a user's task factory cannot report `is_tied`, so it runs only one job.
+        slice_end = -math.inf
+        if isinstance(task, CommonTask):
+            slice_end, task.is_tied = self._loop.time() + SLICE_SECONDS, False
+        time = self._loop.time
+        while queue:
+            run = queue.popleft()
+            executor = run.kind.executor
+            if executor.waits:
+                self._run_alone(run)
+                continue
+            if queue and self._spare is None:
+                self._spare = self._new_spare()
+            spare, run.task = self._spare, task
+            CURRENT.set(get_context := run.context)
+            before = variables.copy()
+            await self._run(run, get_context)
+            if spare is None:
+                return  # it was the last one, and may have waited
+            if spare is not self._spare:
+                executor.waits = True
+                return
+            try:  # Ends the task if the job has changed it.
+                if time() > slice_end or task.is_tied or variables != before:
+                    return
+            except Exception:  # The job has set values that cannot be compared.
+                return
+
+    def _is_collected(self, error: BaseException, task: asyncio.Task[None] | None) -> bool:
+        """Whether the error is the garbage collector closing the coroutine after its loop has
+        ended."""
+        return isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not task
+
+    async def _run(self, run: RunningAttempt, get_context: GetContext | None = None) -> None:
+        """Runs one attempt and reports its end. A shared task has already set `get_context`."""
+        if get_context is None:
+            CURRENT.set(get_context := run.context)
+        run.started = True
+        kind, begun_at = run.kind, self._loop.time() if WATCHERS else 0.0
+        output: bytes | None = None
+        error: BaseException | None = None
+        try:
+            if run.stop_reason is not None:  # told to stop before the first step
+                raise asyncio.CancelledError
+            is_ready = not (kind.has_references or run.has_steps)
+            payload = run.payload if is_ready else await self._prepared(run)
+            value = await kind.executor.start(payload, get_context)
+            if run.made is not None and run.made.unawaited is not None:
+                run.made.unawaited.check()
+            output = None if value is None else payloads.encode_result(value)
+            if output is not None and len(output) > ASKED_BYTES_MIN:
+                output = await self.keep(run.key, output) if self.keep else bounded(output)
+        except BaseException as caught:  # sys.exit() in a task must not end the worker
+            if self._is_collected(caught, run.task):
+                raise
+            error = caught
+        if forked_child_exit.is_child:
+            forked_child_exit.end_child(error)
+        error = error if run.made is None else await self.finish(run, error)
+        run.stop_at = 0.0  # Reporting does not count towards the timeout.
+        if self.costs is not None and self.costs.in_flight:
+            await self.costs.wait_sent(run.key)  # The cluster ignores the costs of a finished job.
+        if error is None and run.stop_reason is None:
+            log = None if run.made is None else run.log_text()
+            self._outbox.done(run.key, output, log, frees_slot=self.accepting)
+        else:
+            self._end_badly(run, output, error)
+        if begun_at:
+            self._outcomes.notify_watchers(run, error, self._loop.time() - begun_at)
+        del self._running[run.key]
+        run.task = None  # breaks a reference cycle
+        self.finished_count += 1
+        if self._changed is not None:
+            self._changed.set()
+
+    def _end_badly(
+        self, run: RunningAttempt, output: bytes | None, error: BaseException | None
+    ) -> None:
+        """Reports an attempt that has failed or was stopped, and frees its slot."""
+        if not run.settled:
+            self._outcomes.settle(run, output, error)
+        if run.stop_reason is not None:
+            del self._stopping[run.key]
+            self._outbox.ended(run.key)
+        if self.accepting:
+            self._outbox.credit(1)
+
+    async def _prepared(self, run: RunningAttempt) -> bytes:
+        """Fetches what the job needs before it starts, and returns its payload."""
+        if run.has_steps and isinstance(run.kind.executor, AsyncFunction):
+            # Otherwise the function's own timers would run while its steps are fetched.
+            await run.context().function().read_journal()
+        if not run.kind.has_references:
+            return run.payload
+        payload, run.origin = split_origin(run.payload)
+        return payload if self.fill is None else await self.fill(run.key, payload)
+
+
+async def _in_turn(work: Coroutine[Any, Any, None]) -> None:
+    """Delays `work`, because `asyncio.eager_task_factory` starts it before returning the task."""
+    with closing(work):
+        await asyncio.sleep(0)
+        await work
+
+
+class CommonTask(asyncio.Task[None]):
+    """An asyncio task that several jobs share in turn, until one of them ties state to it.
+
+    Libraries keep state by task, such as database sessions with `scopefunc=asyncio.current_task`,
+    and that state must not leak to the next job. So the task sets `is_tied` when it is changed or
+    used as a key. Its coroutine clears the flag at the start, because asyncio itself has hashed the
+    task by then.
+    """
+
+    __slots__ = ("is_tied",)
+
+    def __hash__(self) -> int:
+        self.is_tied = True
+        return id(self)
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        self.is_tied = True
+        return super().cancel(msg)
+
+    def set_name(self, value: object) -> None:
+        self.is_tied = True
+        super().set_name(value)
+
+    def add_done_callback(self, *args: Any, **options: Any) -> None:
+        self.is_tied = True
+        super().add_done_callback(*args, **options)

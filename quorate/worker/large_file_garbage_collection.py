@@ -1,0 +1,256 @@
+"""Garbage-collects the files of large payloads and outputs.
+
+A file belongs to the jobs in its name and in its marks (`large_value_file_names`). It is removed
+when the cluster has forgotten all those jobs and nothing else refers to it. One worker at a time
+sweeps, and it keeps the lock until the next sweep is due. After an error, files stay for the next
+sweep.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import random
+import sqlite3
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
+from functools import partial
+from itertools import islice
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+from ..clients.large_outputs import LargeOutputs
+from ..clients.large_value_file_names import parse
+from ..clients.minimal_thread_pool import run_apart
+from ..clients.resources.locks import Locks
+from ..clients.transport import Transport
+from ..clients.views import read
+from ..errors import Conflict, NotFound, QuorateError
+from ..wire.large_value_store import (
+    FILES_MAX,
+    JOBS_MAX,
+    StoredFilesAnswer,
+    StoredFilesRequest,
+    StoredJobsAnswer,
+    StoredJobsRequest,
+    StoreView,
+)
+
+T = TypeVar("T")
+
+logger = logging.getLogger("quorate.worker")
+
+EVERY_SECONDS_MAX, EVERY_SECONDS_MIN = 3_600.0, 10.0
+SWEEPS = 24  # per retention period of finished jobs
+FIRST_SECONDS = 30.0  # the longest delay before a worker's first sweep
+# A payload is written before its job is submitted, and the client may retry that for a long time.
+UNCLAIMED_SECONDS = 86_400
+REMOVED_AT_ONCE = 500
+NAMES_AT_ONCE = 5_000
+REST = 2.0  # The pause after each step, as a multiple of the step's duration.
+REST_SECONDS_MAX = 30.0
+
+
+# `file` is the id from `StoredName`. A file and its marks share it.
+SCHEMA = """
+CREATE TABLE name (file TEXT, job INTEGER, written INTEGER, is_mark INTEGER, name TEXT);
+CREATE TABLE forgotten (job INTEGER PRIMARY KEY);
+"""
+INDEXES = """
+CREATE INDEX by_file ON name (file, job, written);
+CREATE INDEX by_job ON name (job);
+"""
+
+
+class SweepResult(NamedTuple):
+    files: int  # removed
+    left: int  # could not be removed
+
+
+class StoreSweeper:
+    """Sweeps the store periodically on behalf of one worker."""
+
+    def __init__(self, transport: Transport, outputs: LargeOutputs) -> None:
+        self._transport = transport
+        self._locks = Locks(self._transport)
+        self._outputs = outputs
+        digits = hashlib.sha256(outputs.address.encode()).hexdigest()[:8]
+        self._lock = f"large-outputs-{digits}"
+        self._owner = ""
+        self._renewed_at = 0.0
+        self._every_seconds = EVERY_SECONDS_MAX
+        self._has_warned = False  # The current failure has been logged.
+
+    async def run(self) -> None:
+        """Sweeps at intervals until it is cancelled."""
+        await asyncio.sleep(random.uniform(0, FIRST_SECONDS))
+        while True:
+            await self._guarded()
+            await asyncio.sleep(self._every_seconds * random.uniform(0.5, 1.0))
+
+    async def _guarded(self) -> None:
+        try:
+            await self.sweep()
+        except NotFound:  # The nodes are of an earlier release.
+            return
+        except Conflict:  # It is another worker's turn.
+            return
+        except (QuorateError, OSError, sqlite3.Error) as error:
+            if not self._has_warned:
+                logger.warning(
+                    "the stored files of expired jobs were not removed this time: %s", error
+                )
+            self._has_warned = True
+            return
+        self._has_warned = False
+
+    async def sweep(self) -> SweepResult:
+        """Runs one sweep. Raises Conflict if another sweep is running or the next is not yet
+        due."""
+        view = await self._ask("GET", "", None, StoreView)
+        if not view.cleans or view.now is None:
+            return SweepResult(0, 0)
+        if view.kept_seconds:
+            wanted = max(view.kept_seconds / SWEEPS, EVERY_SECONDS_MIN)
+            self._every_seconds = min(wanted, EVERY_SECONDS_MAX)
+        if await self._is_taken():
+            raise Conflict(
+                "another worker is cleaning up the store, or did so recently, so this worker "
+                "skips the cleanup of large outputs"
+            )
+        self._owner = f"sweep {random.getrandbits(64):016x}"  # no other sweep has the same
+        await self._locks.acquire(self._lock, self._owner, ttl=self._every_seconds)
+        self._renewed_at = time.monotonic()
+        with closing(StoreIndex(view.cleans)) as index:
+            await self._fill(index)
+            await self._find_forgotten(index)
+            claimed_by = int(view.now.timestamp()) - UNCLAIMED_SECONDS
+            swept = await self._remove(index, claimed_by)
+        if swept.files:
+            logger.info("removed %d files that no job refers to any more", swept.files)
+        if swept.left:
+            logger.warning("%d stored files of expired jobs could not be removed", swept.left)
+        return swept
+
+    async def _is_taken(self) -> bool:
+        """Whether the lock is held. Unlike a failed acquisition, a read adds nothing to the Raft
+        log."""
+        with suppress(NotFound):
+            return bool((await self._locks.get(self._lock)).owner)
+        return False
+
+    async def _fill(self, index: StoreIndex) -> None:
+        names = self._outputs.names()
+        while some := await run_apart(lambda: [*islice(names, NAMES_AT_ONCE)]):
+            began = time.monotonic()
+            await run_apart(partial(index.add, some))
+            await _rest(began)
+        await run_apart(index.order)
+
+    async def _find_forgotten(self, index: StoreIndex) -> None:
+        last = 0
+        while ids := await run_apart(partial(index.jobs_after, last, JOBS_MAX)):
+            body = StoredJobsRequest([str(job_id) for job_id in ids])
+            answer = await self._ask("POST", "/jobs", body, StoredJobsAnswer)
+            if not answer.complete:
+                raise QuorateError(
+                    "the cluster is still fetching its history, so it is unknown which stored "
+                    "files are still needed"
+                )
+            forgotten = [int(job_id) for job_id in answer.forgotten]
+            await run_apart(partial(index.forget, forgotten))
+            last = ids[-1]
+
+    async def _remove(self, index: StoreIndex, claimed_by: int) -> SweepResult:
+        removed, wanted, last = 0, 0, ""
+        while files := await run_apart(partial(index.free_after, last, FILES_MAX, claimed_by)):
+            answer = await self._ask("POST", "/files", StoredFilesRequest(files), StoredFilesAnswer)
+            used, last = set(answer.used), files[-1]
+            unused = [file_id for file_id in files if file_id not in used]
+            names = await run_apart(partial(index.names_of, unused))
+            wanted += len(names)
+            for start in range(0, len(names), REMOVED_AT_ONCE):
+                await self._keep_lock()
+                some = names[start : start + REMOVED_AT_ONCE]
+                removed += await run_apart(partial(self._outputs.remove, some))
+        return SweepResult(removed, wanted - removed)
+
+    async def _ask(self, method: str, path: str, body: object, kind: type[T]) -> T:
+        if body is not None:
+            await self._keep_lock()
+        raw = None if body is None else msgspec.json.encode(body)
+        began = time.monotonic()
+        answer = await self._transport.request(method, f"/v1/store{path}", raw, answer_seconds=300)
+        await _rest(began)
+        return read(answer.body, kind)
+
+    async def _keep_lock(self) -> None:
+        """Renews the lock when that is due. Raises Conflict if it was lost."""
+        if time.monotonic() - self._renewed_at > self._every_seconds / 3:
+            await self._locks.renew(self._lock, self._owner, ttl=self._every_seconds)
+            self._renewed_at = time.monotonic()
+
+
+async def _rest(began: float) -> None:
+    """Throttles the sweep, so that scanning a million files does not slow down other work."""
+    await asyncio.sleep(min((time.monotonic() - began) * REST, REST_SECONDS_MAX))
+
+
+class StoreIndex:
+    """A temporary SQLite index of the files whose ids start with `cleans`, so that a sweep needs
+    little memory. Only one thread may use it at a time."""
+
+    def __init__(self, cleans: str) -> None:
+        self._cleans = cleans
+        self._db = sqlite3.connect("", check_same_thread=False, isolation_level=None)
+        self._db.executescript(SCHEMA)
+
+    def add(self, names: Sequence[str]) -> None:
+        found = ((parse(name), name) for name in names)
+        rows = (
+            (*stored, name)
+            for stored, name in found
+            if stored is not None and stored.file_id.startswith(self._cleans)
+        )
+        self._db.execute("BEGIN")
+        self._db.executemany("INSERT INTO name VALUES (?, ?, ?, ?, ?)", rows)
+        self._db.execute("COMMIT")
+
+    def order(self) -> None:
+        """Builds the SQL indexes. Call it after the last `add` and before the first query."""
+        self._db.executescript(INDEXES)
+
+    def jobs_after(self, job_id: int, limit: int) -> list[int]:
+        """Returns the next ids of jobs that wrote a file or refer to one."""
+        sql = "SELECT DISTINCT job FROM name WHERE job > ? ORDER BY job LIMIT ?"
+        return [each for (each,) in self._db.execute(sql, (job_id, limit))]
+
+    def forget(self, job_ids: Iterable[int]) -> None:
+        self._db.execute("BEGIN")
+        self._db.executemany(
+            "INSERT OR IGNORE INTO forgotten VALUES (?)", ((each,) for each in job_ids)
+        )
+        self._db.execute("COMMIT")
+
+    def free_after(self, file_id: str, limit: int, claimed_by: int) -> list[str]:
+        """Returns the next files whose jobs are all forgotten, or that have no job and were written
+        before `claimed_by`."""
+        sql = """
+            SELECT file FROM name LEFT JOIN forgotten USING (job) WHERE file > ? GROUP BY file
+            HAVING sum(job > 0 AND forgotten.job IS NULL) = 0
+            AND (max(job) > 0 OR max(written) < ?) ORDER BY file LIMIT ?
+        """
+        return [each for (each,) in self._db.execute(sql, (file_id, claimed_by, limit))]
+
+    def names_of(self, file_ids: Sequence[str]) -> list[str]:
+        """Returns the names of these files, followed by the names of their marks."""
+        found = list[tuple[int, str]]()
+        for file_id in file_ids:
+            found += self._db.execute("SELECT is_mark, name FROM name WHERE file = ?", (file_id,))
+        return [name for _, name in sorted(found)]
+
+    def close(self) -> None:
+        self._db.close()

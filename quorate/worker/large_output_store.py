@@ -1,0 +1,196 @@
+"""Writes large outputs to the external store, and reads them into payloads that refer to them.
+
+All store access runs outside the event loop. While the store is unavailable, `StoreOutage` makes
+jobs wait instead of fail.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from typing import TypeVar
+
+from ..application.context import CURRENT
+from ..clients.large_outputs import MARK, STORED_BYTES_MAX, LargeOutputs
+from ..clients.minimal_thread_pool import run_apart
+from ..clients.payloads import FilledPayload
+from ..clients.texts.secret_masking import Mask
+from ..clients.views import read
+from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
+from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
+from ..wire.parsing.trace_context_in_payload import MARK as ORIGIN_MARK
+from ..wire.workers import OutputLimitAnswer
+from .frame_decoding import Key
+from .secrets import SecretReader
+
+T = TypeVar("T")
+
+logger = logging.getLogger("quorate.worker")
+
+MARKS = (SECRET_MARK, MARK, ORIGIN_MARK)  # markers that a worker resolves before a job runs
+ASKED_BYTES_MIN = 64 << 10  # The cluster accepts smaller outputs from any job.
+LIMIT_BYTES = 1 << 20
+OUTPUT_BYTES_MAX = 4 << 20  # without a store; the cluster's limit is usually lower
+ANSWER_SECONDS = 10.0  # how long a starting worker waits for the store
+
+
+NO_ANSWER = "the store of large outputs gives no answer"
+LOOK_SECONDS = 1.0
+HOLD_SECONDS = 60.0  # how long a finished job keeps its output and slot
+AGAIN_SECONDS = 10.0  # the delay of a deferred job
+
+
+class OutputStore:
+    """One worker's access to the store of large payloads and outputs."""
+
+    def __init__(self, outputs: LargeOutputs, mask: Mask, secrets: SecretReader) -> None:
+        self._outputs = outputs
+        self._mask = mask
+        self._secrets = secrets
+        self._outage = StoreOutage()
+
+    def sweeping(self) -> asyncio.Task[None]:
+        """Starts a task that removes unreferenced files until it is cancelled."""
+        return asyncio.get_running_loop().create_task(self._sweep())
+
+    async def _sweep(self) -> None:
+        if self._outputs.address:
+            from .large_file_garbage_collection import StoreSweeper
+
+            await StoreSweeper(self._secrets.transport, self._outputs).run()
+
+    async def fill(self, key: Key, payload: bytes) -> bytes:
+        """Replaces the references to secrets and large outputs in a payload. Raises the errors of
+        `LargeOutputs.fill`, or RetryLater if the store is unavailable."""
+        # Secrets are resolved first, so that a job's output cannot smuggle in a reference to one.
+        payload = await self._secrets.fill(key, payload)
+        if MARK not in payload:
+            return payload
+        text = await self._outage.read(lambda: self._read(key, payload))
+        if text is payload:
+            return payload
+        if isinstance(payload, FilledPayload):
+            return FilledPayload(text, payload.stored, payload.by_name)
+        return FilledPayload(text, payload, {})
+
+    def _read(self, key: Key, payload: bytes) -> bytes:
+        text = self._outputs.fill(payload)
+        if text is not payload:
+            self._outputs.mark_used(key[0], payload)
+        return text
+
+    async def keep(self, key: Key, output: bytes) -> bytes:
+        """Returns the output to report: the output itself, or a reference to it in the store."""
+        if not self._outputs.address:
+            return bounded(output)
+        if len(output) <= (limit := await self._limit(key)).bytes:
+            return output
+        if len(output) > STORED_BYTES_MAX:
+            raise _too_large(output, STORED_BYTES_MAX)
+        return await self._outage.write(
+            lambda: self._outputs.put(*key, self._mask.json(output), limit.mark)
+        )
+
+    async def _limit(self, key: Key) -> OutputLimitAnswer:
+        """Asks for the job's output limit, which is higher if the cluster has to read the
+        output."""
+        try:
+            found = await self._secrets.transport.request("GET", f"/v1/jobs/{key[0]}/output-limit")
+        except NotFound:  # The nodes are of an earlier release.
+            return OutputLimitAnswer(LIMIT_BYTES)
+        except Unavailable as error:
+            raise RetryLater(AGAIN_SECONDS, error.message) from None
+        return read(found.body, OutputLimitAnswer)
+
+
+async def require_store(outputs: LargeOutputs) -> None:
+    """Checks the store when a worker starts. Raises QuorateError for an unusable address, and only
+    warns if the store is down."""
+    if not outputs.address:
+        return
+    try:
+        async with asyncio.timeout(ANSWER_SECONDS):
+            await run_apart(outputs.require_writable)
+    except (Unavailable, TimeoutError) as error:
+        message = str(error) or "the store of large outputs gives no answer"
+        logger.warning("%s; until then jobs that need it are tried again", message)
+
+
+def bounded(output: bytes) -> bytes:
+    """Returns an output that goes to the cluster directly. Raises PayloadInvalid if it is too
+    large."""
+    if len(output) > OUTPUT_BYTES_MAX:
+        advice = "start the worker with --large-outputs, or return a reference"
+        raise _too_large(output, OUTPUT_BYTES_MAX, f": {advice}")
+    return output
+
+
+def _too_large(output: bytes, bytes_max: int, advice: str = "") -> PayloadInvalid:
+    message = f"the result has {len(output)} bytes of JSON; at most {bytes_max} are kept"
+    return PayloadInvalid(message + advice)
+
+
+class StoreOutage:
+    """One worker's circuit breaker for the store. `is_on` is true during an outage.
+
+    One job probes the store while the others wait. Each probe costs seconds of retries in the
+    store's library, and a new connection costs half a second of CPU time.
+    """
+
+    def __init__(self) -> None:
+        self.is_on = False
+        self._asking = asyncio.Lock()
+
+    async def read(self, work: Callable[[], T]) -> T:
+        """Runs a read. Raises RetryLater during an outage, because the job has not started yet."""
+        if self.is_on and self._asking.locked():
+            raise RetryLater(AGAIN_SECONDS, NO_ANSWER)
+        try:
+            async with self._asking if self.is_on else nullcontext():
+                return await self._ask(work)
+        except Unavailable as error:
+            raise RetryLater(AGAIN_SECONDS, error.message) from None
+
+    async def write(self, work: Callable[[], T]) -> T:
+        """Runs a write. The job's work is done, so it waits out an outage as long as it can, and
+        only then raises RetryLater."""
+        last = NO_ANSWER
+        if not self.is_on:
+            try:
+                return await self._ask(work)
+            except Unavailable as error:
+                last = error.message
+        try:
+            async with asyncio.timeout(_wait_limit_seconds()), self._asking:
+                while self.is_on:
+                    await asyncio.sleep(LOOK_SECONDS)
+                    with suppress(Unavailable):
+                        return await self._ask(work)
+        except TimeoutError:
+            raise RetryLater(AGAIN_SECONDS, last) from None
+        return await self.write(work)
+
+    async def _ask(self, work: Callable[[], T]) -> T:
+        try:
+            found = await run_apart(work)
+        except Unavailable as error:
+            if not self.is_on:
+                logger.warning("%s; jobs that need it wait", error.message)
+            self.is_on = True
+            raise
+        if self.is_on:
+            logger.info("the store of large outputs answers again")
+        self.is_on = False
+        return found
+
+
+def _wait_limit_seconds() -> float:
+    """Returns how long to wait for the store, which ends shortly before the current job's
+    timeout."""
+    get_context = CURRENT.get(None)
+    stop_at = get_context().stop_at if get_context is not None else 0.0
+    left = stop_at - time.monotonic() - LOOK_SECONDS if stop_at else HOLD_SECONDS
+    return min(left, HOLD_SECONDS)

@@ -1,0 +1,69 @@
+"""The interface of a link, the worker's connection to the cluster by either protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from ..clients.connection.credentials import Credentials
+from ..clients.texts.secret_masking import masked
+from ..executors.cpu_and_memory_metering import UsageMeter
+from .report_queue import ReportQueue
+from .runner import Runner
+from .watchdog import Watchdog
+
+
+class LinkLost(Exception):
+    """The node is gone, silent or no longer the leader, so the worker must reconnect."""
+
+
+class KeyRefused(Exception):
+    """The cluster requires an API key, and this worker has none that may run jobs."""
+
+    def __init__(self, node: str) -> None:
+        super().__init__(
+            f"{masked(node)} does not take this worker's key: give it one of role worker, in "
+            "QUORATE_KEY or with --key-file"
+        )
+
+
+@dataclass
+class Identity:
+    """The registration data of a worker. The cluster assigns `worker_id`, which survives
+    reconnects."""
+
+    name: str
+    slots: int
+    queues: list[str]
+    tasks: list[str]
+    labels: dict[str, str] = field(default_factory=dict)
+    worker_id: str | None = None
+
+
+@dataclass
+class LinkParts:
+    """The parts of the worker that a link uses."""
+
+    nodes: list[str]
+    identity: Identity
+    runner: Runner
+    outbox: ReportQueue
+    on_drain: Callable[[], None]  # the cluster wants this worker to finish and leave
+    on_registered: Callable[[], None]
+    watchdog: Watchdog
+    credentials: Credentials
+    usage: UsageMeter | None = None  # None if this worker does not report its CPU and memory use
+
+
+class Link(Protocol):
+    """One way to talk to the cluster."""
+
+    async def run(self) -> None:
+        """Serves until `leave`, through any number of reconnects. WorkerRefused ends it."""
+
+    async def leave(self) -> None:
+        """Deregisters the worker. Returns when that is done or has failed."""
+
+    def stop_taking(self) -> None:
+        """Tells the cluster to send no more jobs."""

@@ -1,0 +1,55 @@
+"""Reports the actual costs of jobs (`ctx.used`) to the cluster, for the rate limits of their
+keys."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import msgspec
+
+from ..clients.connection.credentials import Credentials
+from ..clients.transport import Transport
+from ..errors import QuorateError
+from ..wire.workers import UsedRequest
+from .frame_decoding import Key
+
+log = logging.getLogger("quorate.worker")
+
+TELL_SECONDS = 20.0
+
+
+class CostReporter:
+    """Sends one worker's cost reports. If a report fails, the job's estimated cost stays in
+    effect."""
+
+    def __init__(self, nodes: list[str], credentials: Credentials) -> None:
+        self._transport = Transport(nodes, retry_seconds=TELL_SECONDS, credentials=credentials)
+        self.in_flight: dict[Key, set[asyncio.Task[None]]] = {}
+
+    def report(self, key: Key, name: str, amount: int) -> None:
+        """Sends a report in the background. Call it on the event loop."""
+        task = asyncio.create_task(self._report_use(key, name, amount))
+        self.in_flight.setdefault(key, set()).add(task)
+
+    async def wait_sent(self, key: Key) -> None:
+        """Waits until the reports of this attempt have been sent."""
+        if tasks := self.in_flight.pop(key, None):
+            await asyncio.wait(tasks, timeout=TELL_SECONDS)
+
+    async def _report_use(self, key: Key, name: str, amount: int) -> None:
+        job_id, attempt = key
+        body = msgspec.json.encode(UsedRequest({name: amount}, attempt=attempt))
+        try:
+            await self._transport.request("PUT", f"/v1/jobs/{job_id}/used", body, replayable=True)
+        except QuorateError as error:
+            log.warning(
+                "job %s: its actual cost for the key %s could not be reported: %s",
+                job_id,
+                name,
+                error,
+            )
+
+    async def close(self) -> None:
+        """Closes the connections. Call it after all attempts have ended."""
+        await self._transport.close()

@@ -1,0 +1,210 @@
+"""Sends the stream chunks (pieces) of running jobs to the leader.
+
+Chunks are batched into frames. The latest chunks of each job are kept until a minute after its end,
+so that they can be resent to a new leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+
+from msgspec import UNSET, Raw
+
+from ..application.durable.stream_chunks import ITEM_BYTES, ChunkBuffer
+from ..errors import QuorateError, Unavailable
+from ..wire.frames import encode
+from ..wire.workers import PiecesAnswer, PiecesRequest
+from .frame_decoding import Key
+
+FRAME_BYTES_MAX = 512 << 10
+PAUSE_SECONDS = 0.01  # between two frames
+PAUSE_FOR_EACH = 50e-6  # an extra pause for each streaming job
+KEPT_SECONDS = 60.0
+KEPT_BYTES_MAX = 64 << 20  # of jobs that have ended
+
+
+class ChunkOutbox:
+    """The outgoing chunks. Only `of` is thread-safe. It sets `wake` when chunks are due."""
+
+    def __init__(self, wake: asyncio.Event) -> None:
+        self.is_taken = False  # whether the node takes pieces
+        # whether an attempt may still send
+        self.is_running: Callable[[Key], bool] = lambda key: False
+        self._wake = wake
+        self._by_key: dict[Key, ChunkBuffer] = {}
+        self._due: dict[Key, None] = {}
+        self._unacked: dict[int, list[tuple[ChunkBuffer, int]]] = {}
+        self._open: dict[Key, None] = {}  # attempts that are not known to have ended
+        self._ended: dict[Key, int] = {}  # ended attempts, with their kept bytes
+        self._next_at = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self._by_key)
+
+    @property
+    def is_owed(self) -> bool:
+        """Whether any frame is unacknowledged."""
+        return bool(self._unacked)
+
+    def find(self, key: Key) -> ChunkBuffer | None:
+        return self._by_key.get(key)
+
+    def of(self, key: Key, on_loop: Callable[[Callable[[], None]], None]) -> ChunkBuffer:
+        """Returns the attempt's chunk buffer, creating it if needed. It is thread-safe."""
+        found = self._by_key.get(key)
+        if found is None:
+            made = ChunkBuffer(key[1], lambda _: on_loop(lambda: self._is_due(key)))
+            found = self._by_key.setdefault(key, made)
+        return found
+
+    def _is_due(self, key: Key) -> None:
+        if (buffer := self._by_key.get(key)) is None:
+            return  # it belongs to another worker by now
+        self._due[key] = None
+        if not buffer.is_over:
+            self._open[key] = None
+        if self._timer is None:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_at(max(self._next_at, loop.time()), self._wake.set)
+
+    def _take_due(self) -> dict[Key, None]:
+        """Takes the attempts that have new chunks or have just ended."""
+        for key in [key for key in self._open if not self.is_running(key)]:
+            buffer = self._by_key[key]
+            buffer.is_over = True
+            self._due[key] = None
+            del self._open[key]
+            self._ended[key] = buffer.kept_bytes
+            asyncio.get_running_loop().call_later(KEPT_SECONDS, self._forget, key)
+        while sum(self._ended.values()) > KEPT_BYTES_MAX:
+            self._forget(next(iter(self._ended)))
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        due, self._due = self._due, {}
+        if due:
+            pause = max(PAUSE_SECONDS, PAUSE_FOR_EACH * len(due))
+            self._next_at = asyncio.get_running_loop().time() + pause
+        return due
+
+    def _forget(self, key: Key) -> None:
+        self._ended.pop(key, None)
+        self._open.pop(key, None)
+        if (buffer := self._by_key.pop(key, None)) is not None:
+            buffer.drop()
+
+    # -- the stream ------------------------------------------------------------------------------
+
+    def frames(
+        self, mask: Callable[[bytes], bytes], next_number: Callable[[], int]
+    ) -> Iterator[bytes]:
+        """Yields the unsent chunks as frames. `next_number` supplies the numbers that `ack`
+        receives."""
+        items: list[tuple[object, ...]] = []
+        sent: list[tuple[ChunkBuffer, int]] = []
+        size = 0
+        for key in self._take_due():
+            buffer = self._by_key.get(key)
+            if buffer is None:
+                continue
+            if not self.is_taken:
+                buffer.drop()
+                continue
+            buffer.number(mask)
+            for number, texts, step, restarts in buffer.unsent():
+                items.append((*key, number, texts, step, restarts))
+                sent.append((buffer, buffer.next_to_send - 1))
+                size += sum(map(len, texts)) + ITEM_BYTES * len(texts)
+                if size > FRAME_BYTES_MAX:
+                    yield self._frame(next_number(), items, sent)
+                    items, sent, size = [], [], 0
+            if buffer.is_over:
+                items.append((*key, buffer.next_to_send, [], b"", False, True))
+        if items:
+            yield self._frame(next_number(), items, sent)
+
+    def _frame(
+        self, number: int, items: list[tuple[object, ...]], sent: list[tuple[ChunkBuffer, int]]
+    ) -> bytes:
+        self._unacked[number] = sent
+        return encode(("pieces", number, items))
+
+    def ack(self, number: int) -> None:
+        """Records that the node has acknowledged this frame."""
+        for buffer, last in self._unacked.pop(number, ()):
+            buffer.took(last)
+
+    def take(self) -> list[tuple[Key, ChunkBuffer]]:
+        """Takes the attempts that have new chunks or have just ended, with their buffers."""
+        return [(key, self._by_key[key]) for key in self._take_due() if key in self._by_key]
+
+    def resend(self) -> None:
+        """Marks all kept chunks as unsent after a reconnect. That includes attempts that the node
+        calls stale, because they may have ended with only the acknowledgement lost."""
+        self._unacked = {}
+        self._next_at = 0.0
+        for key, buffer in self._by_key.items():
+            buffer.resend()
+            self._is_due(key)
+
+
+class ChunkPoster:
+    """Sends chunks by HTTP requests, for the polling link. Each job has one request at a time."""
+
+    def __init__(
+        self,
+        outbox: ChunkOutbox,
+        mask: Callable[[bytes], bytes],
+        put: Callable[[int, PiecesRequest], Awaitable[PiecesAnswer]],
+    ) -> None:
+        self._outbox = outbox
+        self._mask = mask
+        self._put = put
+        self._under_way: dict[Key, asyncio.Task[None]] = {}
+
+    def begin(self) -> None:
+        """Starts sending all new chunks."""
+        for key, buffer in self._outbox.take():
+            if key not in self._under_way:
+                posting = asyncio.get_running_loop().create_task(self._post(key, buffer))
+                self._under_way[key] = posting
+
+    async def end(self, key: Key) -> None:
+        """Waits until the attempt's chunks are sent, because its result must follow them."""
+        if (posting := self._under_way.get(key)) is not None:
+            await posting
+
+    async def _post(self, key: Key, buffer: ChunkBuffer) -> None:
+        try:
+            is_over = False
+            while not is_over:
+                buffer.number(self._mask)
+                group = next(buffer.unsent(), None)
+                if group is None and not buffer.is_over:
+                    return
+                number, texts, step, restarts = group or (buffer.next_to_send, [], b"", False)
+                request = PiecesRequest(
+                    [*map(Raw, texts)], number, buffer.oldest, Raw(step) if step else UNSET,
+                    restarts, group is None, key[1],
+                )  # fmt: skip
+                try:
+                    answer = await self._put(key[0], request)
+                except Unavailable:
+                    buffer.resend(number)
+                    continue
+                if answer.next < number + (group is not None):
+                    buffer.resend(answer.next)
+                else:
+                    buffer.took(buffer.next_to_send - 1)
+                    is_over = group is None
+        except QuorateError:
+            buffer.drop()  # another worker has the job by now, or the node is of an older release
+            if buffer.is_over:  # A new leader needs to know where the attempt has ended.
+                with suppress(QuorateError):
+                    last = PiecesRequest([], buffer.end, buffer.end, UNSET, False, True, key[1])
+                    await self._put(key[0], last)
+        finally:
+            del self._under_way[key]

@@ -1,0 +1,136 @@
+"""Declares the options of a worker's tasks to the cluster, which applies them as defaults to all
+jobs of those tasks, however they are submitted."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ..application.computed_keys import COMPUTED
+from ..clients import payloads
+from ..clients.requests import option_fields
+from ..errors import QuorateError, Unavailable
+from ..wire.parsing.app_release_label import RELEASE
+from ..wire.parsing.job_fields import TaskOptions
+
+if TYPE_CHECKING:
+    from ..application.tasks import Task
+    from ..clients.client import Client
+
+logger = logging.getLogger("quorate.worker")
+
+TASKS_AT_ONCE = 100
+UNAVAILABLE_PAUSE_SECONDS = 1.0
+UPGRADE_PAUSE_SECONDS = 30.0
+# The cluster cannot store declarations until its nodes and its feature level are upgraded.
+NOT_UPGRADED = frozenset({"feature_level", "method_not_allowed"})
+NO_OPTIONS = TaskOptions()
+
+
+def options_of(task: Task[Any]) -> TaskOptions:
+    """The options of a task that the nodes can apply. That excludes `release`, and the keys and
+    costs that are functions."""
+    options = {name: value for name, value in task.options.items() if name != "release"}
+    for name in COMPUTED:
+        fixed = {key: each for key, each in options.get(name, {}).items() if not callable(each)}
+        options[name] = fixed or None
+    if options.get("queue") == "default":
+        del options["queue"]
+    fields = msgspec.json.decode(payloads.encode(option_fields(options)), type=TaskOptions)
+    _drop_releases(fields)
+    return fields
+
+
+def _drop_releases(job: Any) -> None:
+    """A declaration outlives the release that made it, and so do its follow-up jobs."""
+    for follow_up in filter(None, (job.on_success, job.on_failure)):
+        requires = {k: v for k, v in (follow_up.requires or {}).items() if k != RELEASE}
+        follow_up.requires = requires or None
+        _drop_releases(follow_up)
+
+
+class Declarer:
+    """Declares the task options when the worker starts. Tasks without options are sent too, because
+    an earlier release may have declared some.
+
+    If the cluster registers the worker under a new id later, it may have been restored from a
+    backup. The worker then declares only what is missing, so that a worker of an old release does
+    not take the defaults back from a newer one.
+    """
+
+    def __init__(
+        self,
+        tasks: Mapping[str, Task[Any]],
+        queues: Sequence[str],
+        release: str | None,
+        connect: Callable[[], Client],
+    ) -> None:
+        self._options: dict[str, TaskOptions] = {}
+        for name, task in tasks.items():
+            try:
+                self._options[name] = options_of(task)
+            except (QuorateError, msgspec.ValidationError, TypeError, ValueError) as error:
+                logger.error("the options of task %s cannot be declared: %s", name, error)
+        self._queues = queues
+        self._release = release
+        self._connect = connect
+        self._worker_id: str | None = None
+        self._again = asyncio.Event()
+        self.has_options = any(each != NO_OPTIONS for each in self._options.values())
+        self.tried = asyncio.Event()  # the first attempt has ended, with or without success
+
+    def registered(self, worker_id: str | None) -> None:
+        if self._worker_id not in (None, worker_id) and self.has_options:
+            self._again.set()
+        self._worker_id = worker_id
+
+    async def run(self) -> None:
+        """Runs until it is cancelled."""
+        replace = True
+        while True:
+            try:
+                pause = await self._declare(replace)
+            finally:
+                self.tried.set()
+            if pause:
+                await asyncio.sleep(pause)
+                continue
+            await self._again.wait()
+            self._again.clear()
+            replace = False
+
+    async def _declare(self, replace: bool) -> float:
+        """Sends the declarations. Returns the seconds after which to try again, or 0."""
+        if not self._options:
+            return 0.0
+        items = [*self._options.items()]
+        try:
+            async with self._connect() as client:
+                for start in range(0, len(items), TASKS_AT_ONCE):
+                    answer = await client.task_names.declare(
+                        dict(items[start : start + TASKS_AT_ONCE]),
+                        queues=self._queues,
+                        release=self._release,
+                        replace=replace,
+                    )
+                    for refused in answer.refused:
+                        logger.warning("%s", refused.detail)
+        except Unavailable:
+            return UNAVAILABLE_PAUSE_SECONDS
+        except QuorateError as error:
+            if not self.has_options:
+                return 0.0
+            if error.code not in NOT_UPGRADED and error.status != 404:
+                logger.error("the options of the tasks were not stored: %s", error)
+                return 0.0
+            if not self.tried.is_set():
+                logger.warning(
+                    "the options of the tasks apply only to jobs submitted from Python until the "
+                    "cluster is upgraded: update the nodes and run `quorate cluster upgrade`"
+                )
+            return UPGRADE_PAUSE_SECONDS
+        return 0.0
