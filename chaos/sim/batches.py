@@ -28,7 +28,7 @@ from quorate.executors.batched import Batched
 if TYPE_CHECKING:
     from chaos.sim.node import SimNode
     from chaos.sim.world import World
-    from cluster.actors.services_for_api import Assignment
+    from quorate.wire.frames.from_node import Assignment
 
 QUEUE, ALL, LATEST = "batches", "index_all", "index_latest"
 ATTEMPTS_MAX = 50  # no worker is lost so often

@@ -23,7 +23,7 @@ from cluster.schedule_plan import COUNT_MAX
 if TYPE_CHECKING:
     from chaos.sim.node import SimNode
     from chaos.sim.world import World
-    from cluster.actors.services_for_api import Assignment
+    from quorate.wire.frames.from_node import Assignment
 
 STOP_S = (0.02, 0.6)  # a job that shall stop takes so long
 LONG_STOP_S = (2.5, 8.0)  # and now and then so long, which its worker says

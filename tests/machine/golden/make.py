@@ -20,7 +20,7 @@ import sys
 from pathlib import Path
 
 import msgspec
-from machine_moves import KINDS, _alert, pass_time
+from machine_moves import KINDS, _alert, _cells, pass_time
 from machine_replicas import Script, dump, live
 from machine_values import NUMBER_MAX, Move
 from test_golden_log import BYTES, SAMPLES
@@ -44,9 +44,10 @@ def script(seed: int) -> Script:
     rng = random.Random(seed)
 
     def move() -> Move:
-        # An incident needs several moves in a row, so every tenth script has many of them.
-        is_alert = seed % 10 == 0 and rng.random() < 0.7
-        kind = KINDS.index(_alert) if is_alert else rng.randrange(len(KINDS))
+        # Incidents and splits need several moves in a row, so some scripts have many of them.
+        favourite = {0: _alert, 5: _cells}.get(seed % 10)
+        is_favoured = favourite is not None and rng.random() < 0.7
+        kind = KINDS.index(favourite) if is_favoured else rng.randrange(len(KINDS))
         return Move(kind, *(rng.randint(0, NUMBER_MAX) for _ in range(4)))
 
     batches = [
