@@ -17,7 +17,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access import secrets
 from cluster.api.access.auth_middleware import Guard
 from cluster.api.access.principals import Keyring
-from cluster.api.access.quota_enforcement import SUBMISSIONS, Submissions
+from cluster.api.access.quota_enforcement import SUBMISSIONS, SubmissionQuotas
 from cluster.api.access.response_decryption import Decryption
 from cluster.api.dashboard import live_counts as counts_stream
 from cluster.api.endpoint_framework import (
@@ -47,7 +47,7 @@ log = logging.getLogger("quorate.api")
 
 def build_app(services: Services) -> web.Application:
     """Builds the node's HTTP application. The caller runs it with an aiohttp runner."""
-    edge, keyring, submissions = _Edge(services), Keyring.of(services), Submissions()
+    edge, keyring, submissions = _Edge(services), Keyring.of(services), SubmissionQuotas()
     interruption = Interruption(services.raft, keyring)
     app = web.Application(
         client_max_size=services.settings.request_max_bytes,

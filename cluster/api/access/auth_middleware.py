@@ -20,7 +20,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.expired_key_disconnect import close_when_key_ends, is_long_lived
 from cluster.api.access.principals import ANYBODY, STRANGER, WHO, Keyring, Principal, credential_in
 from cluster.api.access.queue_scope import require_schedule
-from cluster.api.access.quota_enforcement import Submissions
+from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.redaction import without_payloads
 from cluster.api.access.role_permissions import Need
 from cluster.api.access.tenant_name_prefixes import own
@@ -82,7 +82,7 @@ class Guesses:
 class Guard:
     """The middleware that checks a request's key against the route's `Need` and sets `WHO`."""
 
-    def __init__(self, services: Services, keyring: Keyring, submissions: Submissions) -> None:
+    def __init__(self, services: Services, keyring: Keyring, submissions: SubmissionQuotas) -> None:
         self._services = services
         self._keyring = keyring
         self._guesses = Guesses()

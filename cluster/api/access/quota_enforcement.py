@@ -89,7 +89,7 @@ def submissions_max(row: Tenant) -> int:
     return row.submissions_max or SUBMISSIONS_MAX
 
 
-class Submissions:
+class SubmissionQuotas:
     """Counts the submissions per key and the bytes per tenant in the current minute, on this
     leader."""
 
@@ -140,4 +140,4 @@ class Submissions:
         return problem
 
 
-SUBMISSIONS: web.AppKey[Submissions] = web.AppKey("submissions", Submissions)
+SUBMISSIONS: web.AppKey[SubmissionQuotas] = web.AppKey("submissions", SubmissionQuotas)

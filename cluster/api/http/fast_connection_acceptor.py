@@ -20,7 +20,7 @@ from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import NotLeader, Services
 from cluster.api.access.principals import WHO, Keyring, Principal
 from cluster.api.access.queue_scope import request_key_of
-from cluster.api.access.quota_enforcement import Submissions
+from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.response_decryption import plain as opened
 from cluster.api.endpoint_framework import JSON_HEADERS
 from cluster.api.errors import ProblemError, outcome_unknown, problem_of, refusal
@@ -90,14 +90,14 @@ class Acceptor:
     body_bytes_max = 256 << 10  # The ordinary server reads larger bodies in chunks.
 
     def __init__(
-        self, services: Services, server: web.Server, submissions: Submissions | None = None
+        self, services: Services, server: web.Server, submissions: SubmissionQuotas | None = None
     ) -> None:
         """`submissions` is the per-tenant rate limiter, shared with the ordinary server."""
         self._services = services
         self._server = server
         self._keyring = Keyring.of(services)
         self._origins = Origins(services.settings)
-        self._submissions = submissions or Submissions()
+        self._submissions = submissions or SubmissionQuotas()
         self._key_ttl_max_s = services.settings.idempotency_ttl_seconds
         self._plans = Plans(services)
         self.waits = JobWaits(services, self._keyring)

@@ -87,7 +87,8 @@ def find_declaration(services: Services, tenant: str, task: str) -> Declaration 
 
 
 def variants_of(services: Services, tenant: str, task: str) -> Variants:
-    """Returns the declared variants of a task. Raises KeyMissing if they cannot be decrypted."""
+    """Returns the task's declared options, one entry per set of queues. Raises KeyMissing if they
+    cannot be decrypted."""
     row = find_declaration(services, tenant, task)
     if row is None:
         return ()

@@ -252,8 +252,8 @@ class Following:
         return converter
 
     def _is_ours(self, spec: JobSpec) -> bool:
-        """Whether this job belongs to the migration. Operators see the jobs of all tenants, and a
-        tenant may have a template of the same name or use this one for itself."""
+        """Whether the job is of the same tenant as the template. Operators see the jobs of all
+        tenants, and a tenant may have a template of the same name or use this one itself."""
         if WHO.get().tenant:
             return True
         said = getattr(self._content, kind_of(self._content)).get("queue") or "default"

@@ -85,7 +85,8 @@ class Membership(Side):
         self._enter(after, callback)
 
     def change(self, after: MemberList, callback: ProposalCallback) -> None:
-        """Start any other single step. Raises MembershipError if it cannot start."""
+        """Start a change of the configuration that neither adds nor removes a member, such as a
+        demotion. Raises MembershipError if it cannot start."""
         self.check_ready()
         self._check_quorum(after)
         self._enter(after, callback)

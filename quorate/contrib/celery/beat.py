@@ -61,7 +61,10 @@ def specs_of(app: Celery) -> list[ScheduleSpec]:
 def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
     try:
         if strange := entry.keys() - FIELDS:
-            raise ImproperlyConfigured(f"unknown field {', '.join(map(str, sorted(strange)))}")
+            raise ImproperlyConfigured(
+                f"unknown field {', '.join(map(str, sorted(strange)))}. An entry of beat_schedule "
+                f"can have {', '.join(sorted(FIELDS))}"
+            )
         if refused := UNSUPPORTED & {*(entry.get("options") or ())}:
             raise ImproperlyConfigured(
                 f"the option {', '.join(sorted(refused))} is not supported in a schedule. Schedule "
