@@ -65,13 +65,15 @@ class FailoverView(Answer):
 
 class RegionsView(Answer):
     """The cluster's regions. `primary` is the region of all voters, or null if they are in several.
-    `standby` lists the regions without voters. `moving_to` is set during a switchover."""
+    `standby` lists the regions without voters. `moving_to` is set during a switchover.
+    `successor` is the only region that may fail over without force."""
 
     primary: str | None = None
     standby: list[str] = []
     moving_to: str | None = None
     lease_seconds: float | None = None
     failovers: list[FailoverView] = []
+    successor: str | None = None
 
 
 class SwitchoverRequest(Request):
@@ -81,8 +83,8 @@ class SwitchoverRequest(Request):
 
 
 class FailoverRequest(Request):
-    """Makes the region `to` the primary. With `force`, missing encryption keys do not prevent
-    that."""
+    """Makes the region `to` the primary. With `force`, it need not be the designated successor,
+    and may lack encryption keys. If two regions fail over, both keep running jobs."""
 
     to: Region
     force: bool = False
@@ -90,13 +92,15 @@ class FailoverRequest(Request):
 
 class FailoverAnswer(Answer):
     """A finished failover. The old primary's writes after `replicated_until` may be lost.
-    `silent_seconds` is the time since the standby last heard the old leader."""
+    `silent_seconds` is the time since the standby last heard the old leader. `absent_voters` are
+    the new voters that are not connected."""
 
     primary: str
     failover: FailoverView
     replicated_until: Time | None = None
     silent_seconds: float = 0.0
     lease_lifted: bool = False
+    absent_voters: list[str] = []
 
 
 class LeaseRequest(Request):

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
 from cluster.backup.archive_detection import open_bundle
 from cluster.backup.restore import restore
+from cluster.consensus.members.regions_and_generations import Layout
 from cluster.consensus.regions import failover, lease, switchover_decisions
 from quorate import Client, QuorateError
 from quorate.cli import main
@@ -202,6 +203,58 @@ async def test_a_failover_needs_a_majority_of_the_standby(site: Site) -> None:
     await asyncio.gather(primary.stop(), other.stop())
     with pytest.raises(Conflict, match="only 1 of the 2 members of us answer"):
         await fail_over(site.client, "us")
+
+
+def test_the_successor_changes_only_when_it_is_the_primary_or_is_removed() -> None:
+    def successor(regions: str, voters: str, before: str, moving_to: str = "") -> str:
+        layout = Layout(tuple((r, r) for r in regions.split()), moving_to, successor=before)
+        return switchover_decisions.with_successor(layout, tuple(voters.split())).successor
+
+    assert successor("eu", "eu", "") == ""
+    assert successor("eu us", "eu", "") == "us"
+    assert successor("ap eu us", "eu", "us") == "us"
+    for voters in ("eu", "eu us", "us"):
+        for target in ("ap", "eu", "us"):
+            assert successor("ap eu us", voters, "us", target) == "us"
+    assert successor("eu us", "us", "us") == "eu"
+    assert successor("ap eu", "eu", "us") == "ap"
+    assert successor("ap eu us", "ap eu us", "") == "ap"
+
+
+async def test_only_the_successor_fails_over_without_force(site: Site) -> None:
+    primary, first, _ = [await site.start(region) for region in ("eu", "us", "ap")]
+    assert (await site.command("status"))[1]["regions"]["successor"] == "us"
+    await asyncio.gather(primary.stop(), first.stop())
+    with pytest.raises(Conflict, match=r"us is the designated successor.*same job ids"):
+        await fail_over(site.client, "ap")
+    assert (await fail_over(site.client, "ap", force=True))["failover"]["generation"] == 1
+
+
+async def test_the_old_primary_of_an_interrupted_switchover_does_not_fail_over(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        switchover_decisions.Placement, "successor", lambda self: None
+    )  # No handover.
+    primary, standby = await site.start("eu"), await site.start("us")
+    await site.client.transport.json("POST", "/v1/cluster/switchover", {"to": "us"})
+    await until(lambda: len(standby.raft.consensus.members().voters) == 2)
+    await standby.stop()
+    await until(lambda: primary.raft.leader_id is None)
+    with pytest.raises(Conflict, match="us is the designated successor"):
+        await fail_over(site.client, "eu")
+    await primary.stop()
+    await site.run(standby.settings)
+    assert (await fail_over(site.client, "us"))["failover"]["generation"] == 1
+
+
+async def test_a_voter_that_misses_the_failover_is_named(site: Site) -> None:
+    primary, *present, absent = [await site.start(region) for region in ("eu", "us", "us", "us")]
+    await until(lambda: len({node.raft.members_epoch for node in site.nodes}) == 1)
+    await asyncio.gather(primary.stop(), absent.stop())
+    node_id = absent.settings.advertise
+    assert (await fail_over(site.client, "us"))["absent_voters"] == [node_id]
+    await until(lambda: any(f"cluster add {node_id}" in warnings_of(node) for node in present))
 
 
 async def test_a_backup_of_a_later_generation_is_restored_and_takes_new_members(site: Site) -> None:

@@ -129,7 +129,20 @@ class RegionWatch(Actor):
                 "the standby lease has expired, so no job is accepted or started: if the standby "
                 "is down and has not taken over, run `quorate cluster lease off`"
             )
-        return found + self._learner_warnings()
+        return found + self._founder_warnings() + self._learner_warnings()
+
+    def _founder_warnings(self) -> list[str]:
+        if (regions := self._as_leader()) is None or not regions.layout.foundings:
+            return []
+        return [
+            f"{peer.id}, which the last failover made a voter, is not connected: start it, or if "
+            "it is fenced (exit code 70), remove it from the cluster, move its data folder away, "
+            f"start it with --join and run `quorate cluster add {peer.id}`"
+            for peer in self._raft.consensus.peers()
+            if peer.id in regions.layout.foundings[-1].founders
+            and peer.standing == "voter"
+            and not peer.connected
+        ]
 
     def _learner_warnings(self) -> list[str]:
         if (regions := self._as_leader()) is None:

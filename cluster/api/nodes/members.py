@@ -85,6 +85,7 @@ def regions_view(services: Services) -> RegionsView | None:
         moving_to=layout.moving_to or None,
         lease_seconds=layout.lease_ms / 1000 or None,
         failovers=[*map(failover_view, layout.foundings)],
+        successor=layout.successor or None,
     )
 
 

@@ -88,7 +88,7 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
         raise ProblemError(code, str(error)) from None
     return FailoverAnswer(
         request.to, failover_view(done.founding), time_field(replicated_ms),
-        round(done.silent_s, 3), had_lease,
+        round(done.silent_s, 3), had_lease, list(done.absent),
     )  # fmt: skip
 
 

@@ -58,13 +58,15 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
 
     `regions` has a (member id, region) pair for each member that has a region and has caught up
     once. `moving_to` is the target of a switchover in progress. `lease_ms` is 0 without a lease.
-    `foundings` are oldest first.
+    `foundings` are oldest first. `successor` is the only region that may fail over without force;
+    it is "" while the cluster has one region.
     """
 
     regions: tuple[tuple[str, str], ...] = ()
     moving_to: str = ""
     lease_ms: int = 0
     foundings: tuple[Founding, ...] = ()
+    successor: str = ""
 
     @property
     def generation(self) -> int:

@@ -190,7 +190,8 @@ class Survey(msgspec.Struct, tag=40, array_like=True, frozen=True):
 
 class SurveyReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
     """A member's state. `generation` is that of its configuration, and `silent_ms` is the time
-    since it heard a leader. While it `must_wait`, it votes for no founding."""
+    since it heard a leader. While it `must_wait`, it votes for no founding. `successor` is the
+    region that may fail over, according to its configuration."""
 
     survey: Survey
     grants: bool
@@ -202,6 +203,7 @@ class SurveyReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
     silent_ms: int
     must_wait: bool
     obstacle: str
+    successor: str = ""
 
 
 class FoundNow(msgspec.Struct, tag=42, array_like=True, frozen=True):

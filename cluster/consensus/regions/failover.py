@@ -1,8 +1,9 @@
 """Runs a forced failover from one member of the standby region.
 
 The member surveys all others until it is clear that the primary is gone and the lease has expired.
-It then tells the standby member with the most complete log to found the next generation. These
-checks only choose and explain: each voter of the founding enforces the safety rules itself.
+It then tells the standby member with the most complete log to found the next generation. Each voter
+of the founding enforces the lease and the rules about logs itself. Only this module checks that the
+region is the successor, because the operator may override that rule.
 """
 
 from __future__ import annotations
@@ -36,10 +37,12 @@ Replies = dict[str, SurveyReply]
 
 
 class FailedOver(NamedTuple):
-    """A finished failover. `silent_s` is the time since the standby last heard the old leader."""
+    """A finished failover. `silent_s` is the time since the standby last heard the old leader.
+    `absent` are the new voters to which this node is not connected."""
 
     founding: Founding
     silent_s: float
+    absent: tuple[str, ...]
 
 
 async def fail_over(core: Core, region: str, *, ignore_obstacles: bool = False) -> FailedOver:
@@ -73,7 +76,8 @@ async def fail_over(core: Core, region: str, *, ignore_obstacles: bool = False) 
             break
         if attempt + 1 == FOUNDINGS_MAX:
             raise _unfinished(f"the members of {region} elected no leader")
-    return FailedOver(_applied(core)[-1], now() - heard_at)
+    absent = tuple(peer for peer in core.roster.voters if not core.network.epoch(peer))
+    return FailedOver(_applied(core)[-1], now() - heard_at, absent)
 
 
 def _applied(core: Core) -> tuple[Founding, ...]:
@@ -97,7 +101,9 @@ async def _until_safe(
             return {}
         founders = core.regions.require_region(region)
         own = {peer: reply for peer, reply in replies.items() if peer in founders}
-        why = _refusal(core, region, replies, own) or ("" if ignore_obstacles else _obstacle(own))
+        why = _refusal(core, region, replies, own)
+        if not why and not ignore_obstacles:
+            why = _rival(region, own) or _obstacle(own)
         if not why and not any(reply.must_wait for reply in own.values()):
             return own
         if core.halted or now() > (began + DOUBT_S if why else give_up_at):
@@ -143,6 +149,21 @@ def _refusal(core: Core, region: str, replies: Replies, own: Replies) -> str:
             "which loses nothing"
         )
     return ""
+
+
+def _rival(region: str, own: Replies) -> str:
+    """Return why another region could fail over too, or "". The most complete log decides, because
+    this node's own configuration may be out of date."""
+    newest = max(own.values(), key=lambda r: (r.generation, r.last_term, r.last_index))
+    if (successor := newest.successor) in ("", region):
+        return ""
+    return (
+        f"{successor} is the designated successor, so it could fail over too, or may have done so. "
+        f"Run `quorate cluster failover --to {successor}` instead. If {successor} is lost, make "
+        f"sure that the nodes of all regions except {region} are stopped, and pass --force. If two "
+        "regions fail over, both keep running jobs and issue the same job ids, even after the "
+        "network is back"
+    )
 
 
 def _obstacle(own: Replies) -> str:

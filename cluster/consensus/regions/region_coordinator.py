@@ -148,7 +148,7 @@ class Regions(Side):
         return SurveyReply(
             survey, grants, engine.term, self._roster.current.generation, journal.last_term,
             journal.last_index, engine.commit_index, int(lease.silent_s() * 1000),
-            lease.wait_s() > 0, self.obstacle,
+            lease.wait_s() > 0, self.obstacle, self.layout.successor,
         )  # fmt: skip
 
     def _on_survey(self, peer: str, message: Survey) -> None:

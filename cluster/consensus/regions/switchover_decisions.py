@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.consensus.members.change_safety_rules import HEARD_WITHIN_S, Membership
 from cluster.consensus.members.member_list import MemberList, demoting, promoting, with_layout
-from cluster.consensus.members.regions_and_generations import NO_LAYOUT
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
 from cluster.consensus.public_types import MembershipError
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.replicator import Replicator
@@ -27,6 +27,21 @@ TRANSFER_AGAIN_S = 1.0
 # A member of the preferred region must be healthy for this long before it gets the leadership.
 # Otherwise a node that is restarting, or has just handed over to shut down, would get it back.
 STEADY_S = 10.0
+
+
+def with_successor(layout: Layout, voters: tuple[str, ...]) -> Layout:
+    """Return the layout with the region that may fail over without force.
+
+    Regions that are cut off from each other may have different configurations, and must still not
+    both take themselves for the successor. So the successor stays the same when a standby is added,
+    and when a switchover starts or is redirected. It changes only when it has no members left, or
+    when it has become the primary, which a majority of its members must have acknowledged.
+    """
+    voting = {layout.region_of(voter) for voter in voters} - {""}
+    eligible = [name for name in layout.names if voting != {name}]
+    if layout.successor in (layout.names if layout.moving_to else eligible):
+        return layout
+    return replace(layout, successor=min(eligible, key=voting.__contains__, default=""))
 
 
 class Placement(Side):
@@ -72,9 +87,8 @@ class Placement(Side):
                 region = layout.region_of(member.id)
             if region:
                 regions.append((member.id, region))
-        if tuple(regions) == layout.regions:
-            return None
-        return with_layout(current, replace(layout, regions=tuple(regions)))
+        after = with_successor(replace(layout, regions=tuple(regions)), current.voters)
+        return None if after == layout else with_layout(current, after)
 
     def _moving(self) -> MemberList | None:
         """Return the next configuration of a switchover, or None if there is nothing to do now."""
@@ -88,7 +102,8 @@ class Placement(Side):
             return None if ready is None else promoting(current, ready)
         others = [m.id for m in current.members if m.id not in targets and m.standing != "learner"]
         if not targets or not others:
-            return with_layout(current, replace(layout, moving_to=""))
+            finished = with_successor(replace(layout, moving_to=""), current.voters)
+            return with_layout(current, finished)
         if self._config.node_id not in targets:
             return None  # See `successor`.
         return demoting(current, min(others, key=self.is_healthy))  # Unreachable voters go first.

@@ -55,8 +55,9 @@ def add(verbs: Commands) -> None:
     forced.add_argument(
         "--force",
         action="store_true",
-        help="fail over although the standby lacks encryption keys, or although this command "
-        "still reaches the primary and there is no lease",
+        help="fail over although the region is not the designated successor, lacks encryption "
+        "keys, or this command still reaches the primary and there is no lease; if two regions "
+        "fail over, both keep running jobs until you stop one",
     )
     lease = ask(verbs, "lease", run_lease, "stop the primary whenever the standby falls behind")
     lease.add_argument("period", help="how far the standby may fall behind, e.g. 30s; or off")
@@ -219,6 +220,13 @@ async def run_failover(client: Client, args: Namespace) -> Shown:
         f"Writes that the old primary acknowledged after {found['replicated_until']} may be lost, "
         "and jobs that it finished after that time may run again.",
         "To recover them, run `quorate cluster lost --data FOLDER` on the old nodes' data folders.",
+    ]
+    lines += [
+        f"The voter {node_id} is not connected. Start it before the old primary's nodes. If it "
+        "exits with code 70, it has writes that the failover gave up: keep its data folder for "
+        "`quorate cluster lost`, remove it from the cluster, start it with an empty folder and "
+        f"--join, and run `quorate cluster add {node_id}`."
+        for node_id in found["absent_voters"]
     ]
     if found["lease_lifted"]:
         lines.append("The lease is off. Set it again when the cluster has a new standby.")
