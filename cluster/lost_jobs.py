@@ -3,7 +3,8 @@
 It replays the log of the most advanced folder. Every entry that the new generation did not inherit
 is lost. The jobs that clients submitted in those entries are exported as requests, one per line.
 Jobs that the cluster created itself, such as runs of schedules and steps of workflows, are only
-listed: the new primary creates them again if it has their schedule or workflow.
+listed: the new primary creates them again if it has their schedule or workflow. Workflows that
+clients submitted in those entries are listed too, and nothing creates them or their steps again.
 
 Prints JSON. Exit codes: 0 on success, 1 if the folders cannot be used.
 """
@@ -14,6 +15,7 @@ import argparse
 import os
 import re
 import sys
+import time
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -41,6 +43,8 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.state import State
+from cluster.machine.workflows.commands import SubmitWorkflow
+from cluster.machine.workflows.table import Workflow
 from cluster.raft_state import RaftState
 
 ON_CONFLICT = ("return", "return", "replace", "after", "in_order", "in_strict_order")
@@ -58,7 +62,7 @@ class LostJob(msgspec.Struct):
     """A job that the old primary created or ended after the cut.
 
     `status` is its last status there. `action` says what became of it, or what the operator must
-    do: `exported`, `finished`, `runs_again`, `recreated` or `manual`.
+    do: `exported`, `finished`, `expired`, `runs_again`, `recreated`, `lost_workflow` or `manual`.
     """
 
     job_id: str
@@ -70,6 +74,17 @@ class LostJob(msgspec.Struct):
     schedule_id: str | None = None
 
 
+class LostWorkflow(msgspec.Struct):
+    """A workflow that a client submitted after the cut. `job_ids` are the jobs of its steps."""
+
+    workflow_id: str
+    name: str
+    key: str | None
+    status: str
+    created_at: str | None
+    job_ids: list[str] = []
+
+
 class Losses:
     """Collects the losses while the lost entries are applied to `state`."""
 
@@ -78,7 +93,11 @@ class Losses:
         self._data_keys = DataKeys(cast(RaftState, SimpleNamespace(state=state)), keys)
         self._generation = generation
         self.jobs: dict[int, LostJob] = {}
-        self.requests: dict[int, bytes] = {}
+        self.requests: dict[int, dict[str, Any]] = {}
+        self.workflows: dict[int, LostWorkflow] = {}
+        self._running: dict[int, Workflow] = {}  # the lost workflows that may still create jobs
+        self._times: dict[int, tuple[int, int]] = {}  # each request's run_at and expires_at, in ms
+        self._started: set[int] = set()
         self.other_changes: Counter[str] = Counter()
         self.entries = self.first_ms = 0
 
@@ -89,6 +108,7 @@ class Losses:
         for command, result in zip(batch.commands, results, strict=True):
             self._note_command(command, result, first_id)
         self._note_effects(effects, first_id)
+        self._note_steps(first_id)
 
     def _note_command(self, command: Any, result: Result, first_id: int) -> None:
         if isinstance(command, Signed):
@@ -100,8 +120,32 @@ class Losses:
                     self._note_submitted(job_id, group, payload)
                 elif job_id and not result.replayed and ON_CONFLICT[group.on_conflict] != "return":
                     self.other_changes["ReplaceJob"] += 1
+        elif isinstance(result, Submitted) and isinstance(command, SubmitWorkflow):
+            for workflow_id in ids_of(result):
+                flow = self._state.tables.workflows.by_id.get(workflow_id)
+                if flow is not None and workflow_id >= first_id:
+                    self._running[workflow_id] = flow
+                    self.workflows[workflow_id] = LostWorkflow(
+                        str(workflow_id), flow.name, flow.key or None, "running",
+                        time_text(flow.created_ms),
+                    )  # fmt: skip
         elif not isinstance(result, Rejected) and not ROUTINE.match(type(command).__name__):
             self.other_changes[type(command).__name__] += 1
+
+    def _note_steps(self, first_id: int) -> None:
+        """Label the jobs that lost workflows have created in this entry."""
+        for flow in list(self._running.values()):
+            lost = self.workflows[flow.id]
+            for step in flow.steps if self._state.next_job_id > first_id else ():
+                ids = [step.job_id, step.undo_id]
+                for first, (count, _) in (*step.runs.items(), *step.undo_runs.items()):
+                    ids += range(max(first, first_id), first + count)
+                for job in filter(None, map(self.jobs.get, ids)):
+                    if job.action == "recreated":
+                        job.action = "lost_workflow"
+                        lost.job_ids.append(job.job_id)
+            if flow.state != lifecycle.RUNNING:
+                lost.status = lifecycle.STATUS[self._running.pop(flow.id).state]
 
     def _note_submitted(self, job_id: int, group: JobGroup, payload: bytes) -> None:
         view = views.job(self._state, job_id) or views.JobView(
@@ -115,16 +159,19 @@ class Losses:
         parent = PARENT.match(msgspec.json.decode(fields["unique_key"]) or "")
         links = (getattr(group, name, None) for name in ("depends_on", "on_success", "on_failure"))
         if parent is not None and int(parent[1]) in self.jobs:
-            action = "recreated"  # Its parent is lost too, and submits it again.
+            # Its parent is lost too. If the parent runs again, it submits this job again.
+            is_of_step = self.jobs[int(parent[1])].action == "lost_workflow"
+            action = "lost_workflow" if is_of_step else "recreated"
         else:
             action = "manual" if any(links) else "exported"
         self._note_job(view.id, view.spec, view.created_ms, action)
         if action == "exported":
             self.requests[job_id] = self._request(view, group, fields)
+            self._times[job_id] = group.run_at_ms, view.expires_at_ms
 
     def _request(
         self, view: views.JobView, group: JobGroup, fields: dict[str, msgspec.Raw]
-    ) -> bytes:
+    ) -> dict[str, Any]:
         """Return the request that submits this job again. It always has a unique key, so that
         sending it twice creates one job."""
         given = {name: fields[name] for name in (*COPIED, *COPIED_TOO)}
@@ -139,7 +186,7 @@ class Losses:
             "costs": {key.name: key.cost for key in view.keys if key.cost != 1},
             "on_conflict": group.on_conflict > 1 and ON_CONFLICT[group.on_conflict],
         }
-        return msgspec.json.encode(request | {k: value for k, value in optional.items() if value})
+        return request | {name: value for name, value in optional.items() if value}
 
     def _note_effects(self, effects: Effects, first_id: int) -> None:
         # `first_own_id` is higher if the entry itself skipped ids after an earlier failover.
@@ -152,6 +199,8 @@ class Losses:
                 action = "runs_again" if job.id < first_id else "recreated"
                 self._note_job(job.id, job.kind.spec, job.created_ms, action)
             self.jobs[job.id].status = lifecycle.STATUS[job.state]
+            if job.attempt:
+                self._started.add(job.id)
 
     def _note_job(
         self, job_id: int, spec: Any, created_ms: int, action: str, schedule_id: str = ""
@@ -161,15 +210,30 @@ class Losses:
             schedule_id or None,
         )  # fmt: skip
 
-    def settle(self, *, with_finished: bool) -> None:
+    def settle(self, *, with_finished: bool, now_ms: int) -> None:
         """Bring the statuses up to date, and leave out of the export the jobs that have ended."""
         for job_id, job in self.jobs.items():
             if (view := views.job(self._state, job_id)) is not None:
                 job.status = lifecycle.STATUS[view.state]
+                if view.attempt:
+                    self._started.add(job_id)
             is_over = job.status not in ("pending", "running")
             if is_over and job.action in ("exported", "manual") and not with_finished:
                 job.action = "finished"
                 self.requests.pop(job_id, None)
+            elif job_id in self.requests:
+                self._settle_times(job_id, now_ms)
+
+    def _settle_times(self, job_id: int, now_ms: int) -> None:
+        """Remove the times that have passed from a request, because the cluster refuses them."""
+        request, (run_at_ms, expires_ms) = self.requests[job_id], self._times[job_id]
+        if run_at_ms <= now_ms:
+            request.pop("run_at", None)
+        if job_id in self._started:  # It has met its start deadline.
+            request.pop("expires_at", None)
+        elif 0 < expires_ms <= now_ms:
+            self.jobs[job_id].action = "expired"
+            del self.requests[job_id]
 
 
 def _end_of_log(folder: Path) -> tuple[int, int]:
@@ -245,12 +309,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         keys = TenantKeys(os.environ.get("QUORATE_ENCRYPTION_KEY"), args.encryption_key_file)
         known = msgspec.json.decode(args.foundings, type=list[Founding])
         losses, summary = find_losses(args.folders, known, keys)
-        losses.settle(with_finished=args.with_finished)
+        losses.settle(with_finished=args.with_finished, now_ms=int(time.time() * 1000))
         if args.export is not None:
             # The payloads are decrypted, so only the owner may read the file.
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
             with os.fdopen(os.open(args.export, flags, 0o600), "wb") as file:
-                file.writelines(line + b"\n" for _, line in sorted(losses.requests.items()))
+                for job_id in sorted(losses.requests):
+                    file.write(msgspec.json.encode(losses.requests[job_id]) + b"\n")
     except KeyMissing as error:
         why = str(error).removeprefix("this node ").partition(":")[0]
         print(f"quorate: this command {why}: give --encryption-key-file", file=sys.stderr)
@@ -259,7 +324,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"quorate: {error}", file=sys.stderr)
         return 1
     jobs = [losses.jobs[job_id] for job_id in sorted(losses.jobs)]
-    result = summary | {"jobs": jobs, "other_changes": dict(losses.other_changes)}
+    result = summary | {
+        "jobs": jobs,
+        "workflows": list(losses.workflows.values()),
+        "other_changes": dict(losses.other_changes),
+    }
     print(msgspec.json.encode(result).decode())
     return 0
 

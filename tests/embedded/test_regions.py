@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +22,11 @@ from cluster.backup.archive_detection import open_bundle
 from cluster.backup.restore import restore
 from cluster.consensus.members.regions_and_generations import Layout
 from cluster.consensus.regions import failover, lease, switchover_decisions
+from cluster.encryption_at_rest import TenantKeys
+from cluster.lost_jobs import find_losses
 from quorate import Client, QuorateError
 from quorate.cli import main
-from quorate.cli.cluster.region_failover import fail_over, switch_over
+from quorate.cli.cluster.region_failover import _resubmit, fail_over, switch_over
 from quorate.errors import Conflict
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port
@@ -273,6 +277,51 @@ async def test_a_backup_of_a_later_generation_is_restored_and_takes_new_members(
     assert (await site.client.jobs.get(job.id)).payload == "after"
     joined = await site.start("ap")
     assert joined.raft.state.tables.jobs.get(int(job.id)) is not None
+
+
+async def test_lost_handles_times_that_have_passed_and_names_workflows(site: Site) -> None:
+    primary, standby = await site.start("eu"), await site.start("us")
+    await standby.stop()
+    post = site.client.transport.json
+    steps = [{"id": "a", "name": "t"}, {"id": "b", "name": "t", "after": ["a"]}]
+    await post("POST", "/v1/workflows", {"name": "report", "steps": steps})
+    for options in ({"delay_seconds": 1}, {"queue_timeout_seconds": 900}):
+        await post("POST", "/v1/jobs", {"name": "t", **options})
+    due_by = time.time() + 1
+    await primary.stop()
+    await site.run(standby.settings)
+    await fail_over(site.client, "us")
+    await until(lambda: time.time() > due_by)
+    export, data = site.folder / "lost.ndjson", primary.settings.data
+    code, report, _ = await site.command(
+        "lost", "--data", str(data), "--resubmit", "--export", str(export)
+    )
+    step, delayed, expiring = report["jobs"]
+    assert (code, step["action"], report["other_changes"]) == (0, "lost_workflow", {})
+    assert [(w["name"], w["job_ids"]) for w in report["workflows"]] == [
+        ("report", [step["job_id"]])
+    ]
+    assert delayed["new_job_id"] and expiring["new_job_id"]
+    assert "run_at" not in export.read_text() and "expires_at" in export.read_text()
+
+    foundings = site.nodes[-1].raft.consensus.members().layout.foundings
+    losses, _ = find_losses([data], foundings, TenantKeys(None, None))
+    losses.settle(
+        with_finished=False, now_ms=int(datetime(2090, 1, 1, tzinfo=UTC).timestamp() * 1000)
+    )
+    assert [job.action for job in losses.jobs.values()] == ["lost_workflow", "exported", "expired"]
+    assert list(losses.requests) == [int(delayed["job_id"])]
+
+
+async def test_a_refused_job_does_not_hold_back_the_other_lost_jobs(site: Site) -> None:
+    await site.start("eu")
+    options = [{"run_at": "2020-01-01T00:00:00Z"}, {"depends_on": ["999"]}, {"priority": []}, {}]
+    export = site.folder / "lost.ndjson"
+    export.write_text("\n".join(json.dumps({"name": "t", **each}) for each in options))
+    jobs: list[dict[str, Any]] = [{"job_id": str(number)} for number in range(4)]
+    refused = await _resubmit(site.client, export, jobs)
+    assert [bool(job["new_job_id"]) for job in jobs] == [True, False, False, True]
+    assert sorted(text.split()[1] for text in refused) == ["1", "2"]
 
 
 RICH = {

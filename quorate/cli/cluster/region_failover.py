@@ -34,8 +34,10 @@ RESUBMITTED_JOBS_MAX = 500
 ACTIONS = {
     "exported": "were accepted and had not finished: submit them again",
     "finished": "were accepted and finished there; the new primary does not know them",
+    "expired": "had not started, and their start deadline has passed: they are not exported",
     "runs_again": "ended there, but not in the new primary, which may run them again",
     "recreated": "came from a schedule, a workflow or another job, which creates them again",
+    "lost_workflow": "belong to a lost workflow, and nothing creates them again",
     "manual": "have dependencies or follow-up jobs, and are not exported: submit them yourself",
 }
 
@@ -301,25 +303,51 @@ async def _resubmit(client: Client, export: Path, jobs: list[View]) -> list[str]
     """Submits the exported requests, and notes each new id in `jobs`. Returns the refusals."""
     import asyncio
 
-    from ...wire.parsing import secret_references_in_requests as markers
-
     lines = (await asyncio.to_thread(export.read_bytes)).splitlines()
     refused, start = [], 0
     while start < len(lines):
         end, size = start + 1, len(lines[start])
         while end < min(len(lines), start + RESUBMITTED_JOBS_MAX) and size < RESUBMITTED_BYTES_MAX:
             end, size = end + 1, size + len(lines[end])
+        refused += await _submit_batch(client, lines[start:end], jobs[start:end])
+        start = end
+    return refused
+
+
+async def _submit_batch(client: Client, lines: list[bytes], jobs: list[View]) -> list[str]:
+    """Submits one batch, and returns the refusals. If the cluster refuses the batch as a whole, its
+    halves are submitted separately, so that one job cannot hold back the others."""
+    import msgspec
+
+    from ...wire.parsing import secret_references_in_requests as markers
+
+    try:
         response = await client.transport.request(
-            "POST", "/v1/jobs/batch", b"[%b]" % b",".join(lines[start:end]),
+            "POST", "/v1/jobs/batch", b"[%b]" % b",".join(lines),
             headers={markers.HEADER: markers.VERBATIM},  # The payloads are in their stored form.
         )  # fmt: skip
         batch = response.json()
-        for job, new_id in zip(jobs[start:end], batch["ids"], strict=True):
-            job["new_job_id"] = new_id
-        for error in batch["errors"]:
-            job_id = jobs[start + error["index"]]["job_id"]
-            refused.append(f"job {job_id} was not submitted again: {error['detail']}")
-        start = end
+    except QuorateError as error:
+        if isinstance(error, Unavailable) or error.status == 401:
+            raise
+        if half := len(lines) // 2:
+            first = await _submit_batch(client, lines[:half], jobs[:half])
+            return first + await _submit_batch(client, lines[half:], jobs[half:])
+        only = {"index": 0, "detail": error.message, "pointer": getattr(error, "pointer", None)}
+        batch = {"ids": [None], "errors": [only]}
+    for job, new_id in zip(jobs, batch["ids"], strict=True):
+        job["new_job_id"] = new_id
+    refused = []
+    for problem in batch["errors"]:
+        job = jobs[problem["index"]]
+        request = msgspec.json.decode(lines[problem["index"]], type=dict[str, msgspec.Raw])
+        if (problem.get("pointer") or "").endswith("/run_at") and "run_at" in request:
+            del request[
+                "run_at"
+            ]  # By the cluster's clock, the job has become due since the export.
+            refused += await _submit_batch(client, [msgspec.json.encode(request)], [job])
+        else:
+            refused.append(f"job {job['job_id']} was not submitted again: {problem['detail']}")
     return refused
 
 
@@ -329,6 +357,12 @@ def _losses_text(found: View, args: Namespace) -> str:
     counts = Counter(job["action"] for job in found["jobs"])
     lines = [f"The failover lost {found['entries']} log entries, {found['from']} to {found['to']}."]
     lines += [f"{counts[name]} jobs {text}." for name, text in ACTIONS.items() if counts[name]]
+    lines += [
+        f"The workflow {flow['workflow_id']} ({flow['name']!r}, submitted {flow['created_at']}, "
+        f"last status {flow['status']}) is lost and is not exported: if you need it, submit it "
+        "again yourself."
+        for flow in found["workflows"]
+    ]
     if others := found["other_changes"]:
         named = ", ".join(f"{name} ({count})" for name, count in sorted(others.items()))
         lines.append(f"These other changes are lost, and are not exported: {named}.")
