@@ -9,10 +9,13 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from datetime import UTC, datetime
+from io import StringIO
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -68,9 +71,9 @@ class Site:
     async def command(self, *words: str) -> tuple[int, Any, str]:
         """Run `quorate cluster ...`, and return its exit code, its JSON and its complaints."""
         urls = ",".join(node.settings.http for node in self.nodes)
-        code = await asyncio.to_thread(main, ["cluster", *words, "--nodes", urls, "--json"])
-        printed = self._capsys.readouterr()
-        return code, json.loads(printed.out or "null"), printed.err
+        with redirect_stdout(StringIO()) as printed:  # without what other tests' handlers log
+            code = await asyncio.to_thread(main, ["cluster", *words, "--nodes", urls, "--json"])
+        return code, json.loads(printed.getvalue() or "null"), self._capsys.readouterr().err
 
     async def metrics(self, node: Node) -> str:
         async with Client(node.settings.http) as client:
@@ -223,6 +226,26 @@ def test_the_successor_changes_only_when_it_is_the_primary_or_is_removed() -> No
     assert successor("eu us", "us", "us") == "eu"
     assert successor("ap eu", "eu", "us") == "ap"
     assert successor("ap eu us", "ap eu us", "") == "ap"
+
+
+async def test_one_late_reply_does_not_end_the_wait_for_the_lease(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A survey takes a second. The majority is silent in the fifth, and the lease ends later."""
+    seconds = [0]
+
+    async def survey(core: object) -> dict[str, Any]:
+        seconds[0] += 1
+        return {"us1": SimpleNamespace(must_wait=seconds[0] < 7)}
+
+    core = Mock(halted=False)
+    core.regions.lease.period_ms, core.regions.require_region.return_value = 6_000, ("us1",)
+    monkeypatch.setattr(failover, "AGAIN_S", 0)
+    monkeypatch.setattr(failover, "now", lambda: seconds[0])
+    monkeypatch.setattr(failover, "_survey", survey)
+    monkeypatch.setattr(failover, "_refusal", lambda *_: "no majority" * (seconds[0] == 5))
+    assert await failover._until_safe(core, "us", lambda: False, ignore_obstacles=True)
+    assert seconds == [7]
 
 
 async def test_only_the_successor_fails_over_without_force(site: Site) -> None:

@@ -93,8 +93,8 @@ async def _until_safe(
 ) -> Replies:
     """Wait until a founding may start, and return the replies of the region's members. The result
     is empty if a founding has succeeded in the meantime."""
-    began = now()
-    give_up_at = began + 2 * (DOUBT_S + core.regions.lease.period_ms / 1000)
+    last_safe_at = now()
+    give_up_at = last_safe_at + 2 * (DOUBT_S + core.regions.lease.period_ms / 1000)
     while True:
         replies = await _survey(core)
         if is_done():
@@ -106,7 +106,9 @@ async def _until_safe(
             why = _rival(region, own) or _obstacle(own)
         if not why and not any(reply.must_wait for reply in own.values()):
             return own
-        if core.halted or now() > (began + DOUBT_S if why else give_up_at):
+        if not why:  # One late reply during the wait for the lease must not end that wait.
+            last_safe_at = now()
+        if core.halted or now() > (last_safe_at + DOUBT_S if why else give_up_at):
             raise MembershipError("unsafe", why or f"{region} hears a leader from time to time")
         await asyncio.sleep(AGAIN_S)
 
