@@ -16,6 +16,7 @@ import pytest
 from aiohttp import web_app
 
 from chaos.live import processes
+from quorate.clients.connection import default_retry_duration
 from tests.clock_jumps import pytest_runtest_protocol
 from tests.databases import mariadb, mariadb_server, postgresql, postgresql_server
 from tests.e2e.forked_programs import forked
@@ -79,15 +80,28 @@ def own_ports(worker_id: str) -> None:
 
 
 @cache
-def _mentions_django(path: Path) -> bool:
-    return "django" in path.read_text(encoding="utf-8").lower()
+def _mentions(path: Path, *words: str) -> bool:
+    text = path.read_text(encoding="utf-8").lower()
+    return any(word in text for word in words)
+
+
+@pytest.fixture(autouse=True)
+def outside_web_servers(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Once a test has imported a web server, every later client of the process would give up after
+    two seconds, as in a web request. Only tests about web servers get that."""
+    servers = default_retry_duration.WEB_SERVERS
+    if sys.modules.keys().isdisjoint(servers) or _mentions(request.path, "web_se", *servers):
+        yield
+        return
+    with patch.object(default_retry_duration, "WEB_SERVERS", ()):
+        yield
 
 
 @pytest.fixture(autouse=True)
 def without_django(request: pytest.FixtureRequest) -> Iterator[None]:
     """Once a test has set up Django, every later worker of the process would check Django's
     connections after its jobs, in another thread. Only tests about Django get that."""
-    if "django.conf" not in sys.modules or _mentions_django(request.path):
+    if "django.conf" not in sys.modules or _mentions(request.path, "django"):
         yield
         return
     with patch("quorate.application.django_connections.are_used", lambda: False):

@@ -85,6 +85,7 @@ class History:
         self.exchange.readers = (*self._readers.stores, self._upkeep.reader)
         self._index_missing: int | None = None  # first log index whose rows were dropped
         self._deleted: dict[str, tuple[int, int]] = {}  # by tenant: the index and time of `hide`
+        self._shown: tuple[frozenset[str], int] | None = None  # the arguments of `keep_only`
         self._changed = threading.Condition()  # guards the attributes below
         self._buffer = WriteBuffer()
         self._writing = WriteBuffer()
@@ -185,13 +186,16 @@ class History:
         return self._visible(row if other is None else _latest(row, other))
 
     def _visible(self, row: FinishedJob | None) -> FinishedJob | None:
-        if row is None or not self._deleted:
+        if row is None or not (self._deleted or self._shown):
             return row
         return None if self._is_hidden(row.queue, row.index, row.finished_ms) else row
 
     def _is_hidden(self, name: str, index: int, at_ms: int) -> bool:
-        """Whether a row of this queue or schedule belongs to a tenant that was deleted since."""
+        """Whether a row of this queue or schedule belongs to a tenant that was deleted since, or
+        that stayed in the cell from which this one was split."""
         tenant, dot, _ = name.partition(".")
+        if self._shown and at_ms <= self._shown[1] and not (dot and tenant in self._shown[0]):
+            return True
         until = self._deleted.get(tenant) if dot else None
         return until is not None and index <= until[0] and at_ms <= until[1]
 
@@ -348,7 +352,10 @@ class History:
 
     def keep_only(self, tenants: Iterable[str], until_ms: int) -> None:
         """Schedules deletion of what is on disk and finished by `until_ms`, except the data of
-        these tenants. A new cell uses this for the history that it has copied."""
+        these tenants. A new cell uses this for the history that it has copied. Lookups stop
+        returning that data at once, as after `hide`."""
+        tenants = frozenset(tenants)
+        self._shown = tenants, until_ms
         self._upkeep.eraser.keep_only(tenants, until_ms)
 
     async def close(self) -> None:

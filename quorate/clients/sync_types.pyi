@@ -74,7 +74,7 @@ class SyncAccess:
         """Gives a key a new secret. The old secret stays valid for `overlap`."""
         ...
     def revoke(self, key_id: str) -> None:
-        """Revokes a key. Once this call returns, the key can change nothing."""
+        """Revokes a key. Once this call returns, the key can change nothing. If a cell cannot be reached, it still accepts the key, and this call logs a warning."""
         ...
     def login(self, token: str) -> NewKey:
         """Exchanges a JWT from a configured issuer for a short-lived API key."""

@@ -383,3 +383,14 @@ async def test_the_command_line_shows_one_cell_or_all(
     assert await quorate("jobs list --cell all", "queue") == ["mail", "red.mail"]
     await quorate("cells remove c2", "name")
     assert await quorate("cells list", "name") == ["home", "c3"]
+
+
+async def test_the_client_warns_of_a_cell_that_still_accepts_a_revoked_key(
+    plain: Cells, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    red = await plain.tenant("red", "c2")
+    await plain.nodes["c2"].stop()
+    monkeypatch.setattr(directory_replication, "COPY_SECONDS", 0.01)
+    async with Client(plain.url("home"), key=ADMIN) as client:
+        await client.access.revoke(red.split("_")[1])
+    assert "accept the revoked key until they reach the cell home again: c2" in caplog.text

@@ -78,8 +78,10 @@ async def test_a_new_cell_keeps_only_its_tenants_and_what_came_later(tmp_path: P
     history.add_schedule_events(9_000, events)
     await history.flushed(9_000)
     history.keep_only(("redder", "red"), NOW_MS + DAY_MS)
-    tidy(history)
     kept = [row for row in old if row.queue.startswith(("red.", "redder."))]
+    shown = [row for row in (*old, *new) if await history.lookup(row.job_id)]
+    assert shown == [*kept, *new], "the others are hidden before they are erased"
+    tidy(history)
     assert await held(history) == {row.job_id: row.queue for row in (*kept, *new)}
     assert [name for name in names if await history.schedule_events(name, None, 9)] == [names[2]]
     await history.close()

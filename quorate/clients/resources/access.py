@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -26,6 +27,10 @@ from ..pagination import items_of
 from ..transport import Transport
 from ..views import Page
 from .base import Deletable, Listed, Readable, Resource
+
+CELLS_BEHIND_HEADER = "X-Quorate-Cells-Behind"
+
+logger = logging.getLogger("quorate")
 
 __all__ = [
     "Access",
@@ -137,8 +142,15 @@ class Access(Resource[AccessView]):
         return await self._make(path, RotateRequest(to_seconds(overlap)))
 
     async def revoke(self, key_id: str) -> None:
-        """Revokes a key. Once this call returns, the key can change nothing."""
-        await self._keys.delete(key_id)
+        """Revokes a key. Once this call returns, the key can change nothing. If a cell cannot be
+        reached, it still accepts the key, and this call logs a warning."""
+        response = await self._transport.request("DELETE", self._keys._at(key_id))
+        if behind := response.headers.get(CELLS_BEHIND_HEADER):
+            logger.warning(
+                "these cells could not be reached, and accept the revoked key until they reach "
+                "the cell home again: %s",
+                behind,
+            )
 
     async def login(self, token: str) -> NewKey:
         """Exchanges a JWT from a configured issuer for a short-lived API key."""
