@@ -142,8 +142,10 @@ KINDS: dict[str, Kind] = {
 }
 
 # The default error for each rejection. A resource type may override it in its `refusals`.
+# Cells and splits reuse the rejections of other types, so their wording is never a default.
+_ORDINARY = [noun for noun in NOUNS if noun.name not in ("cell", "split")]
 REJECTED: dict[Rejected, tuple[str, str]] = {
-    **{rejected: wording for noun in NOUNS for rejected, wording in noun.refusals.items()},
+    **{rejected: wording for noun in _ORDINARY for rejected, wording in noun.refusals.items()},
     Rejected.STALE_EPOCH: ("no_quorum", "leadership changed; nothing was applied"),
     Rejected.INTERNAL: ("internal", "an internal error rejected the command; nothing was applied"),
     Rejected.UNDECODABLE: ("internal", "the cluster could not read the command"),

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import hmac
 import json
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ import msgspec
 import pytest
 from cell_rig import ADMIN, Cells, running_cells, until
 
+from cluster.api.errors import REJECTED
 from cluster.cells import directory_replication
 from cluster.machine import cells as tables
 from cluster.machine import views
@@ -394,3 +396,7 @@ async def test_the_client_warns_of_a_cell_that_still_accepts_a_revoked_key(
     async with Client(plain.url("home"), key=ADMIN) as client:
         await client.access.revoke(red.split("_")[1])
     assert "accept the revoked key until they reach the cell home again: c2" in caplog.text
+
+
+def test_no_default_error_speaks_of_cells() -> None:
+    assert [text for _, text in REJECTED.values() if re.search(r"\b(cell|split)", text)] == []

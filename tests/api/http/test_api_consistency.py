@@ -16,7 +16,7 @@ LOCAL |= {"/v1/cluster/history", "/v1/cluster/history/piece", "/v1/cluster/log"}
 LOCAL |= {"/v1/cluster/log/entries"}
 LOCAL |= {"/", "/dashboard/{file}", "/answer/{link}"}
 LOCAL |= {"/v1/access/login", "/v1/access/return"}
-LOCAL |= {"/v1/stats/stream"}
+LOCAL |= {"/v1/stats/stream", "/v1/cells/{name}/member"}
 # A check-in writes, and is a GET as that is all that many programs can send.
 WRITES = {"/v1/checkins/{name}/{secret}", "/v1/checkins/{name}/{secret}/{ending}"}
 T = {"name": "t"}
