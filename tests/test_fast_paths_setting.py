@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from quorate.clients.requests import JobRequest
 from quorate.testing import free_port
 from quorate.worker import Worker
 
+ROUNDS_MAX = 200
 REAL = {
     "fast connections": (Acceptor, "take", bool),
     "cached plans": (Plans, "read", bool),
@@ -35,7 +37,8 @@ REAL = {
 }
 
 
-async def work(folder: Path, fast_paths: bool) -> None:
+async def work(folder: Path, fast_paths: bool, is_enough: Callable[[], bool]) -> None:
+    """Whether a job takes a fast path also depends on timing, so the work may be repeated."""
     rafts = tuple(f"127.0.0.1:{free_port()}" for _ in range(3))
     nodes = [
         Node(Settings(
@@ -56,11 +59,18 @@ async def work(folder: Path, fast_paths: bool) -> None:
         worker = await stack.enter_async_context(Worker(app, nodes=urls, slots=100))
         await worker.registered.wait()
         client = await stack.enter_async_context(Client(urls))
-        for count in (50, 1, 1):
-            jobs = await client.submit_many([JobRequest(name="noop", payload=Raw(b'"x"'))] * count)
-            assert [await job.result() for job in jobs] == [None] * count
-        (job,) = await client.submit_many([JobRequest(name="save_steps", payload=Raw(b"5"))])
-        assert await job.result() == 5
+        for _ in range(ROUNDS_MAX):
+            await run_jobs(client)
+            if is_enough():
+                break
+
+
+async def run_jobs(client: Client) -> None:
+    for count in (50, 1, 1):
+        jobs = await client.submit_many([JobRequest(name="noop", payload=Raw(b'"x"'))] * count)
+        assert [await job.result() for job in jobs] == [None] * count
+    (job,) = await client.submit_many([JobRequest(name="save_steps", payload=Raw(b"5"))])
+    assert await job.result() == 5
 
 
 @pytest.mark.parametrize("fast_paths", [True, False])
@@ -68,6 +78,8 @@ async def test_jobs_end_alike_and_the_setting_decides_the_path(
     tmp_path: Path, fast_paths: bool
 ) -> None:
     taken = Counter[str]()
+    expected = {*REAL, "blocks"} if fast_paths else set()
     with counting(taken, PATHS | REAL):
-        await work(tmp_path, fast_paths)
-    assert {*taken} >= {*REAL, "blocks"} if fast_paths else not taken
+        await work(tmp_path, fast_paths, lambda: expected <= {*taken})
+    assert expected - {*taken} == set()
+    assert fast_paths or not taken

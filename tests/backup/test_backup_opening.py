@@ -172,7 +172,7 @@ def test_people_at_a_terminal_read_text(
     capfd: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("quorate.cli.offline_commands.wants_json", lambda _: False)
+    monkeypatch.setenv("QUORATE_JSON", "0")
     assert quorate(["backup", *(word.format(backup.parent) for word in words)]) == 0
     assert said in capfd.readouterr().out
 

@@ -71,7 +71,7 @@ class Site:
     async def command(self, *words: str) -> tuple[int, Any, str]:
         """Run `quorate cluster ...`, and return its exit code, its JSON and its complaints."""
         urls = ",".join(node.settings.http for node in self.nodes)
-        with redirect_stdout(StringIO()) as printed:  # without what other tests' handlers log
+        with redirect_stdout(StringIO()) as printed:
             code = await asyncio.to_thread(main, ["cluster", *words, "--nodes", urls, "--json"])
         return code, json.loads(printed.getvalue() or "null"), self._capsys.readouterr().err
 

@@ -180,7 +180,7 @@ async def test_the_command_line_reruns_and_marks(
         await asyncio.to_thread(main, [*words, "--nodes", url])
         return "".join(capsys.readouterr())
 
-    monkeypatch.setattr("quorate.cli.output.json_choice", lambda args: False)
+    monkeypatch.setenv("QUORATE_JSON", "0")
     async with local_node() as url, Client(url) as client:
         steps = [{"id": "a", "name": "t"}, {"id": "b", "name": "t", "after": ["a"]}]
         await client.schedules.put(

@@ -55,7 +55,7 @@ class Snapshots:
 @pytest.fixture(autouse=True)
 def for_people(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sentences, as on a terminal."""
-    monkeypatch.setattr("quorate.cli.output.wants_json", lambda args: False)
+    monkeypatch.setenv("QUORATE_JSON", "0")
 
 
 @pytest.fixture

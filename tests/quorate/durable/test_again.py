@@ -103,8 +103,7 @@ async def test_a_function_that_waits_is_shown_and_goes_on_from_a_step(
             (["mail", "ann@example.org"], "completed"), ("book", "completed")
         ]  # fmt: skip
         assert "waited" in [event.event for event in await client.jobs.timeline(job)]
-        monkeypatch.setattr("quorate.cli.jobs.steps.wants_json", lambda args: False)
-        monkeypatch.setattr("quorate.cli.output.wants_json", lambda args: False)
+        monkeypatch.setenv("QUORATE_JSON", "0")
         lines = (await cli("steps", job))[1].splitlines()
         assert lines[0].split() == ["NAME", "KIND", "STATUS", "TOOK", "WHEN", "ATTEMPT", "RESULT"]
         assert lines[3].startswith("mail / ann@example.org  step   completed  ")
