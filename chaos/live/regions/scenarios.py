@@ -323,6 +323,7 @@ def campaign(seed: int) -> Callable[[World, float], Awaitable[Figures]]:
             period = "5s" if fault == "split" else rng.choice(("off", "5s"))
             print(f"  {fault} with the lease {period}, primary {primary}", flush=True)
             await world.command("cluster", "lease", period)
+            await world.until_whole()  # A standby that does not know the lease refuses a failover.
             if fault == "partition":
                 world.network.cut()
                 await asyncio.sleep(rng.uniform(1, 12))
