@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import aiohttp
 import pytest
 from msgspec import Raw
 
@@ -71,6 +72,9 @@ async def run_jobs(client: Client) -> None:
         assert [await job.result() for job in jobs] == [None] * count
     (job,) = await client.submit_many([JobRequest(name="save_steps", payload=Raw(b"5"))])
     assert await job.result() == 5
+    # A wait is fast only on a connection that has carried no other kind of request.
+    async with aiohttp.request("GET", f"{client.transport.node}/v1/jobs/{job.id}?wait=5") as found:
+        assert (await found.json())["output"] == 5
 
 
 @pytest.mark.parametrize("fast_paths", [True, False])
