@@ -73,7 +73,8 @@ async def run_jobs(client: Client) -> None:
     (job,) = await client.submit_many([JobRequest(name="save_steps", payload=Raw(b"5"))])
     assert await job.result() == 5
     # A wait is fast only on a connection that has carried no other kind of request.
-    async with aiohttp.request("GET", f"{client.transport.node}/v1/jobs/{job.id}?wait=5") as found:
+    url = f"{client.transport.node}/v1/jobs/{job.id}?wait=5"
+    async with aiohttp.ClientSession() as session, session.get(url) as found:
         assert (await found.json())["output"] == 5
 
 
