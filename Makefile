@@ -50,9 +50,11 @@ PYTEST = $(IN_MEMORY) $(BIN)/python -m pytest --hypothesis-profile=ci
 WITH_PROCESSES = $(shell grep -rl --include='test_*.py' 'mark\.e2e' tests)
 
 # The three parts run side by side, because tests with real processes wait for half of their time.
+# PARTS=1 runs them one after another, which is slower but gives each test more CPU time.
+PARTS ?= 3
 test: style  ## make check, and all tests except those of make nightly
 	@echo "Running the checks and the tests. This takes about ten minutes on two cores."
-	@$(MAKE) --no-print-directory --keep-going --jobs=3 $(if $(filter output-sync,$(.FEATURES)),--output-sync) check test-in-process test-e2e
+	@$(MAKE) --no-print-directory --keep-going --jobs=$(PARTS) $(if $(filter output-sync,$(.FEATURES)),--output-sync) check test-in-process test-e2e
 
 # A third worker keeps both cores busy while a test waits for a timeout.
 test-in-process: setup

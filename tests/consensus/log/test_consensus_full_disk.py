@@ -348,7 +348,10 @@ async def test_a_full_cluster_refuses_clearly_and_recovers(cluster: Cluster) -> 
 
     async def refused() -> str:
         while True:
-            outcome, why = await (await cluster.leader()).propose(b"no room for this")
+            leaders = [node for node in cluster.nodes if node.consensus.role is Role.LEADER]
+            if not leaders:  # The leader has stepped down, and a full disk does not campaign.
+                return "no leader"
+            outcome, why = await leaders[0].propose(b"no room for this")
             if outcome is ProposalOutcome.REFUSED and DISK_FULL in str(why):
                 return str(why)
             await asyncio.sleep(0.02)
