@@ -16,6 +16,7 @@ from fake_cluster import FakeCluster, StartWorker, finished
 
 from quorate.application import django_connections
 from quorate.testing import eager
+from tests.own_process import in_own_process
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
@@ -97,6 +98,7 @@ async def test_fastapi(fake: FakeCluster, start_worker: StartWorker) -> None:
         assert (await service.look(job_id))["report"] == "report-2026.pdf"
 
 
+@in_own_process  # Sentry patches logging, threads and every HTTP client.
 async def test_sentry(
     fake: FakeCluster, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,16 +116,10 @@ async def test_sentry(
 
     client = sentry_sdk.get_client()
     client.transport = Kept(client.options)
-    try:
-        await start_worker(worker.app)
-        job_id = fake.add("divide", 0, max_retries=0)
-        await fake.dispatch()
-        await finished(fake, job_id)
-    finally:
-        # Without an address of its own, the next client would take that of the variable.
-        monkeypatch.delenv("SENTRY_DSN")
-        sentry_sdk.init()
-    assert sentry_sdk.get_client().transport is None
+    await start_worker(worker.app)
+    job_id = fake.add("divide", 0, max_retries=0)
+    await fake.dispatch()
+    await finished(fake, job_id)
     (event,) = events
     assert event["exception"]["values"][0]["type"] == "ZeroDivisionError"
     tags = {"task": "divide", "job_id": str(job_id), "attempt": 1, "queue": "default"}

@@ -37,8 +37,12 @@ _ALLOWED_VALUES = {
 # None of these changes what a POST does.
 _IGNORED = frozenset(
     (b"host", b"user-agent", b"accept", b"accept-encoding", b"accept-language", b"cache-control",
-     b"pragma", b"traceparent", b"tracestate", b"x-request-id", b"x-real-ip", b"x-forwarded-for",
-     b"x-forwarded-host", b"x-forwarded-proto", b"via",
+     b"pragma", b"x-request-id", b"x-real-ip", b"x-forwarded-for", b"x-forwarded-host",
+     b"x-forwarded-proto", b"via",
+     # Tracing libraries add these to every request of the process.
+     b"traceparent", b"tracestate", b"baggage", b"sentry-trace", b"b3", b"newrelic",
+     b"x-amzn-trace-id", b"x-cloud-trace-context", b"x-datadog-trace-id", b"x-datadog-parent-id",
+     b"x-datadog-sampling-priority", b"x-datadog-tags",
      b"sec-fetch-mode")  # node's fetch sends it; a browser sends Origin as well
 )  # fmt: skip
 # With these headers, Content-Length does not tell where the request ends.

@@ -304,6 +304,7 @@ BATCH_HOST = b"POST /v1/jobs/batch HTTP/1.1\r\nHost: h\r\n"
         (HOST + b"Content-Length: 7\r\nPrefer: return=minimal", 7),
         (HOST + b"Content-Length: 7\r\nPrefer: wait", None),
         (HOST + b"Content-Length: 7\r\nIdempotency-Key: k", None),
+        (HOST + b"Content-Length: 7\r\nsentry-trace: 1f-2e\r\nbaggage: sentry-release=1", 7),
         (b"POST /v1/jobs/1 HTTP/1.1\r\nHost: h\r\nContent-Length: 7", None),
         (BATCH_HOST + b"Content-Length: 7", 7),
         (BATCH_HOST + b"Content-Length: 7\r\nIdempotency-Key: k-1", 7),

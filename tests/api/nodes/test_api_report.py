@@ -36,6 +36,7 @@ async def test_a_report_of_what_ended(tmp_path: Path, monkeypatch: pytest.Monkey
 
         @app.task(name='=cmd|"/c calc"', max_retries=0, tags=["nightly"])
         async def work(fails: bool) -> None:
+            await asyncio.sleep(0.005)  # An attempt of less than a millisecond costs nothing.
             assert not fails
 
         async with Worker(app, queues=["mail"], price="10000/h"):
