@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from .clients.handle import Handle
     from .clients.requests import JobRequest, Retry
     from .clients.resources.job_output_stream import Gap, Restart, Stream
-    from .clients.resources.messages import ByKey
+    from .clients.resources.mailbox_messages import ByKey
     from .clients.secret import Secret
     from .clients.sync import SyncClient, SyncHandle
     from .clients.views import (
@@ -102,7 +102,7 @@ _HOME = {
     "Handle": "quorate.clients.handle",
     "JobRequest": "quorate.clients.requests",
     "Retry": "quorate.clients.requests",
-    "ByKey": "quorate.clients.resources.messages",
+    "ByKey": "quorate.clients.resources.mailbox_messages",
     "Message": "quorate.application.durable.mailbox",
     "Gap": "quorate.clients.resources.job_output_stream",
     "Restart": "quorate.clients.resources.job_output_stream",

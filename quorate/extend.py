@@ -90,7 +90,7 @@ HOOKS = {
     "outbox.submit": "quorate.contrib.outbox:submit",
     "outbox.submit_sync": "quorate.contrib.outbox:submit_sync",
     "outbox.relay": "quorate.contrib.outbox:Relay",
-    "schedules.import": "quorate.contrib.importers.cli.import_flags:add",
+    "schedules.import": "quorate.contrib.importers.cli.schedules_import_command:add",
     "metrics.serve": "quorate.contrib.integrations.prometheus:serve",
     "logging.job_fields": "quorate.contrib.integrations.logging:JobFields",
     "engines.require": "quorate.contrib.engines.engine_config_checks:require_engines",

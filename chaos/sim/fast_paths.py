@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from chaos.sim.checkers import INVARIANTS_EVERY, Checker
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
-from cluster.actors.schedules.prompt_launcher import PromptLauncher
+from cluster.actors.schedules.launch_fast_path import PromptLauncher
 from cluster.history.finished_job_conversion import record_of
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply

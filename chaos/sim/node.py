@@ -27,8 +27,8 @@ from cluster.actors.maintenance.feature_level_upgrader import Upgrader
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.proposals.result_waiters import Waiters
 from cluster.actors.proposals.submission_merging import Submissions
+from cluster.actors.schedules.launch_fast_path import PromptLauncher
 from cluster.actors.schedules.occurrence_queries import Planner
-from cluster.actors.schedules.prompt_launcher import PromptLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.supervisor import Supervisor

@@ -28,7 +28,7 @@ from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.finished_job_conversion import FinishedBatch, record_of, size_bytes
 from cluster.history.pruning_and_merging import Maintenance
-from cluster.history.readers import Readers
+from cluster.history.reader_threads import Readers
 from cluster.history.record_types import FinishedJob, HistoryError, PastEvent, Query
 from cluster.history.schedule_runs import index_of
 from cluster.history.sqlite_store import Store
@@ -44,7 +44,7 @@ from cluster.machine.queues import SomeQueues
 from cluster.vitals.cpu_thread_throttling import AT_ONCE, Pace
 
 if TYPE_CHECKING:
-    from cluster.history.readers import Readers
+    from cluster.history.reader_threads import Readers
     from cluster.history.sqlite_store import Store
 
 GATHER_SECONDS = 0.2  # how long the writer waits to batch more rows with the first

@@ -52,7 +52,7 @@ from .worker_defaults import WorkerDefaults, WorkerFlags
 
 if TYPE_CHECKING:
     from ..clients.resources.locks import Lock
-    from ..clients.resources.messages import Messages
+    from ..clients.resources.mailbox_messages import Messages
     from ..clients.sync_types import SyncMessages
     from .batch_task_option import Batch
     from .chains import Chain, Group, Link

@@ -22,7 +22,7 @@ from .durable.context_methods import Calls
 if TYPE_CHECKING:
     from ..clients.child_jobs import ChildJobs
     from ..errors import RetryLater
-    from ..wire.logical_time import DataInterval, LogicalTime
+    from ..wire.schedule_logical_time import DataInterval, LogicalTime
     from .attempts.checkpoints import Step, WorkDone
     from .durable.blocking_calls import Threads
     from .durable.function_attempt import Function

@@ -22,11 +22,11 @@ from ..clients.custom_codecs import has_pydantic_model
 from ..clients.requests import option_fields
 from ..clients.schedule_options import schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
-from ..wire.logical_time import SAMPLE_TIME
 from ..wire.parsing.app_release_label import ANY
 from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
 from ..wire.parsing.name_validation import is_label
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
+from ..wire.schedule_logical_time import SAMPLE_TIME
 from .computed_keys import COMPUTED, named
 from .function_signatures import BATCH_RULE, is_context, parameters_of
 

@@ -89,7 +89,9 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
     "why": Command("explain what a job is waiting for", "jobs.commands", "add_why"),
     "workflows": Noun("inspect, pause, cancel and retry workflows (DAGs of jobs)", "workflows"),
     "events": Noun("send events, and manage the rules that start jobs on events", "events"),
-    "messages": Noun("mailboxes of jobs: send messages, read replies and state", "messages"),
+    "messages": Noun(
+        "mailboxes of jobs: send messages, read replies and state", "mailbox_messages"
+    ),
     "questions": Noun(
         "list and answer the questions that durable functions ask people", "questions"
     ),
@@ -133,7 +135,8 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
         "add_incident",
     ),
     "rehearse": Command(
-        "check that a new release replays the cluster's log with the same results", "rehearsal"
+        "check that a new release replays the cluster's log with the same results",
+        "upgrade_rehearsal",
     ),
     "drill": Extension(extend.BUNDLED_COMMANDS["drill"]),
     "access": Noun("manage API keys, roles, tenants and single sign-on", "access.commands"),

@@ -45,8 +45,8 @@ if TYPE_CHECKING:
     from .resources.limits import Limits
     from .resources.load_shedding import Overload
     from .resources.locks import Locks
+    from .resources.mailbox_messages import Messages
     from .resources.members import Members
-    from .resources.messages import Messages
     from .resources.questions import Questions
     from .resources.queues import Queues, TaskNames
     from .resources.scaling import Scaling
@@ -63,6 +63,7 @@ _HOME = {
     "channels": "alerts",
     "events": "workflow_events",
     "forecasts": "forecast",
+    "messages": "mailbox_messages",
     "overload": "load_shedding",
     "reports": "finished_job_report",
     "rules": "event_rules",

@@ -10,7 +10,7 @@ from quorate.clients.requests import JobRequest, Priority, SubmitOptions
 from quorate.clients.resources.access import AuditEntry
 from quorate.clients.resources.calendars import Day, Days
 from quorate.clients.resources.job_event_stream import JobEvent
-from quorate.clients.resources.messages import Address, Recipient
+from quorate.clients.resources.mailbox_messages import Address, Recipient
 from quorate.clients.resources.schedules import ScheduleSpec
 from quorate.clients.schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger, WorkflowScheduleOptions
 from quorate.clients.sync import SyncHandle

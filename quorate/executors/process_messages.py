@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from ..application.context import StopReason
-from ..wire.logical_time import LogicalTime
+from ..wire.schedule_logical_time import LogicalTime
 
 LENGTH = struct.Struct("!I")
 

@@ -114,7 +114,7 @@ async def survives_interruptions(
             randomness or on other state. Or a wait prevents the function from being suspended.
             The message names the line.
     """
-    from .interruptions import Interruptions
+    from .durable_interruption_check import Interruptions
 
     stub, script = context or ContextStub(name=task.name), Script(steps or {}, answers or {})
     outcome = await Interruptions(task, _raw(payload), stub, script).survive(_pairs(events))

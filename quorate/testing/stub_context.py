@@ -15,7 +15,7 @@ import msgspec
 from ..application.context import Context, StopReason
 from ..application.durable import idle_detection as idle
 from ..application.durable.stream_chunks import DONE
-from ..wire.logical_time import LogicalTime
+from ..wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Collection, Iterable

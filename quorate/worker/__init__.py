@@ -64,8 +64,8 @@ from .runner import Runner
 from .running_attempt import RunningAttempt
 from .secrets import SecretReader
 from .shutdown_errors import ResultsUndelivered, WorkerAborted
-from .signals import listen
 from .step_store import StepLink
+from .stop_signals import listen
 from .watchdog import Watchdog
 from .websocket_link import StreamLink
 

@@ -13,7 +13,7 @@ import msgspec
 from ..application.attempts.log_and_print_capture import close_line
 from ..application.context import Context, Port, StopReason
 from ..executors import Executor
-from ..wire.logical_time import LogicalTime
+from ..wire.schedule_logical_time import LogicalTime
 from .frame_decoding import Key
 
 # The reasons for stopping an attempt. Each is reported differently.

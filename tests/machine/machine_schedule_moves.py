@@ -27,7 +27,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitDatedWorkflow
 from cluster.schedule_plan import Missed, Plan, Trigger
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 CALENDARS = ("de", "us")
 PLAIN = Plan((Trigger("* * * * *"),))

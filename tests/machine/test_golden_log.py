@@ -110,7 +110,7 @@ from cluster.machine.workflows.commands import (
 )
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.schedule_plan import Missed, Plan, Span, Trigger, Window
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 GOLDEN = Path(__file__).parent / "golden"
 LOGS = sorted(path.stem for path in GOLDEN.glob("*.bin"))

@@ -19,7 +19,7 @@ from past_rig import keep, limited, submitted
 from cluster.backup.log_archive import read_entries
 from cluster.insight.replay.__main__ import main
 from cluster.insight.replay.recorded_log import open_record
-from cluster.insight.replay.rehearsal import rehearse
+from cluster.insight.replay.upgrade_rehearsal import rehearse
 from cluster.machine.apply import Strictness
 from cluster.machine.base.reducer_registry import REDUCERS
 from cluster.machine.command_results import Rejected, Result
@@ -28,7 +28,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.limits.table import set_limit
 from cluster.machine.state import State
 from quorate.cli import main as quorate
-from quorate.cli import rehearsal
+from quorate.cli import upgrade_rehearsal
 from quorate.cli.rehearsal_log_streaming import follow
 from quorate.clients.client import Client
 from quorate.clients.resources.backups import Backups
@@ -112,8 +112,8 @@ async def test_of_a_long_log_only_the_end_is_fetched(
     monkeypatch.setattr(Backups, "save_log", save)
     async with local_node() as url, Client(url) as client:
         await client.submit("noop")
-        for bytes_max in (rehearsal.LOG_BYTES_MAX, 1):
-            monkeypatch.setattr(rehearsal, "LOG_BYTES_MAX", bytes_max)
+        for bytes_max in (upgrade_rehearsal.LOG_BYTES_MAX, 1):
+            monkeypatch.setattr(upgrade_rehearsal, "LOG_BYTES_MAX", bytes_max)
             assert await asyncio.to_thread(quorate, ["rehearse", "--nodes", url, "--json"]) == 0
     assert asked == [60, 60, 1]  # once more as far as the state that a young log needs
     assert all(json.loads(line)["good"] for line in capfd.readouterr().out.splitlines())
@@ -131,7 +131,7 @@ async def test_where_digests_differ_a_state_is_fetched_to_tell_the_fields(
         told = {"good": False, "differs": {"index": 1}, "states": 1, "fields": []}
         return 1, told | {"is_short": False}
 
-    monkeypatch.setattr(rehearsal, "answer", answer)
+    monkeypatch.setattr(upgrade_rehearsal, "answer", answer)
     async with local_node() as url:
         assert await asyncio.to_thread(quorate, ["rehearse", "--nodes", url, "--json"]) == 1
     assert [len(each) for each in asked] == [0, 1]
@@ -233,7 +233,7 @@ async def test_following_goes_on_where_the_first_pass_has_ended(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """The cluster does not wait while its past is applied, which takes minutes for a large one."""
-    answer, meanwhile = rehearsal.answer, list[int]()
+    answer, meanwhile = upgrade_rehearsal.answer, list[int]()
     async with local_node() as url, Client(url) as client:
 
         async def work() -> None:
@@ -246,7 +246,7 @@ async def test_following_goes_on_where_the_first_pass_has_ended(
             return answer(*arguments)
 
         loop = asyncio.get_running_loop()
-        monkeypatch.setattr(rehearsal, "answer", slow)
+        monkeypatch.setattr(upgrade_rehearsal, "answer", slow)
         await client.submit("send")
         words = ["rehearse", "--for", "0.01s", "--nodes", url, "--json"]
         assert await asyncio.to_thread(quorate, words) == 0

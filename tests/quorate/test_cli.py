@@ -22,8 +22,8 @@ from quorate.cli.options import UsageError
 from quorate.cli.output import print_table
 from quorate.cli.processes.worker import load_app
 from quorate.testing import free_port, local_node
-from quorate.worker import signals
-from quorate.worker.signals import listen
+from quorate.worker import stop_signals
+from quorate.worker.stop_signals import listen
 
 ROOT = Path(__file__).parents[2]
 
@@ -320,7 +320,7 @@ async def test_signals_that_come_at_once_are_one(monkeypatch: pytest.MonkeyPatch
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.raise_signal(number)
             assert await heard.get() == "first"
-        monkeypatch.setattr(signals, "SAME_SECONDS", 0.0)
+        monkeypatch.setattr(stop_signals, "SAME_SECONDS", 0.0)
         signal.raise_signal(signal.SIGTERM)
         assert await heard.get() == "next"
     finally:
@@ -338,7 +338,7 @@ async def test_a_second_signal_aborts_at_once(fake: FakeCluster, tmp_path: Path)
     link = fake.workers["w1"]
     process.send_signal(signal.SIGINT)
     await fake.until(lambda: ["drain"] in link.frames)
-    await asyncio.sleep(signals.SAME_SECONDS)  # sooner it would be the same signal
+    await asyncio.sleep(stop_signals.SAME_SECONDS)  # sooner it would be the same signal
     process.send_signal(signal.SIGINT)
     _, err = await process.communicate()
     assert process.returncode == 130

@@ -14,8 +14,8 @@ import pytest
 from quorate import Client, JobRequest
 from quorate.contrib.drill import disaster_recovery as dr
 from quorate.contrib.drill import shared_restore_steps
+from quorate.contrib.drill.background_load import Ack
 from quorate.contrib.drill.drill_context import Options, Scene
-from quorate.contrib.drill.load import Ack
 from quorate.contrib.drill.report import FAIL, PASS, Report
 from quorate.contrib.drill.runner import run
 from quorate.contrib.drill.shared_restore_steps import Restoring

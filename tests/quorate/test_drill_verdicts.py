@@ -13,9 +13,9 @@ from quorate.cli import main
 from quorate.contrib.drill import criteria
 from quorate.contrib.drill import job_comparison as compare
 from quorate.contrib.drill import restored_count_checks as books
+from quorate.contrib.drill.background_load import longest_gap
 from quorate.contrib.drill.criteria import Criterion
 from quorate.contrib.drill.drill_job_helpers import Counts
-from quorate.contrib.drill.load import longest_gap
 from quorate.contrib.drill.report import (
     ABORTED,
     FAIL,

@@ -16,7 +16,7 @@ from cluster.actors.dispatch.assignment_encoding import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready_queues import Lane, ReadyQueues
-from cluster.actors.schedules import prompt_launcher, scheduler
+from cluster.actors.schedules import launch_fast_path, scheduler
 from cluster.actors.schedules.occurrence_queries import Planner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.workers.failure_detector import Detector
@@ -173,7 +173,7 @@ def forget_what_was_missed(patch: pytest.MonkeyPatch) -> None:
     def command(*arguments: Any) -> FireSchedule:
         return msgspec.structs.replace(original(*arguments), missed=[])
 
-    for module in (scheduler, prompt_launcher):
+    for module in (scheduler, launch_fast_path):
         patch.setattr(module, "command_of", command)
 
 
@@ -185,7 +185,7 @@ def launch_the_oldest_only(patch: pytest.MonkeyPatch) -> None:
         made = original(*arguments)
         return msgspec.structs.replace(made, launches=(made.launches or [])[:1])
 
-    for module in (scheduler, prompt_launcher):
+    for module in (scheduler, launch_fast_path):
         patch.setattr(module, "command_of", command)
 
 

@@ -19,7 +19,7 @@ import msgspec
 from cluster.actors.payloads.command_encryption import Sealer
 from cluster.actors.proposals.audit_context import SIGNER, signed
 from cluster.actors.proposals.commit_delay import DELAY_S, CommitDelay
-from cluster.actors.proposals.idempotency_keys import REQUEST_MARK
+from cluster.actors.proposals.idempotency_key_marker import REQUEST_MARK
 from cluster.actors.services_for_api import (
     DiskFull,
     LevelTooLow,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
-from cluster.actors.proposals.idempotency_keys import REQUEST_MARK
+from cluster.actors.proposals.idempotency_key_marker import REQUEST_MARK
 from cluster.actors.proposals.proposer import FutureCaller, LateCommands, Part, Proposer
 from cluster.actors.services_for_api import NotLeader, Overloaded
 from cluster.machine.command_results import Rejected, Result, Submitted

@@ -50,7 +50,6 @@ from cluster.machine.shared_value_types import JobSpec, RetrySpec
 from cluster.machine.time.timestamp_shift import unnamed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.logical_time import LogicalTime
 from quorate.wire.parsing.job_fields import (
     BUILT_IN_OPTIONS,
     TAGS_MAX,
@@ -63,6 +62,7 @@ from quorate.wire.parsing.nesting_depth import NESTED_MAX, SHALLOW_BYTES, is_too
 from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL, given
 from quorate.wire.parsing.stored_secret_references import respelled
 from quorate.wire.parsing.trace_context_in_payload import with_origin
+from quorate.wire.schedule_logical_time import LogicalTime
 from quorate.wire.schedules import ScheduleRequest
 
 # Advice for a payload that is too large. Clients can offload only job and workflow payloads.

@@ -83,8 +83,8 @@ from quorate.wire import jobs as wire
 from quorate.wire.base import Page
 from quorate.wire.durable import ONLY_DEAD_FROM_STEP
 from quorate.wire.jobs import JobChangesRequest, JobRequest, JobRetryRequest, RepeatRequest
-from quorate.wire.logical_time import LogicalTime
 from quorate.wire.parsing.stored_secret_references import has_text_reference, respelled
+from quorate.wire.schedule_logical_time import LogicalTime
 from quorate.wire.schedules import ScheduleView
 
 routes = Routes("jobs")

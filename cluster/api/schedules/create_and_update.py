@@ -72,10 +72,10 @@ from cluster.machine.views import ScheduleView
 from cluster.policy.timing import Occurrence, TimingError, is_recent
 from cluster.schedule_plan import COUNT_MAX, Missed, Plan
 from quorate.wire import schedules as wire
-from quorate.wire.logical_time import PLACEHOLDER
 from quorate.wire.parsing.payload_whitespace_flags import ABSENT
 from quorate.wire.parsing.schedule_fields import KEEP_RUNS_DEFAULT
 from quorate.wire.parsing.stored_secret_references import respelled
+from quorate.wire.schedule_logical_time import PLACEHOLDER
 
 IF_MATCH = Header(
     "If-Match",

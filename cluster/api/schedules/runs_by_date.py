@@ -24,9 +24,9 @@ from cluster.api.jobs.lookup import finished_view
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.date_conversion import number_of
-from cluster.api.schedules.date_matching import HOUR_MS, is_regular, match
 from cluster.api.schedules.intake import moment_ms
 from cluster.api.schedules.render import moment
+from cluster.api.schedules.run_occurrence_matching import HOUR_MS, is_regular, match
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.runs_by_occurrence import RunRecord
@@ -34,9 +34,9 @@ from cluster.machine.schedules.views import ScheduleView, unstarted_runs
 from cluster.machine.workflows.views import step_statuses
 from cluster.schedule_plan import TIME_MS_MAX
 from quorate.wire import schedules as wire
-from quorate.wire.logical_time import local_time
 from quorate.wire.parsing.cron.zones import zone
 from quorate.wire.parsing.timestamps import parse_moment
+from quorate.wire.schedule_logical_time import local_time
 
 routes = Routes("schedules")
 

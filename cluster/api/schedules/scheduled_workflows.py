@@ -40,9 +40,9 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.views import ScheduleView
 from cluster.machine.workers.remembered_pools import have_served
 from cluster.machine.workflows.commands import StepPlan
-from quorate.wire.logical_time import NAMES, PLACEHOLDER, SAMPLE_TIME, placeholder
 from quorate.wire.parsing.job_fields import CallbackRequest, RetryRequest
 from quorate.wire.parsing.stored_secret_references import respelled
+from quorate.wire.schedule_logical_time import NAMES, PLACEHOLDER, SAMPLE_TIME, placeholder
 from quorate.wire.schedules import ScheduleRequest
 from quorate.wire.template_parameters import Parameter, Unfit
 from quorate.wire.templates import TemplateContent, kind_of

@@ -30,8 +30,8 @@ from .incident_file import export, unpack
 from .operator_action_text import words_of
 from .operator_actions import OperatorAction
 from .recorded_log import RecordedLog, leading_to, open_record
-from .rehearsal import DigestMark, rehearse
 from .trailing_idle_time import IdlePeriod, with_quiet_end
+from .upgrade_rehearsal import DigestMark, rehearse
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -18,7 +18,7 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry, JobExtra, SpecRow
 from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 CANCEL = lifecycle.transitions("cancel")
 

@@ -19,7 +19,7 @@ from cluster.machine.workflows.commands import SubmitWorkflow
 from cluster.machine.workflows.submit_cancel_retry import add_workflow
 from cluster.machine.workflows.table import Workflow
 from cluster.schedule_plan import Plan, Trigger
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 MAX_EXECUTIONS = "max_executions"
 EXHAUSTED = "exhausted"

@@ -18,7 +18,7 @@ from cluster.machine.shared_value_types import JobSpec, ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, BackfillRuns, ScheduleRow
 from cluster.schedule_plan import Plan
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 
 class OccurrenceOutcome(Struct, gc=False):

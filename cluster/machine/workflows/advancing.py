@@ -30,13 +30,6 @@ from cluster.machine.workflows.compensation import (
     undo_ended,
     undo_items,
 )
-from cluster.machine.workflows.ending import (
-    REASON_CHARACTERS_MAX,
-    TOO_LATE,
-    end_nested_workflow,
-    end_step,
-    is_told,
-)
 from cluster.machine.workflows.failure_handling import (
     NOT_NEEDED,
     failures,
@@ -44,6 +37,13 @@ from cluster.machine.workflows.failure_handling import (
     is_idle,
 )
 from cluster.machine.workflows.map_item_payloads import copy_unread_items, lay_out, take_payloads
+from cluster.machine.workflows.step_ending import (
+    REASON_CHARACTERS_MAX,
+    TOO_LATE,
+    end_nested_workflow,
+    end_step,
+    is_told,
+)
 from cluster.machine.workflows.step_outputs import items_output
 from cluster.machine.workflows.step_readiness import (
     StepError,

@@ -10,8 +10,8 @@ from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.schedule_plan import Count, Ms
-from quorate.wire.logical_time import LogicalTime
 from quorate.wire.parsing.size_limits import STEPS_MAX
+from quorate.wire.schedule_logical_time import LogicalTime
 
 ITEM = -1  # in `StepPlan.inputs`: the current item of a map step
 

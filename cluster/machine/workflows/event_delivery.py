@@ -16,8 +16,8 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, KeyRe
 from cluster.machine.levels import HOLDS, ISOLATION, RELAYS
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import advance
-from cluster.machine.workflows.ending import complete
 from cluster.machine.workflows.pausing import end_pause
+from cluster.machine.workflows.step_ending import complete
 from cluster.machine.workflows.table import AWAITED, PAUSE, RUNNING
 from cluster.machine.workflows.wait_steps import end_timed_out_wait
 from cluster.schedule_plan import key_bucket

@@ -27,10 +27,10 @@ from cluster.machine.jobs.ending.outcome_encoding import JobEnd, as_json, encode
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import advance, begin_anew, reopen, start_queued_reruns
 from cluster.machine.workflows.commands import MarkStep, RerunSteps
-from cluster.machine.workflows.ending import end_step, is_told
 from cluster.machine.workflows.failure_handling import BAD, NOT_NEEDED
 from cluster.machine.workflows.graph import Graph
 from cluster.machine.workflows.map_item_payloads import copy_unread_items
+from cluster.machine.workflows.step_ending import end_step, is_told
 from cluster.machine.workflows.step_outputs import items_output
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
 from cluster.machine.workflows.unique_keys import holder

@@ -12,7 +12,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.job_end_watchers import Watched, Watcher
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.graph import Graph, graph_of
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs

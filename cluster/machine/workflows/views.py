@@ -16,7 +16,7 @@ from cluster.machine.workflows.step_outputs import items_output
 from cluster.machine.workflows.step_readiness import output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import stored_key
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 
 class EdgeView(NamedTuple):

@@ -21,8 +21,8 @@ from cluster.policy.timing.occurrence_iterator import (
     walk_in_steps,
 )
 from cluster.policy.timing.plan_validation import check
-from cluster.policy.timing.triggers import next_every_ms
-from cluster.policy.timing.windows import OFF_PEAK
+from cluster.policy.timing.schedule_time_windows import OFF_PEAK
+from cluster.policy.timing.trigger_times import next_every_ms
 from quorate.wire.parsing.cron.errors import TimingError
 from quorate.wire.parsing.cron.fields import is_recent
 from quorate.wire.parsing.cron.zones import RELEASES, local_text

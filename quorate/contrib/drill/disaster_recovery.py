@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from . import criteria, drill_job_helpers
+from .background_load import Ack, Load
 from .drill_context import Scene
-from .load import Ack, Load
 from .restored_cluster import freeze
 from .shared_restore_steps import Restoring
 from .step import Step

@@ -12,10 +12,10 @@ from ...clients.transport import Consistency
 from ...errors import QuorateError
 from . import criteria, drill_job_helpers
 from .attempt_journal import Run
+from .background_load import Load, longest_gap
 from .base import Script
 from .drill_context import Scene
 from .kill_leader_commands import Command
-from .load import Load, longest_gap
 from .step import DrillError, Step
 
 WATCH_SECONDS = 5.0  # Observation time before and after the fault.

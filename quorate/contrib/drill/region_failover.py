@@ -11,10 +11,10 @@ from typing import Any
 from ...cli.cluster.region_failover import fail_over, switch_over
 from ...errors import Conflict, QuorateError
 from . import criteria, drill_job_helpers
+from .background_load import longest_gap
 from .drill_context import Scene
 from .failover import BACK_SECONDS, WATCH_SECONDS, Failover
 from .kill_leader_commands import Command
-from .load import longest_gap
 from .step import DrillError, Step
 
 RPO_SECONDS = 300.0

@@ -104,7 +104,7 @@ def run_relay(args: argparse.Namespace) -> None:
     import asyncio
 
     from ...clients.texts.log_formats import configure
-    from ...worker.signals import listen
+    from ...worker.stop_signals import listen
     from . import Relay
 
     configure("INFO", is_json=False)

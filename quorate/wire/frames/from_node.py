@@ -6,7 +6,7 @@ from typing import get_args
 
 from msgspec import Struct
 
-from ..logical_time import LogicalTime
+from ..schedule_logical_time import LogicalTime
 from . import Attempt
 
 

@@ -11,8 +11,8 @@ from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.schedule_plan import Count, Ms
-from quorate.wire.logical_time import LogicalTime
 from quorate.wire.parsing import size_limits as limits
+from quorate.wire.schedule_logical_time import LogicalTime
 
 LOCKS_MAX = limits.LOCKS_MAX  # the total of lock places that one job may take
 

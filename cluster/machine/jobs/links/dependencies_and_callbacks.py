@@ -48,7 +48,7 @@ from cluster.machine.jobs.submit_and_cancel import submit_jobs
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 
 class Followed(Protocol):

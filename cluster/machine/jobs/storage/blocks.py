@@ -26,7 +26,7 @@ from cluster.machine.jobs.storage.slices import (
     rows_like,
 )
 from cluster.timerwheel import Timer
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 BLOCK_JOBS_MIN = 8  # for fewer jobs, rows are no more expensive
 BLOCK_JOBS_MAX = 1_000

@@ -14,7 +14,7 @@ from msgspec import Struct, field
 
 from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.timerwheel import Timer
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 
 class QueueRow(Struct, gc=False):

@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
 from cluster.machine.shared_value_types import Attempt
-from quorate.wire.logical_time import LogicalTime
+from quorate.wire.schedule_logical_time import LogicalTime
 
 Column = int | list[int]
 

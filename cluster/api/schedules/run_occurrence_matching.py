@@ -15,7 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from cluster.machine.schedules.runs_by_occurrence import RunRecord
-from quorate.wire.logical_time import local_time
+from quorate.wire.schedule_logical_time import local_time
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS

@@ -6,8 +6,8 @@ from bisect import bisect_right
 from collections.abc import Iterator
 
 from cluster.policy.timing.candidate_times import Hit, clock_text
-from cluster.policy.timing.triggers import Hits
-from cluster.policy.timing.windows import is_open
+from cluster.policy.timing.schedule_time_windows import is_open
+from cluster.policy.timing.trigger_times import Hits
 from cluster.schedule_plan import Plan
 from quorate.wire.parsing.cron.zones import Zone, local_text
 

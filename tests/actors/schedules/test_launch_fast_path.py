@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from actor_rig import FakeSink, Rig, virtual
 
-from cluster.actors.schedules import prompt_launcher
-from cluster.actors.schedules.prompt_launcher import PromptLauncher
+from cluster.actors.schedules import launch_fast_path
+from cluster.actors.schedules.launch_fast_path import PromptLauncher
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import AssignRun, FireSchedule, PutSchedule
@@ -103,7 +103,7 @@ async def test_an_older_member_is_told_nothing_that_it_cannot_read() -> None:
 
 @virtual
 async def test_a_crowd_is_left_to_the_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prompt_launcher, "TOGETHER_MAX", 2)
+    monkeypatch.setattr(launch_fast_path, "TOGETHER_MAX", 2)
     rig = await leading()
     _, sink = await rig.worker(5)
     await put(rig, "a", "b", "c")

@@ -11,7 +11,7 @@ from .options import Commands, UsageError, json_value, leaf, option, with_client
 
 if TYPE_CHECKING:
     from ..clients.client import Client
-    from ..clients.resources.messages import Address, Recipient
+    from ..clients.resources.mailbox_messages import Address, Recipient
 
 COLUMNS = ("id", "job_id", "topic", "status", "payload", "output", "sent_at")
 STATE_COLUMNS = ("name", "payload", "published_at")
@@ -56,7 +56,7 @@ def _add_address(parser: ArgumentParser) -> None:
 
 
 def _address(args: Namespace) -> Address:
-    from ..clients.resources.messages import ByKey
+    from ..clients.resources.mailbox_messages import ByKey
 
     if args.unique_key is not None:
         return ByKey(args.job, args.unique_key, args.queue)
