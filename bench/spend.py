@@ -43,7 +43,7 @@ GROUPS = (
     (
         "run jobs",
         r"quorate/worker/(runner|running)|quorate/(executors|application/context)"
-        r"|quorate/clients/minimal_thread_pool|bench/tasks",
+        r"|quorate/utils/minimal_thread_pool|bench/tasks",
     ),
     ("say results", r"quorate/worker/report_queue"),
     ("stream", r"quorate/worker/|aiohttp/(client_ws|http_websocket|_websocket)"),

@@ -8,7 +8,7 @@ Names are loaded at first use, so that a small script does not pay for what it d
 
 The packages are layers, and each imports only from those on its left:
 
-    wire < clients < application < executors < worker < cli < testing
+    utils < wire < clients < application < executors < worker < cli < testing
 
 `contrib` holds the extensions, which the layers reach only through `extend`.
 """
@@ -23,8 +23,10 @@ from . import aliases
 
 if TYPE_CHECKING:
     from .application.app import Scheduler
+    from .application.attempts.checkpoints import CheckpointTooLarge
     from .application.batch_task_option import Batch
     from .application.context import Context, current
+    from .application.durable.interruptible_thread_call import ThreadStopped
     from .application.durable.mailbox import Message
     from .application.durable.sync_context import SyncContext
     from .application.tasks import Task
@@ -94,6 +96,8 @@ _HOME = {
     "Attached": "quorate.attached",
     "attach": "quorate.attached",
     "Batch": "quorate.application.batch_task_option",
+    "CheckpointTooLarge": "quorate.application.attempts.checkpoints",
+    "ThreadStopped": "quorate.application.durable.interruptible_thread_call",
     "Client": "quorate.clients.client",
     "Context": "quorate.application.context",
     "current": "quorate.application.context",
@@ -146,6 +150,7 @@ __all__ = [
     "BatchRefused",
     "BeginAgain",
     "ByKey",
+    "CheckpointTooLarge",
     "Client",
     "ClientClosed",
     "ClockCorrectionView",
@@ -194,6 +199,7 @@ __all__ = [
     "SyncHandle",
     "Task",
     "TaskDefinitionError",
+    "ThreadStopped",
     "TooManyWaiting",
     "Unavailable",
     "ValidationError",

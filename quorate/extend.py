@@ -12,8 +12,9 @@ A third-party extension is a module that calls `add_command` or `add_task` when 
     extend.add_command("hello", "greet somebody", "acme.commands:add_hello")
     extend.add_task("acme.tasks:ping")
 
-`HELPERS` lists what an extension may import from here to write commands, to observe jobs and to
-mask secrets. Each helper's module is imported on first use.
+`HELPERS` lists what an extension may import from here to write commands, to run the tasks of
+another framework, to build requests and to observe jobs. Each helper's module is imported on first
+use. The section "Extensions" of `docs/understand/contribute.md` describes them.
 
 The extensions that come with Quorate are listed in the tables of this module.
 """
@@ -26,31 +27,75 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 __all__ = [
-    "Commands", "ExtensionError", "Outcome", "UsageError", "Watcher", "add_command", "add_task",
-    "command", "complain", "hide_in", "hide_in_text", "leaf", "masked", "option", "outcome_of",
-    "print_done", "print_json", "print_rows", "seconds", "wants_json", "watch", "with_client",
+    "LOG_FORMAT", "Commands", "ExtensionError", "Hooks", "NeedsOptions", "Outcome", "ThreadCall",
+    "Transport", "UsageError", "Watcher", "WorkerDefaults", "WorkerFlags", "add_command",
+    "add_task", "add_worker_options", "check_schedule", "check_schedule_request", "check_task",
+    "checked_requests", "command", "complain", "compute_keys", "configure_logging",
+    "encode_payload", "encode_result", "hide_in", "hide_in_text", "is_default_log_handler",
+    "is_failure_record", "leaf", "load_module", "log_event", "masked", "option", "outcome_of",
+    "print_done", "print_json", "print_rows", "run_command", "run_worker", "scheduler_of",
+    "seconds", "short_traceback", "wants_json", "watch", "with_client",
 ]  # fmt: skip
 
+# The helpers of each module. With `new=old`, a helper has another name here than in its module.
 HELPERS = {
+    "quorate.application.attempts.exception_reports": "is_failure_record short_traceback",
+    "quorate.application.attempts.log_and_print_capture": "log_event",
+    "quorate.application.computed_keys": "compute_keys=computed",
+    "quorate.application.durable.interruptible_thread_call": "ThreadCall",
+    "quorate.application.find_scheduler_in_app": "scheduler_of",
+    "quorate.application.lifecycle_hooks": "Hooks",
+    "quorate.application.option_validation": (
+        "check_schedule_request=check_definition check_schedule check_task checked_requests"
+    ),
+    "quorate.application.telemetry_observers": "Outcome Watcher outcome_of watch",
+    "quorate.application.worker_defaults": "WorkerDefaults WorkerFlags",
+    "quorate.cli": "run_command=main",
     "quorate.cli.options": "Commands UsageError command leaf option seconds with_client",
     "quorate.cli.output": "complain print_done print_json print_rows wants_json",
-    "quorate.application.telemetry_observers": "Outcome Watcher outcome_of watch",
-    "quorate.clients.texts.secret_masking": "masked",
+    "quorate.cli.processes.worker": "add_worker_options load_module run_worker",
+    "quorate.clients.payloads": "encode_payload=encode encode_result",
+    "quorate.clients.requests": "NeedsOptions",
+    "quorate.clients.texts.log_formats": (
+        "LOG_FORMAT=TEXT configure_logging=configure is_default_log_handler=is_default_handler"
+    ),
     "quorate.clients.texts.log_masking": "hide_in hide_in_text",
+    "quorate.clients.texts.secret_masking": "masked",
+    "quorate.clients.transport": "Transport",
 }
 
 if TYPE_CHECKING:
+    from .application.attempts.exception_reports import is_failure_record, short_traceback
+    from .application.attempts.log_and_print_capture import log_event
+    from .application.computed_keys import computed as compute_keys
+    from .application.durable.interruptible_thread_call import ThreadCall
+    from .application.find_scheduler_in_app import scheduler_of
+    from .application.lifecycle_hooks import Hooks
+    from .application.option_validation import check_definition as check_schedule_request
+    from .application.option_validation import check_schedule, check_task, checked_requests
+    from .application.static_task_types import TaskOptions as TaskOptions  # noqa: PLC0414
     from .application.telemetry_observers import Outcome, Watcher, outcome_of, watch
+    from .application.worker_defaults import WorkerDefaults, WorkerFlags
+    from .cli import main as run_command
     from .cli.options import Commands, UsageError, command, leaf, option, seconds, with_client
     from .cli.output import complain, print_done, print_json, print_rows, wants_json
+    from .cli.processes.worker import add_worker_options, load_module, run_worker
+    from .clients.payloads import encode as encode_payload
+    from .clients.payloads import encode_result
+    from .clients.requests import NeedsOptions
+    from .clients.texts.log_formats import TEXT as LOG_FORMAT
+    from .clients.texts.log_formats import configure as configure_logging
+    from .clients.texts.log_formats import is_default_handler as is_default_log_handler
     from .clients.texts.log_masking import hide_in, hide_in_text
     from .clients.texts.secret_masking import masked
+    from .clients.transport import Transport
 else:
 
     def __getattr__(name: str) -> Any:
-        for module, names in HELPERS.items():
-            if name in names.split():
-                return load(f"{module}:{name}")
+        for module, helpers in HELPERS.items():
+            for helper in helpers.split():
+                if helper.partition("=")[0] == name:
+                    return load(f"{module}:{helper.rpartition('=')[2]}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
@@ -94,7 +139,6 @@ HOOKS = {
     "metrics.serve": "quorate.contrib.integrations.prometheus:serve",
     "logging.job_fields": "quorate.contrib.integrations.logging:JobFields",
     "engines.require": "quorate.contrib.engines.engine_config_checks:require_engines",
-    "engines.function": "quorate.contrib.engines.executors.delegated_function:DelegatedFunction",
     "engines.end_leftovers": "quorate.contrib.engines.orphan_cleanup:end_leftovers",
     "engines.wait_removed": "quorate.contrib.engines.base:wait_removed",
     "container.api": "quorate.contrib.engines.containers.docker_api_client:EngineApi",

@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from .application.context import current
 from .application.tasks import must_be_awaited
 from .clients.durations import Duration, to_seconds
-from .clients.minimal_thread_pool import run_apart
 from .clients.uploads import without_credentials
 from .errors import NonRetryable, QuorateError, RetryLater
+from .utils.minimal_thread_pool import run_apart
 
 if TYPE_CHECKING:
     from .application.app import Scheduler

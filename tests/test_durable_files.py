@@ -17,11 +17,11 @@ from cluster.backup.object_store import Store
 from cluster.history import corrupt_chunks as damage
 from cluster.history.sqlite_store import Store as HistoryStore
 from quorate.cli import main
-from quorate.clients.atomic_files import NewFile, sync_folder
 from quorate.clients.resources.backups import Backups
 from quorate.clients.resources.debug import DebugBundles
 from quorate.clients.transport import Transport
 from quorate.clients.uploads import upload
+from quorate.utils.atomic_files import NewFile, sync_folder
 
 
 class Disk:

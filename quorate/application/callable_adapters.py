@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from ..errors import TaskDefinitionError
-from .lazy_annotations import ATTRIBUTES, header_of
+from ..utils.lazy_annotations import ATTRIBUTES, header_of
 
 
 def is_async(function: Callable[..., Any]) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ..errors import TaskDefinitionError
-from .lazy_annotations import header_of
+from ..utils.lazy_annotations import header_of
 
 COMPUTED = ("keys", "costs")
 Values = Mapping[str, Any]

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
 from ..clients import current_job
 from ..clients.current_job import comes_first, waiting_for_others
+from ..wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from ..wire.parsing.trace_ids import traceparent
 from .attempts.attempt_log_buffer import LOG_BYTES_MAX, BoundedLog, JobLogger
 from .durable.context_methods import Calls
@@ -42,7 +43,6 @@ __all__ = [
 
 StopReason = Literal["timeout", "cancelled", "shutdown", "lost", "waiting"]
 
-PROGRESS_CHARS_MAX = 1000
 WAITING_MAX = 1_000  # jobs per worker that may wait for other jobs without holding a slot
 # Once so many wait, jobs that are submitted from this worker's jobs are dispatched first.
 CROWD = 100

@@ -20,9 +20,9 @@ from msgspec import UNSET
 from ..clients import payloads
 from ..clients.requests import SubmitOptions
 from ..errors import TaskDefinitionError
+from ..utils.lazy_annotations import header_of
 from ..wire.parsing.payload_whitespace_flags import ALONE, NAMED, marked
 from .context import Context
-from .lazy_annotations import header_of
 from .payload_binding import Bind, bind, is_ended_job, members_of
 
 logger = logging.getLogger("quorate")

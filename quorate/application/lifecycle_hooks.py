@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..errors import QuorateError, TaskDefinitionError
-from . import django_connections
+from ..utils import django_connections
 from .context import Context, current
 from .telemetry_observers import watched
 

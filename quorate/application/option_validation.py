@@ -10,18 +10,19 @@ import inspect
 import logging
 import re
 import typing
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..clients import payloads
+from ..clients import payloads, secret
 from ..clients.app_release import require_release
 from ..clients.custom_codecs import has_pydantic_model
-from ..clients.requests import option_fields
+from ..clients.requests import JobRequest, option_fields, texts_of
 from ..clients.schedule_options import schedule_fields
-from ..errors import PayloadInvalid, TaskDefinitionError
+from ..errors import PayloadInvalid, TaskDefinitionError, ValidationError
 from ..wire.parsing.app_release_label import ANY
 from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
 from ..wire.parsing.name_validation import is_label
@@ -111,11 +112,11 @@ def _is_task(option: str, value: Any) -> bool:
 
 def _check(decode: Any, fields: Mapping[str, Any]) -> LaterRequest:
     """Validates the fields as a request. Raises ValueError or PayloadInvalid."""
-    request: LaterRequest = judged(decode, payloads.encode(fields))
+    request: LaterRequest = _decode_and_validate(decode, payloads.encode(fields))
     return request
 
 
-def judged(decode: Callable[[bytes], Any], text: bytes) -> Any:
+def _decode_and_validate(decode: Callable[[bytes], Any], text: bytes) -> Any:
     """Decodes a request and validates it by the rules that nodes apply. Raises ValueError."""
     try:
         request = decode(text)
@@ -135,6 +136,25 @@ def judged(decode: Callable[[bytes], Any], text: bytes) -> Any:
     if retry is not None and retry.max_seconds < retry.base_seconds:
         raise ValueError("retry: max_seconds is less than base_seconds")
     return request
+
+
+def checked_requests(requests: Sequence[JobRequest]) -> list[bytes]:
+    """Validates jobs and returns their JSON, for code that stores them and submits them later, when
+    the caller cannot see a refusal any more. Raises ValidationError."""
+    texts = [*map(secret.resolved, texts_of(requests))]
+    for request, text in zip(requests, texts, strict=True):
+        try:
+            _decode_and_validate(_request_decoder().decode, text)
+        except ValueError as error:
+            raise ValidationError(f"task {request.name}: {error}") from None
+    return texts
+
+
+@cache
+def _request_decoder() -> msgspec.json.Decoder[Any]:
+    from ..wire.jobs import JobRequest as WholeRequest
+
+    return msgspec.json.Decoder(WholeRequest)
 
 
 def _labels(request: Any) -> Iterator[tuple[str, str]]:

@@ -30,6 +30,7 @@ from ..clients.requests import (
 )
 from ..clients.sync import SyncHandle
 from ..errors import PayloadInvalid, QuorateError
+from ..utils.lazy_annotations import header_of
 from ..wire.parsing.fast_byte_search import any_has
 from ..wire.parsing.payload_whitespace_flags import ABSENT, given
 from .compensation import Undoable
@@ -37,7 +38,6 @@ from .computed_keys import COMPUTED, computed, is_computed
 from .durable.blocking_calls import called_directly
 from .durable.sync_context import SyncContext
 from .function_signatures import Signature, read_batch_signature, read_signature
-from .lazy_annotations import header_of
 from .outbox_option import submit_to_outbox, submit_to_outbox_sync
 from .payload_binding import Bind
 from .task_kinds import Kind
@@ -56,7 +56,6 @@ R = TypeVar("R")
 # The causes other than an exception after which a job runs again: a timeout, a crash of its
 # process, and the shutdown of its worker.
 INTERRUPTIONS = frozenset({"timeout", "crash", "shutdown"})
-NO_TIMEOUT_SECONDS = 10 * 31_536_000.0  # A job with this timeout leaves the limit to its worker.
 
 
 class _Call(Coroutine[Any, Any, T]):

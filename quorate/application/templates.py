@@ -20,11 +20,11 @@ from ..clients.durations import Duration
 from ..clients.requests import option_fields
 from ..clients.schedule_options import Moment, ScheduleOptions, Trigger, schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
+from ..utils.lazy_annotations import header_of
 from ..wire.template_digest import content_of, digest_of
 from ..wire.template_parameters import PARAM, Parameter
 from ..wire.templates import TemplateContent
 from .computed_keys import is_computed
-from .lazy_annotations import header_of
 from .workflow_functions import First, Flow, Pause, Step, Whole
 
 if TYPE_CHECKING:

@@ -34,10 +34,10 @@ from ..clients.resources.workflows import Condition, Run
 from ..clients.sync import SyncRun
 from ..clients.views import EndedJob
 from ..errors import PayloadInvalid, TaskDefinitionError
+from ..utils.lazy_annotations import header_of
 from ..wire.parsing.job_fields import TaskOptions
 from .compensation import Undoable
 from .computed_keys import require_fixed
-from .lazy_annotations import header_of
 from .option_validation import check_schedule, check_task, with_sample_time
 from .payload_binding import is_ended_job
 from .unsupported_workflow_options import require_no_outbox

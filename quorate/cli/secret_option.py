@@ -6,7 +6,7 @@ The references are given apart from `--payload`, so JSON that a script passes on
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from .options import UsageError
@@ -30,20 +30,6 @@ def with_secrets(payload: Any, options: Sequence[str]) -> Any:
         steps = [step.replace("~1", "/").replace("~0", "~") for step in pointer.split("/")[1:]]
         payload = _with_field(payload, steps, value, pointer)
     return payload
-
-
-def with_explicit_references(definition: Mapping[str, Any]) -> Mapping[str, Any]:
-    """An imported schedule with the text references in its payload made explicit. The payload
-    comes from the operator's own file, and has to work where text references are turned off."""
-    from msgspec import Raw
-
-    from ..clients import payloads
-    from ..clients.secret import Secret
-    from ..wire.parsing.stored_secret_references import filled, named_in
-
-    text = payloads.encode(definition.get("payload"))
-    secrets = {name: Secret(name).encode() for name in named_in(text)}
-    return {**definition, "payload": Raw(filled(text, secrets))} if secrets else definition
 
 
 def _with_field(parent: Any, steps: list[str], value: str, pointer: str) -> Any:

@@ -29,11 +29,10 @@ from ..wire.bulk_operations import TAKES_ALIKE, TAKES_HEADER, BatchAnswer
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from ..wire.parsing.unpaired_surrogates import HALF_CHARACTER, find_half
 from .requests import HomogeneousTexts, JobRequest, size_of, texts_of
-from .transport import ATTEMPT_TIMEOUT_SECONDS, Transport
+from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000
 BATCH_JOBS_MAX = 5_000  # for one explicit submit_many request
-SLOWEST_BYTES_PER_SECOND = 200_000  # The slowest network that the timeout allows for.
 WARNINGS_MAX = 1_000
 RETRY_TOLERANCE = 0.1  # Calls that began within this fraction of the retry time may fail together.
 
@@ -95,7 +94,7 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
             "POST",
             "/v1/jobs/batch",
             body,
-            answer_seconds=ATTEMPT_TIMEOUT_SECONDS + len(body) / SLOWEST_BYTES_PER_SECOND,
+            answer_seconds=Transport.answer_seconds_for(body),
             waited_seconds=waited_seconds,
         )
     except ValidationError as error:

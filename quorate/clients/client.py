@@ -17,7 +17,7 @@ from .batching import ExistingJobId, Submitter, is_new, submit_all, submit_one
 from .child_jobs import submitted
 from .connection.credentials import Credentials
 from .connection.per_loop_storage import PerLoop
-from .connection.sync_async_bridge import is_blocking
+from .connection.sync_async_bridge import is_blocking, on_loop
 from .handle import Handle
 from .large_outputs import LargeOutputs
 from .large_payloads import LargePayloads
@@ -245,6 +245,29 @@ class Client:
             answer_seconds=30.0,
         )
         return dict(answer or {})
+
+    async def switch_over(self, region: str, timeout_seconds: float = 60.0) -> dict[str, Any]:
+        """Makes the standby `region` the primary without loss, and returns the cluster's status.
+
+        Raises:
+            NotCaughtUp: The switchover has not finished in time. The cluster continues it.
+        """
+        from .region_failover import switch_over
+
+        await on_loop()
+        return await switch_over(self, region, timeout_seconds)
+
+    async def fail_over(self, region: str, *, force: bool = False) -> dict[str, Any]:
+        """Makes the standby `region` the primary after the loss of the primary region. Writes that
+        the standby lacks are lost, and the result describes them.
+
+        Raises:
+            Conflict: The failover would be unsafe, for example because the primary still answers.
+        """
+        from .region_failover import fail_over
+
+        await on_loop()
+        return await fail_over(self, region, force=force)
 
     async def upgrade(self, to: int | None = None, *, dry_run: bool = False) -> dict[str, Any]:
         """Raises the feature level to `to`, or to the highest level that any node supports. This

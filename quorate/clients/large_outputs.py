@@ -24,8 +24,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from ..errors import NonRetryable, QuorateError, Unavailable
+from ..utils.atomic_files import NewFile, make_folder
 from ..wire.parsing.env_value_cleanup import bare
-from .atomic_files import NewFile, make_folder
 from .connection.sync_async_bridge import call_blocking
 from .large_value_file_names import FILE, output_name, payload_name, used_name
 from .payloads import decode_large

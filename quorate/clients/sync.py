@@ -24,7 +24,7 @@ from msgspec import UNSET
 
 from ..errors import ClientClosed, ClosedMeanwhile
 from .connection.blocking_call_warning import warn_inside_loop
-from .connection.sync_async_bridge import RUNNER
+from .connection.sync_async_bridge import RUNNER, sleep
 from .durations import Duration
 from .handle import Handle
 from .transport import Consistency
@@ -98,6 +98,12 @@ class LoopThread:
     def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine of the client. `Runner` does that without the loop."""
         return self.run(work)
+
+    @staticmethod
+    async def pause(seconds: float) -> None:
+        """Replaces `asyncio.sleep` in a coroutine that is passed to `call`, which may run it
+        without an event loop."""
+        await sleep(seconds)
 
     def stop(self) -> None:
         """Ends the calls under way, then the thread; idempotent."""

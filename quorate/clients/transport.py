@@ -68,6 +68,7 @@ BACKOFF_FIRST_SECONDS = 0.05
 BACKOFF_MAX_SECONDS = 1.0
 CONNECT_TIMEOUT_SECONDS = 3.0
 ATTEMPT_TIMEOUT_SECONDS = 10.0
+SLOWEST_BYTES_PER_SECOND = 200_000  # The slowest network that the timeout allows for.
 SUBMISSIONS = ("/v1/jobs", "/v1/jobs/batch")
 KEY_MARGIN_SECONDS = 300.0
 KEY_TTL_MAX_SECONDS = 999_999_999  # The nodes have a lower limit of their own.
@@ -218,6 +219,21 @@ class Transport:
         """Raises AccessDenied if a job's output is null only because this key may not read it."""
         if self.hides_payloads:
             await self.request("GET", path_of("jobs", job_id, "result"))
+
+    @staticmethod
+    def answer_seconds_for(body: bytes) -> float:
+        """Returns the timeout of one attempt at a request whose body may be large."""
+        return ATTEMPT_TIMEOUT_SECONDS + len(body) / SLOWEST_BYTES_PER_SECOND
+
+    async def submit_stored_batch(self, body: bytes, headers: Mapping[str, str]) -> Response:
+        """Submits a JSON list of jobs that any process has encoded with `checked_requests`."""
+        return await self.request(
+            "POST",
+            "/v1/jobs/batch",
+            secret.adopted(body),
+            headers=headers,
+            answer_seconds=self.answer_seconds_for(body),
+        )
 
     async def json(
         self,

@@ -13,8 +13,8 @@ from pathlib import Path
 import aiohttp
 
 from ..errors import QuorateError, Unavailable
+from ..utils.atomic_files import NewFile
 from ..wire.outgoing.fsspec_transfer import put_file
-from .atomic_files import NewFile
 from .texts.secret_masking import USER
 
 ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.

@@ -15,5 +15,6 @@ Programs import them by their documented names, such as `quorate.celery` (see `q
 Invariants, which `.importlinter` checks:
 
 * The core never imports an extension. It finds extensions in the tables of `quorate.extend`.
-* An extension imports only the public API. The contract lists the remaining exceptions.
+* An extension imports only the public API, `quorate.extend`, the types of the HTTP API in
+  `quorate.wire`, and the general helpers in `quorate.utils`.
 """

@@ -16,12 +16,14 @@ from importlib import import_module
 from typing import Any
 
 from .. import extend
+from ..application.context import GetContext
 from ..application.task_kinds import Kind
 from ..application.tasks import Task
 from .async_function import AsyncFunction
 from .base import Executor, JobLimits, Sandbox, Tools, read_payload
 from .batched import Batched
 from .command import Command
+from .engine_settings import ContainerRules, Engines
 from .http import Http
 from .simulate import Simulate
 from .thread_function import ThreadFunction
@@ -48,11 +50,12 @@ def _hook(name: str) -> Callable[..., Any]:
 
 
 _ENGINES = {name: _hook(f"{name}.executor") for name in ("container", "kubernetes", "ray", "dask")}
+_ON_ENGINE = _late("external_engine_function", "DelegatedFunction")
 KINDS: dict[str, Callable[[Task[Any], Tools], Executor]] = {
     "async": AsyncFunction,
     "thread": ThreadFunction,
     "process": _late("process_function", "ProcessFunction"),
-    **{name: partial(_hook("engines.function"), job=job) for name, job in _ENGINES.items()},
+    **{name: partial(_ON_ENGINE, job=job) for name, job in _ENGINES.items()},
 }
 BUILT_IN: dict[str, Callable[[Tools], Executor]] = {
     "simulate": Simulate,
@@ -112,7 +115,10 @@ def executor_of(task: Task[Any], tools: Tools, plain: Kind = "thread") -> Execut
 __all__ = [
     "BUILT_IN",
     "KINDS",
+    "ContainerRules",
+    "Engines",
     "Executor",
+    "GetContext",
     "JobLimits",
     "Sandbox",
     "Tools",

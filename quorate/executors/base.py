@@ -17,8 +17,8 @@ import msgspec
 from .. import extend
 from ..application.context import Context, GetContext
 from ..application.tasks import INTERRUPTIONS
-from ..clients.minimal_thread_pool import JobThreads
 from ..errors import PayloadInvalid
+from ..utils.minimal_thread_pool import JobThreads
 from .engine_settings import ContainerRules, Engines, reached
 from .process_pool import ProcessPool, RecycleLimits
 

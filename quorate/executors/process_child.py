@@ -19,7 +19,6 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-from ..application import django_setup
 from ..application.app import Scheduler
 from ..application.attempts.exception_reports import (
     is_postponed,
@@ -48,6 +47,7 @@ from ..clients.texts.log_formats import configure
 from ..clients.texts.log_masking import hide_in_records
 from ..clients.texts.secret_masking import Mask
 from ..errors import BeginAgain, NonRetryable
+from ..utils import django_setup
 from . import process_messages as wire
 from .cpu_and_memory_metering import ProcessMeter
 from .durable_step_relay import PipeChunkBuffer, PipeStore

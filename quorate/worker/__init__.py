@@ -39,6 +39,7 @@ from ..executors.command import kill_groups, require_limits
 from ..executors.cpu_and_memory_metering import UsageMeter
 from ..executors.engine_settings import ContainerRules, Engines
 from ..executors.process_pool import RecycleLimits
+from ..utils.stop_signals import listen
 from ..wire.outgoing.allowed_ip_rules import AddressRules
 from ..wire.parsing.app_release_label import RELEASE
 from ..wire.parsing.prices import PRICE
@@ -65,7 +66,6 @@ from .running_attempt import RunningAttempt
 from .secrets import SecretReader
 from .shutdown_errors import ResultsUndelivered, WorkerAborted
 from .step_store import StepLink
-from .stop_signals import listen
 from .watchdog import Watchdog
 from .websocket_link import StreamLink
 

@@ -11,10 +11,12 @@ import logging
 import os
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 from .. import extend
 from ..clients.connection.credentials import Credentials
+from ..clients.transport import Transport
 from ..executors import BUILT_IN, Executor, added_tasks
 from ..executors.engine_settings import ContainerRules, Engines, reached
 
@@ -179,4 +181,5 @@ async def end_leftovers(
 ) -> None:
     """While the worker runs, removes work at external engines that no job waits for any more."""
     if any(getattr(each, "cleans_up_orphans", False) for each in executors):
-        await extend.hook("engines.end_leftovers")(executors, nodes, credentials)
+        connect = partial(Transport, nodes, credentials=credentials)
+        await extend.hook("engines.end_leftovers")(executors, connect)

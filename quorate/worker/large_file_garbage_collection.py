@@ -24,11 +24,11 @@ import msgspec
 
 from ..clients.large_outputs import LargeOutputs
 from ..clients.large_value_file_names import parse
-from ..clients.minimal_thread_pool import run_apart
 from ..clients.resources.locks import Locks
 from ..clients.transport import Transport
 from ..clients.views import read
 from ..errors import Conflict, NotFound, QuorateError
+from ..utils.minimal_thread_pool import run_apart
 from ..wire.large_value_store import (
     FILES_MAX,
     JOBS_MAX,

@@ -15,11 +15,11 @@ from typing import TypeVar
 
 from ..application.context import CURRENT
 from ..clients.large_outputs import MARK, STORED_BYTES_MAX, LargeOutputs
-from ..clients.minimal_thread_pool import run_apart
 from ..clients.payloads import FilledPayload
 from ..clients.texts.secret_masking import Mask
 from ..clients.views import read
 from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
+from ..utils.minimal_thread_pool import run_apart
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.parsing.trace_context_in_payload import MARK as ORIGIN_MARK
 from ..wire.workers import OutputLimitAnswer

@@ -15,10 +15,10 @@ from itertools import repeat
 from pathlib import Path
 from types import FrameType
 
-from ..application.tasks import NO_TIMEOUT_SECONDS
 from ..executors import Executor, cpu_and_memory_metering
 from ..wire.frames.from_node import Assignment, Like
 from ..wire.parsing.fast_byte_search import any_has
+from ..wire.parsing.size_limits import NO_TIMEOUT_SECONDS
 from ..wire.schedule_logical_time import LogicalTime
 from .frame_decoding import Key
 from .job_asyncio_tasks import JobTasks

@@ -17,8 +17,8 @@ from steps import Steps
 from test_budgets import overruns
 
 from quorate import Scheduler
-from quorate.clients.minimal_thread_pool import JobThreads
 from quorate.executors import Tools, executors_for
+from quorate.utils.minimal_thread_pool import JobThreads
 from quorate.wire.frames.from_node import Assignment
 from quorate.worker import job_asyncio_tasks, runner
 from quorate.worker.report_queue import ReportQueue
@@ -30,7 +30,7 @@ ROUNDS = 10
 WORKER = (
     "quorate/worker/",
     "quorate/executors/",
-    "quorate/clients/minimal_thread_pool",
+    "quorate/utils/minimal_thread_pool",
     "quorate/application/",
     "quorate/clients/payloads",
 )

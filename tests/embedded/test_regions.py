@@ -29,7 +29,8 @@ from cluster.encryption_at_rest import TenantKeys
 from cluster.lost_jobs import find_losses
 from quorate import Client, QuorateError
 from quorate.cli import main
-from quorate.cli.cluster.region_failover import _resubmit, fail_over, switch_over
+from quorate.cli.cluster.region_failover import _resubmit
+from quorate.clients.region_failover import fail_over, switch_over
 from quorate.errors import Conflict
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port

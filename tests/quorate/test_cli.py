@@ -22,8 +22,8 @@ from quorate.cli.options import UsageError
 from quorate.cli.output import print_table
 from quorate.cli.processes.worker import load_app
 from quorate.testing import free_port, local_node
-from quorate.worker import stop_signals
-from quorate.worker.stop_signals import listen
+from quorate.utils import stop_signals
+from quorate.utils.stop_signals import listen
 
 ROOT = Path(__file__).parents[2]
 

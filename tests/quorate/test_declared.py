@@ -8,8 +8,8 @@ import pytest
 
 from quorate import Scheduler
 from quorate.application import declaration_sync as declared
-from quorate.cli.processes.source_change_detection import Sources
 from quorate.testing import local_node
+from quorate.utils.source_change_detection import Sources
 from quorate.worker.built_in_task_queues import queues_of
 
 

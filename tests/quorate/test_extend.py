@@ -1,13 +1,18 @@
 """Third-party extensions add commands and built-in tasks through `quorate.extend`."""
 
+import ast
 import asyncio
 import sys
 from collections.abc import Iterator
+from importlib import import_module
+from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
 
+import quorate
 from quorate import Client, extend
+from quorate.aliases import current_name
 from quorate.cli import main
 from quorate.executors import Tools, executors_for
 from quorate.testing import local_node
@@ -63,7 +68,7 @@ async def test_a_command_uses_the_global_options_through_the_helpers(
 
 
 def test_every_helper_is_exported_and_exists() -> None:
-    helpers = {name for names in extend.HELPERS.values() for name in names.split()}
+    helpers = {name.partition("=")[0] for row in extend.HELPERS.values() for name in row.split()}
     assert helpers == {*extend.__all__} - {*vars(extend)}
     assert all(getattr(extend, name) for name in helpers)
     assert not hasattr(extend, "print")
@@ -112,3 +117,28 @@ def test_every_bundled_target_exists() -> None:
     commands = [entry.target for entry in extend.BUNDLED_COMMANDS.values()]
     for target in (*commands, *extend.HOOKS.values()):
         assert callable(extend.load(target))
+
+
+def test_bundled_extensions_import_only_public_names() -> None:
+    """`.importlinter` admits the modules that define public names, but these define others too. A
+    name is public if its module has it in `__all__`, or if it is in `released_names.txt`."""
+    package = Path(extend.__file__).parent
+    lines = Path(__file__).with_name("released_names.txt").read_text().splitlines()
+    released = {(current_name(line.split()[0]), line.split()[1]) for line in lines}
+    core = ("quorate.clients", "quorate.application", "quorate.executors", "quorate.worker")
+    internal = []
+    for path in sorted((package / "contrib").rglob("*.py")):
+        parent = ".".join(path.relative_to(package.parent).parts[:-1])
+        for node in ast.walk(ast.parse(path.read_text())):
+            if not isinstance(node, ast.ImportFrom):
+                continue
+            module = resolve_name("." * node.level + (node.module or ""), parent)
+            if module.startswith((*core, "quorate.extend")):
+                public = {*getattr(import_module(module), "__all__", ()), *quorate.__all__}
+                public.add("TaskOptions")  # `quorate.extend` has it only for type checkers.
+                internal += [
+                    f"{path.relative_to(package)}: {module}.{each.name}"
+                    for each in node.names
+                    if each.name not in public and (module, each.name) not in released
+                ]
+    assert internal == []

@@ -14,8 +14,8 @@ from typing import Any, cast
 import pytest
 from fake_cluster import FakeCluster, StartWorker, finished
 
-from quorate.application import django_connections
 from quorate.testing import eager
+from quorate.utils import django_connections
 from tests.own_process import in_own_process
 
 ROOT = Path(__file__).parents[2]

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from quorate.clients.minimal_thread_pool import JobThreads
+from quorate.utils.minimal_thread_pool import JobThreads
 
 
 async def test_there_are_as_many_threads_as_functions_at_a_time() -> None:

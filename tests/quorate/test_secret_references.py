@@ -26,7 +26,8 @@ from cluster.machine.jobs.ending.outcome_encoding import as_data
 from cluster.machine.levels import ISOLATION
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker
 from quorate.cli.options import UsageError
-from quorate.cli.secret_option import with_explicit_references, with_secrets
+from quorate.cli.secret_option import with_secrets
+from quorate.contrib.importers.cli.import_runner import with_explicit_references
 from quorate.errors import NotFound, PayloadInvalid, ValidationError
 from quorate.outbox import Relay, table_sql
 from quorate.testing import local_node

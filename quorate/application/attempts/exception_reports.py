@@ -164,6 +164,12 @@ def log_failure(
         traceback.print_exc()
 
 
+def is_failure_record(record: logging.LogRecord | None) -> bool:
+    """Returns whether this is the worker's own log record of a failed attempt. An error tracker
+    that also watches attempts would otherwise report the failure twice."""
+    return getattr(record, "pathname", "") == __file__
+
+
 def _log_failure(
     key: tuple[int, int],
     task: str,

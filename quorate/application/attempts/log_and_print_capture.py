@@ -50,6 +50,13 @@ def text_of_event(event: Mapping[str, Any]) -> str:
     return " ".join([str(event.get("event", "")), *(f"{n}={v!r}" for n, v in fields.items())])
 
 
+def log_event(context: Context, level: str, event: Mapping[str, Any]) -> None:
+    """Writes an event that a logging library prints itself to the job's log, unless the worker
+    already copies everything that is printed. The message is under the key "event"."""
+    if not isinstance(sys.stdout, PrintedLines):
+        context.log(f"{level.upper()} {text_of_event(event)}")
+
+
 def _text(record: logging.LogRecord) -> str:
     is_event = isinstance(record.msg, dict) and "event" in record.msg
     message = text_of_event(record.msg) if is_event else text_of_record(record)  # type: ignore

@@ -12,8 +12,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ...clients.atomic_files import create, make_folder
 from ...errors import QuorateError
+from ...utils.atomic_files import create, make_folder
 from ..options import Commands, UsageError, leaf, option
 from ..output import print_done, print_item
 

@@ -1,20 +1,14 @@
-"""`quorate cluster switchover`, `failover`, `lease` and `lost`: the commands for a standby region.
-
-`switch_over` and `fail_over` are also what the drills run.
-"""
+"""`quorate cluster switchover`, `failover`, `lease` and `lost`: commands for a standby region."""
 
 from __future__ import annotations
 
 import json
-import time
 from argparse import Namespace
 from collections import Counter
-from collections.abc import Callable, Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ...errors import Conflict, NotCaughtUp, QuorateError, Unavailable
+from ...errors import QuorateError, Unavailable
 from ...launch import command_of
 from ..command_helpers import Shown, ask, done
 from ..options import Commands, UsageError, leaf, option, seconds, with_client
@@ -25,10 +19,6 @@ if TYPE_CHECKING:
 
 View = dict[str, Any]
 
-POLL_SECONDS = 0.1
-# A lost region does not refuse connections, so the first round of probes is short.
-PROBE_SECONDS = (2.0, 15.0)
-FAILOVER_SECONDS = 60.0  # The time that a node may take for a failover, besides the lease.
 RESUBMITTED_BYTES_MAX = 1 << 20  # per request
 RESUBMITTED_JOBS_MAX = 500
 ACTIONS = {
@@ -84,33 +74,9 @@ def add(verbs: Commands) -> None:
 # -- switchover ----------------------------------------------------------------------------------
 
 
-async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0) -> View:
-    """Starts a switchover and waits for its end. Returns the cluster's status."""
-    import asyncio
-
-    give_up_at = time.monotonic() + timeout_seconds
-    await client.transport.json("POST", "/v1/cluster/switchover", {"to": region})
-    while True:
-        try:
-            view = await client.cluster(consistency="leader")
-        except Unavailable:  # The leader has failed. The next one continues.
-            view = {}
-        regions = view.get("regions") or {}
-        if regions and regions["moving_to"] != region:
-            if regions["primary"] != region or regions["moving_to"]:
-                raise Conflict(f"another switchover has replaced the one to {region}")
-            return view
-        if time.monotonic() > give_up_at:
-            raise NotCaughtUp(
-                f"the switchover to {region} is not finished, and the cluster continues it: check "
-                "in `quorate cluster members` that all members of that region are connected"
-            )
-        await asyncio.sleep(POLL_SECONDS)
-
-
 async def run_switchover(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster switchover`."""
-    view = await switch_over(client, args.to, args.timeout)
+    view = await client.switch_over(args.to, args.timeout)
     return done(
         f"{args.to} is the primary region, and {view['leader_id']} leads. Nothing was lost.",
         {"primary": args.to, "leader_id": view["leader_id"]},
@@ -120,99 +86,9 @@ async def run_switchover(client: Client, args: Namespace) -> Shown:
 # -- failover ------------------------------------------------------------------------------------
 
 
-def _client_of(client: Client, url: str) -> Client:
-    """Returns a client that asks only this node, and only once."""
-    from ...clients.client import Client
-
-    single = Client(url, retry_seconds=0, follow_members=False)
-    single.transport.credentials = client.transport.credentials
-    return single
-
-
-async def _view_of(client: Client, url: str, timeout_seconds: float) -> View | QuorateError:
-    import asyncio
-
-    async with _client_of(client, url) as single:
-        try:
-            async with asyncio.timeout(timeout_seconds):
-                return await single.cluster(consistency="stale")
-        except TimeoutError:
-            return Unavailable(f"{url} gave no answer")
-        except QuorateError as error:
-            return error
-
-
-async def _views(client: Client, is_wanted: Callable[[View], object] = bool) -> dict[str, View]:
-    """Returns the status of every node that answers. If the wanted one is not among them, it asks
-    again with a longer timeout."""
-    with suppress(Unavailable):
-        views = await _probe(client, PROBE_SECONDS[0])
-        if any(map(is_wanted, views.values())):
-            return views
-    return await _probe(client, PROBE_SECONDS[1])
-
-
-async def _probe(client: Client, timeout_seconds: float) -> dict[str, View]:
-    """Asks the client's nodes, and then all members that they name, for their status."""
-    import asyncio
-
-    found: dict[str, View | QuorateError] = {}
-    urls: Iterable[str] = client.transport.nodes
-    while fresh := [url for url in dict.fromkeys(urls) if url not in found]:
-        answers = await asyncio.gather(*(_view_of(client, url, timeout_seconds) for url in fresh))
-        found |= zip(fresh, answers, strict=True)
-        members = [m for view in answers if isinstance(view, dict) for m in view["members"]]
-        urls = [member["http"] for member in members if member["http"]]
-    views = {url: view for url, view in found.items() if isinstance(view, dict)}
-    if not views:
-        errors = [error for error in found.values() if isinstance(error, QuorateError)]
-        refusal = next((error for error in errors if not isinstance(error, Unavailable)), None)
-        raise refusal or Unavailable(
-            f"none of {', '.join(found)} answers: give a node of the standby in --nodes"
-        )
-    return views
-
-
-def _own_region(view: View) -> str | None:
-    return next((m.get("region") for m in view["members"] if m["id"] == view["node_id"]), None)
-
-
-async def fail_over(client: Client, region: str, *, force: bool = False) -> View:
-    """Makes the standby in `region` the primary, and returns the node's description of the loss.
-    Raises Conflict if that would be unsafe."""
-    views = await _views(client, lambda view: _own_region(view) == region)
-    standby = {url: view for url, view in views.items() if _own_region(view) == region}
-    if not standby:
-        known = sorted({m.get("region") or "" for v in views.values() for m in v["members"]} - {""})
-        raise Conflict(
-            f"no node of the region {region!r} answers; the members' regions are: "
-            f"{', '.join(known) or 'none'}"
-        )
-    url, view = max(standby.items(), key=lambda pair: pair[1]["term"])
-    lease_seconds = (view.get("regions") or {}).get("lease_seconds") or 0.0
-    leaders = [
-        each["node_id"]
-        for each in views.values()
-        if each["is_leader"] and each.get("generation", 0) >= view["generation"]
-        if _own_region(each) != region
-    ]
-    if leaders and not lease_seconds and not force:
-        raise Conflict(
-            f"the primary still answers: {leaders[0]} leads. If it reaches the standby, use "
-            f"`quorate cluster switchover --to {region}`. If not, stop its nodes first, or accept "
-            "with --force that both regions run jobs until the network is back"
-        )
-    async with _client_of(client, url) as single:
-        found: View = await single.transport.json(
-            "POST", "/v1/cluster/failover", {"to": region, "force": force},
-            replayable=False, answer_seconds=FAILOVER_SECONDS + 3 * lease_seconds,
-        )  # fmt: skip
-    return found
-
-
 async def run_failover(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster failover`."""
-    found = await fail_over(client, args.to, force=args.force)
+    found = await client.fail_over(args.to, force=args.force)
     failover = found["failover"]
     lines = [
         f"{args.to} is the primary region of generation {failover['generation']}, with the voters "
@@ -237,15 +113,17 @@ async def run_failover(client: Client, args: Namespace) -> Shown:
 
 async def run_lease(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster lease`."""
+    from ...clients.region_failover import client_of, node_views
+
     try:
         period = 0.0 if args.period == "off" else seconds(args.period)
     except Exception as error:
         raise UsageError(f"{error}; write a period such as 30s, or off") from None
-    views = await _views(client, lambda view: view["role"] == "leader")
+    views = await node_views(client, lambda view: view["role"] == "leader")
     leaders = [(view["term"], url) for url, view in views.items() if view["role"] == "leader"]
     if not leaders:
         raise Unavailable("the cluster has no leader at the moment, so the lease is unchanged")
-    async with _client_of(client, max(leaders)[1]) as single:
+    async with client_of(client, max(leaders)[1]) as single:
         view = await single.transport.json("POST", "/v1/cluster/lease", {"seconds": period})
     text = f"the primary stops if the standby falls {period:g} s behind"
     return done(text if period else "the lease is off", view)
@@ -292,7 +170,9 @@ def run_lost(args: Namespace) -> int:
 
 
 async def _foundings(client: Client) -> list[list[Any]]:
-    newest = max((await _views(client)).values(), key=lambda view: view.get("generation", 0))
+    from ...clients.region_failover import node_views
+
+    newest = max((await node_views(client)).values(), key=lambda view: view.get("generation", 0))
     return [
         [each["term"], each["voters"], each["committed_index"], each["last_index"], each["tail"]]
         for each in (newest.get("regions") or {}).get("failovers", ())

@@ -24,9 +24,9 @@ from ...clients.client import Client
 from ...clients.transport import DEFAULT_NODES
 from ...errors import QuorateError
 from ...launch import command_of
-from ..child_processes import end_all
+from ...utils.child_processes import end_all
+from ...utils.source_change_detection import Sources
 from ..options import json_value, variable
-from .source_change_detection import Sources
 
 T = TypeVar("T")
 

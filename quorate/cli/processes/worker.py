@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 import traceback
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Coroutine, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -27,11 +27,13 @@ from ..options import (
     UsageError,
     amounts_of,
     command,
+    common_options,
     option,
     pairs_of,
     queue_names,
     seconds,
     size,
+    use_key_file,
 )
 from . import container_options, external_engine_options, log_options, price_options
 from . import metrics_options as metrics
@@ -64,6 +66,20 @@ def add(parser: argparse.ArgumentParser) -> None:
         ),
     )
     add_options(parser)
+
+
+def add_worker_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the flags of `quorate worker` to the parser of another program, for `run_worker`."""
+    common_options(parser, ["--nodes", "--key-file"])
+    add_options(parser)
+
+
+def run_worker(app: str, options: Mapping[str, Any]) -> int:
+    """Runs a worker for the application at `module:name`, and returns its exit code. `options` has
+    the values of the flags from `add_worker_options`."""
+    args = argparse.Namespace(**options, app=app)
+    use_key_file(args)
+    return run(args)
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -485,7 +501,7 @@ def _where(error: BaseException) -> str:
 def load_module(spec: str) -> tuple[ModuleType, str]:
     """Imports the module of `module:name`, and returns it with the name, by default `app`. Raises
     UsageError."""
-    from ...application import django_setup
+    from ...utils import django_setup
 
     module_name, _, name = spec.partition(":")
     file = Path(module_name)  # Shell completion produces a path.

@@ -79,7 +79,8 @@ def add(verbs: Commands) -> None:
     create_apply_change.add(verbs)
     next_runs_and_diff.add(verbs)
     backfill_and_rerun.add(verbs)
-    extend.hook("schedules.import")(verbs)
+    all_but_payload = flags.OVERRIDES[1:]
+    extend.hook("schedules.import")(verbs, all_but_payload, flags.fields)
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:

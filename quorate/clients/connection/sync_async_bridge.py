@@ -51,7 +51,7 @@ async def call_blocking(function: Callable[[], T]) -> T:
     """Calls a function that blocks. On an event loop, the function gets a thread of its own."""
     if is_blocking():
         return function()
-    from ..minimal_thread_pool import run_apart
+    from ...utils.minimal_thread_pool import run_apart
 
     return await run_apart(function)
 

@@ -14,9 +14,9 @@ import aiohttp
 import msgspec
 
 from ...errors import QuorateError, Unavailable
+from ...utils.atomic_files import NewFile
 from ...wire.archived_log_format import Reached
 from ...wire.self_cleaning_temp_folders import OwnFolder
-from ..atomic_files import NewFile
 from ..connection.sync_async_bridge import on_loop
 from ..transport import CONNECT_TIMEOUT_SECONDS, Consistency, Response, Transport, refuse
 from ..uploads import require_known, upload

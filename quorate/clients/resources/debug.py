@@ -21,7 +21,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from ..atomic_files import NewFile
+from ...utils.atomic_files import NewFile
 from ..connection.sync_async_bridge import on_loop
 from ..texts.secret_masking import masked, without_user
 from ..transport import CONNECT_TIMEOUT_SECONDS, Transport

@@ -51,6 +51,12 @@ def configure(level: int | str, *, is_json: bool) -> None:
     logging.basicConfig(level=level, handlers=[lines])
 
 
+def is_default_handler(handler: logging.Handler) -> bool:
+    """Returns whether the handler has one of the formats that `configure` sets up."""
+    formatter = handler.formatter
+    return isinstance(formatter, JsonLines) or getattr(formatter, "_fmt", None) == TEXT
+
+
 def is_json() -> bool:
     """Returns whether the root logger writes JSON lines."""
     return any(isinstance(each.formatter, JsonLines) for each in logging.getLogger().handlers)

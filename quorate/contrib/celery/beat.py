@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...application import django_connections
-from ...application.option_validation import check_schedule
 from ...clients.resources.schedules import ScheduleSpec
+from ...extend import check_schedule
+from ...utils import django_connections
 from . import signals
 from . import task_ids as ids
 from .canvas import Signature

@@ -162,7 +162,7 @@ def _place_of(app: Celery) -> tuple[str, Celery]:
 
 
 def _worker(args: Any, spec: str, app: Celery) -> int:
-    from ...cli import main as quorate
+    from ...extend import run_command
     from .worker import CeleryScheduler, queues_of
     from .worker_signals import SETTINGS_VARIABLE
 
@@ -189,7 +189,7 @@ def _worker(args: Any, spec: str, app: Celery) -> int:
     command += ["--queues", args.queues]
     if args.hostname:
         command += ["--name", shown_name(args.hostname)]
-    return quorate(command)
+    return run_command(command)
 
 
 def shown_name(pattern: str) -> str:
@@ -203,12 +203,12 @@ def shown_name(pattern: str) -> str:
 
 def _beat(args: Any, spec: str, app: Celery) -> int:
     """Runs beat until a signal arrives. If it exited when idle, a supervisor would restart it."""
-    from ...clients.texts.log_formats import configure
+    from ...extend import configure_logging
     from .beat import Beat
     from .worker import equip
     from .worker_signals import set_up_logging
 
-    configure(args.loglevel.upper(), is_json=False)
+    configure_logging(args.loglevel.upper(), is_json=False)
     scheduler = equip(app, "")
     scheduler.name = spec
     set_up_logging()

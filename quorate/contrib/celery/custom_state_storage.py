@@ -146,10 +146,11 @@ class Store:
         self._queue = queue or app.conf.task_default_queue
         self._prefix = tenant_prefix
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Raises OperationalError if the cluster cannot be reached."""
+    def run(self, work: Coroutine[Any, Any, T], *, on_loop: bool = False) -> T:
+        """Runs a coroutine of the client, or with `on_loop` one that uses asyncio itself. Raises
+        OperationalError if the cluster cannot be reached."""
         try:
-            return self._thread.call(work)
+            return self._thread.run(work) if on_loop else self._thread.call(work)
         except Unavailable as error:
             raise unreachable(error) from error
 

@@ -24,8 +24,8 @@ import msgspec
 from msgspec.structs import replace
 
 from ...application.context import Context, current
-from ...application.durable.interruptible_thread_call import ThreadCall
 from ...errors import RETRY_LATER_SECONDS_MAX, QuorateError, RetryLater
+from ...extend import ThreadCall
 from ...wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
 from . import canvas_to_steps as plans
 from . import custom_state_storage as records

@@ -6,8 +6,8 @@ import logging
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from ...application.tasks import NO_TIMEOUT_SECONDS
 from ...clients.requests import JobRequest, job_request
+from ...wire.parsing.size_limits import NO_TIMEOUT_SECONDS
 from . import signals
 from . import task_ids as ids
 from .canvas import Signature, listed

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import logging
+import sys
 import typing
 from collections.abc import Callable, Mapping
 from functools import wraps
+from types import UnionType
 from typing import TYPE_CHECKING, Any
 
-from ...application.lazy_annotations import header_of
-from ...application.payload_binding import members_of
-from ...clients.custom_codecs import is_pydantic_model
+from ...utils.lazy_annotations import header_of
 from .app.task import INSTEAD, UNUSED, Task, retrying
 from .conf import ACKED, ACKS
 from .exceptions import ImproperlyConfigured, NotRegistered
@@ -194,10 +194,17 @@ def with_models(function: Callable[..., Any], options: Mapping[str, Any]) -> Cal
         given = signature.bind(*args, **kwargs)
         hints = typing.get_type_hints(function)
         for name, value in given.arguments.items():
-            model = next(filter(is_pydantic_model, members_of(hints.get(name))), None)
+            hint = hints.get(name)
+            is_union = typing.get_origin(hint) in (typing.Union, UnionType)
+            model = next(filter(_is_model, typing.get_args(hint) if is_union else [hint]), None)
             if model is not None and value is not None and not isinstance(value, model):
                 given.arguments[name] = model.model_validate(value, **how)
         result = function(*given.args, **given.kwargs)
-        return result.model_dump(**dump) if is_pydantic_model(type(result)) else result
+        return result.model_dump(**dump) if _is_model(type(result)) else result
 
     return call
+
+
+def _is_model(annotation: Any) -> bool:
+    base = getattr(sys.modules.get("pydantic"), "BaseModel", ())
+    return isinstance(annotation, type) and issubclass(annotation, base)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...clients.connection import sync_async_bridge
+from ...clients.sync import LoopThread
 from ...clients.views import JobView
 from ...errors import AccessDenied, Conflict, NotFound, ResultTimeout
 from . import custom_state_storage as records
@@ -144,7 +144,7 @@ class Lookup:
             if countdown.is_over():
                 return None
             job, left = None, countdown.left()
-            await sync_async_bridge.sleep(pause if left is None else min(pause, left))
+            await LoopThread.pause(pause if left is None else min(pause, left))
             pause = min(pause * 1.3, LONGEST_PAUSE_SECONDS)
 
     async def _find(self) -> JobView | None:
@@ -276,7 +276,6 @@ def wait_for_all(lookups: Sequence[Lookup], countdown: Countdown) -> None:
     """Waits until all tasks have ended, one of them has failed, or the time is up."""
 
     async def follow() -> None:
-        await sync_async_bridge.on_loop()
         searches = asyncio.Semaphore(SEARCHES_MAX)
 
         async def wait_for(lookup: Lookup) -> ObservedState | None:
@@ -297,4 +296,4 @@ def wait_for_all(lookups: Sequence[Lookup], countdown: Countdown) -> None:
 
     lookups = [lookup for lookup in lookups if lookup._ended is None and not ending(lookup._id)]
     if lookups:
-        lookups[0]._store.run(follow())
+        lookups[0]._store.run(follow(), on_loop=True)

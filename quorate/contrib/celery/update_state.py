@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...application.context import PROGRESS_CHARS_MAX
 from ...errors import QuorateError
+from ...wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from .custom_state_storage import state_of
 from .exceptions import OperationalError
 

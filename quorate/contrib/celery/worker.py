@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from ...application.app import Scheduler
 from ...application.context import current
-from ...application.worker_defaults import WorkerDefaults, WorkerFlags
 from ...clients.requests import job_request
 from ...clients.views import EndedJob
+from ...extend import WorkerDefaults, WorkerFlags
 from . import beat, signals, task_revoked_signal
 from . import task_ids as ids
 from .exceptions import ImproperlyConfigured

@@ -20,10 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...application.worker_defaults import WorkerFlags
-from ...clients.texts.log_formats import TEXT, JsonLines
+from ...extend import LOG_FORMAT, Watcher, WorkerFlags, is_default_log_handler, watch
 from ...extend import Outcome as Ended
-from ...extend import Watcher, watch
 from . import beat, signals, states
 from . import rate_limits as limits
 from .exceptions import LOST, TIMEOUT, exception_of
@@ -141,9 +139,9 @@ def set_up_logging() -> None:
     """A receiver of `setup_logging` replaces the worker's log handler. Without one, the receivers
     of the other two signals may add to that handler."""
     root = logging.getLogger()
-    details = {"loglevel": root.level, "logfile": None, "format": TEXT, "colorize": False}
+    details = {"loglevel": root.level, "logfile": None, "format": LOG_FORMAT, "colorize": False}
     if signals.setup_logging.receivers:
-        root.handlers = [each for each in root.handlers if not _is_default_handler(each)]
+        root.handlers = [each for each in root.handlers if not is_default_log_handler(each)]
         for _, response in signals.setup_logging.send(None, **details):
             if isinstance(response, Exception):
                 raise response
@@ -154,11 +152,6 @@ def set_up_logging() -> None:
         # Programs add one handler to both loggers, and expect each line once.
         tasks.handlers, tasks.propagate = tasks.handlers or handlers, False
         signals.after_setup_task_logger.send(None, logger=tasks, **details)
-
-
-def _is_default_handler(handler: logging.Handler) -> bool:
-    formatter = handler.formatter
-    return isinstance(formatter, JsonLines) or getattr(formatter, "_fmt", None) == TEXT
 
 
 def run_django_checks() -> None:

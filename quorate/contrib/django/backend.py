@@ -14,10 +14,10 @@ from django.core import checks
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils import timezone
 
-from ...application.computed_keys import computed, is_computed
-from ...application.lazy_annotations import header_of
 from ...clients.views import JobView
 from ...errors import NotFound, QuorateError, Unavailable
+from ...extend import compute_keys
+from ...utils.lazy_annotations import header_of
 from .django_tasks_imports import (
     BaseTaskBackend,
     InvalidTaskBackend,
@@ -102,10 +102,11 @@ class TaskBackend(BaseTaskBackend):
     def _options(self, task: Any, call: Call) -> Mapping[str, Any]:
         declared = {k: v for k, v in options_of(task.func).items() if k not in FOR_WORKERS}
         options = {**self.settings.job, **declared}
-        if is_computed(options):
+        values = [*(options.get("keys") or {}).values(), *(options.get("costs") or {}).values()]
+        if any(map(callable, values)):
             given = [None, *call.args] if task.takes_context else call.args
             bound = header_of(task.func).bind(*given, **call.kwargs)
-            options = computed(options, bound.arguments, task.module_path)
+            options = compute_keys(options, bound.arguments, task.module_path)
         options["queue"] = task.queue_name
         if task.priority:  # Otherwise the task's declared priority applies.
             options["priority"] = job_priority(task.priority)

@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from msgspec import Struct
 
-from ...application.option_validation import check_task
-from ...clients.requests import JobOptions, NeedsOptions
 from ...errors import TaskDefinitionError
+from ...extend import NeedsOptions, check_task
 
 if TYPE_CHECKING:
-    from ...application.static_task_types import TaskOptions
+    from ...extend import TaskOptions
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -21,7 +20,7 @@ BACKEND_VARIABLE = "QUORATE_DJANGO_BACKEND"  # Selects the backend of a worker.
 OF_FUNCTION = "quorate_options"  # the attribute that `job_options` sets
 # Job options that are set through Django's own arguments, with Django's names for them.
 SET_BY_DJANGO = {"queue": "queue_name", "priority": "priority"}
-JOB_OPTIONS = frozenset({**JobOptions.__annotations__, **NeedsOptions.__annotations__})
+JOB_OPTIONS = frozenset(NeedsOptions.__annotations__)
 JOB_OPTIONS -= {*SET_BY_DJANGO}
 FOR_WORKERS = frozenset({"kind", "non_retryable"})  # Not sent with a submission.
 

@@ -8,8 +8,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from ...cli.child_processes import end_all
-from ...cli.processes.source_change_detection import Sources
+from ...utils.child_processes import end_all
+from ...utils.source_change_detection import Sources
 
 POLL_SECONDS = 0.5
 STOP_SECONDS = 15.0  # before a reload

@@ -12,9 +12,9 @@ from asgiref.sync import sync_to_async
 from django.utils import timezone
 
 from ...aliases import stored_name
-from ...application.attempts.exception_reports import short_traceback
 from ...application.context import Context
 from ...errors import NonRetryable, QuorateError, RetryLater
+from ...extend import short_traceback
 from ...wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 from .django_tasks_imports import (
     TaskContext,

@@ -16,10 +16,8 @@ from django.apps import apps
 from django.conf import settings
 
 from ...application.app import Scheduler
-from ...application.find_scheduler_in_app import CARRIER, scheduler_of
-from ...application.lifecycle_hooks import Hooks
-from ...application.worker_defaults import WorkerDefaults, WorkerFlags
 from ...errors import TaskDefinitionError
+from ...extend import Hooks, WorkerDefaults, WorkerFlags, scheduler_of
 from ..outbox import Relay
 from . import shared_client
 from .backend import TaskBackend
@@ -155,7 +153,8 @@ def _schedulers() -> Iterator[Scheduler]:
             continue
         for value in list(getattr(module, "__dict__", {}).values()):
             # Inspect only the type, so that Django's lazy objects are not evaluated.
-            is_one = issubclass(type(value), Scheduler) or hasattr(type(value), CARRIER)
+            kind = type(value)
+            is_one = issubclass(kind, Scheduler) or hasattr(kind, "__quorate_scheduler__")
             found = scheduler_of(value, name) if is_one else None
             if found is not None and id(found) not in seen:
                 seen.add(id(found))

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
-from ...cli.command_helpers import Shown, ask, done
 from ...extend import (
     Commands,
     UsageError,
     leaf,
     option,
+    print_done,
     print_json,
     seconds,
     wants_json,
@@ -53,7 +53,7 @@ def add(verbs: Commands) -> None:
             _region_failover(parser)
         if name in RESTORING:
             _restoring(parser, name)
-    ask(verbs, "abort", run_abort, "stop the running drill, and clean up after any killed drill")
+    leaf(verbs, "abort", run_abort, "stop the running drill, and clean up after any killed drill")
 
 
 def _common(parser: argparse.ArgumentParser) -> None:
@@ -262,11 +262,10 @@ async def _run(client: Client, name: str, options: Options) -> Report:
     return await run(SCRIPTS[name], client, options, _say, began)
 
 
-async def run_abort(client: Client, args: argparse.Namespace) -> Shown:
+def run_abort(args: argparse.Namespace) -> None:
     """Runs `quorate drill abort`."""
     from .running_drill_marker import end_all
 
-    ended = await end_all(client)
-    return done(
-        f"ended: {', '.join(ended['queues'])}" if ended["queues"] else "no drill is running", ended
-    )
+    ended = with_client(args, end_all)
+    text = f"ended: {', '.join(ended['queues'])}" if ended["queues"] else "no drill is running"
+    print_done(args, text, ended)

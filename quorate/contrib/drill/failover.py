@@ -6,9 +6,8 @@ import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Literal
 
-from ...clients.transport import Consistency
 from ...errors import QuorateError
 from . import criteria, drill_job_helpers
 from .attempt_journal import Run
@@ -104,7 +103,7 @@ class Failover(Script):
         await self.load.stop()
         return f"{now} leads"
 
-    async def _leader_now(self, consistency: Consistency | None = None) -> str:
+    async def _leader_now(self, consistency: Literal["stale", "leader"] | None = None) -> str:
         try:
             return str((await self.client.cluster(consistency=consistency))["leader_id"] or "")
         except QuorateError:

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from ...cli.cluster.region_failover import fail_over, switch_over
 from ...errors import Conflict, QuorateError
 from . import criteria, drill_job_helpers
 from .background_load import longest_gap
@@ -83,7 +82,7 @@ class Switchover(Failover):
 
     async def switch(self) -> str | None:
         self.fault_at = time.monotonic()
-        view = await switch_over(self.client, self.standby, BACK_SECONDS)
+        view = await self.client.switch_over(self.standby, BACK_SECONDS)
         return f"{view['leader_id']} leads"
 
     async def wait_for_service(self) -> str | None:
@@ -99,7 +98,7 @@ class Switchover(Failover):
         give_up_at = time.monotonic() + BACK_SECONDS
         while True:
             try:
-                view = await switch_over(self.client, self.primary, BACK_SECONDS)
+                view = await self.client.switch_over(self.primary, BACK_SECONDS)
                 break
             except Conflict:  # The original region may still be catching up.
                 if time.monotonic() > give_up_at:
@@ -145,7 +144,7 @@ class RegionFailover(Switchover):
         return ", ".join(member["id"] for member in self.old_members)
 
     async def take_over(self) -> str | None:
-        found = await fail_over(self.client, self.standby)
+        found = await self.client.fail_over(self.standby)
         self.has_failed_over = True
         self.scene.report.notes.append(
             f"Writes after {found['replicated_until']} may be lost. Run `quorate cluster lost` on "

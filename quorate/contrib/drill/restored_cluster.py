@@ -19,8 +19,8 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from ...cli.child_processes import Child, stop_all
 from ...launch import command_of
+from ...utils.child_processes import Child, stop_all
 from .step import DrillError
 from .worker_pool import environment
 

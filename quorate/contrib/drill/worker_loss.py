@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from ...cli.child_processes import Child
+from ...utils.child_processes import Child
 from . import criteria, drill_job_helpers
 from .attempt_journal import worker_of
 from .base import Script

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from ...cli.child_processes import Child, stop_all
+from ...utils.child_processes import Child, stop_all
 from . import attempt_journal as journal
 from .attempt_journal import JOURNAL_VARIABLE, Run
 from .step import DrillError

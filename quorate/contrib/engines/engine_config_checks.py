@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...executors.engine_settings import ContainerRules, Engines
+from ...executors import ContainerRules, Engines
 
 
 async def require_engines(containers: ContainerRules, engines: Engines) -> None:

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import count
 
 import msgspec
 
-from ...clients.connection.credentials import Credentials
-from ...clients.transport import Transport
 from ...clients.views import read
 from ...errors import NotFound, QuorateError
 from ...executors import Executor
+from ...extend import Transport
 from ...wire.bulk_operations import IDS_MAX, BulkAnswer
 from ...wire.durable import StepsAnswer
 from ...wire.jobs import FINISHED
@@ -33,16 +32,15 @@ ALL_EVERY = 3  # Every third check also covers unfinished jobs, which costs one 
 TRY_SECONDS = 10.0
 
 
-async def end_leftovers(
-    executors: Iterable[Executor], nodes: list[str], credentials: Credentials
-) -> None:
-    """Periodically removes orphaned work until it is cancelled."""
+async def end_leftovers(executors: Iterable[Executor], connect: Callable[..., Transport]) -> None:
+    """Periodically removes orphaned work until it is cancelled. `connect` creates a transport with
+    the worker's nodes and key."""
     delegated = [
         each for each in executors if isinstance(each, Delegated) and each.cleans_up_orphans
     ]
     if not delegated:
         return
-    transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
+    transport = connect(retry_seconds=TRY_SECONDS)
     cleaners = [OrphanCleaner(executor, transport) for executor in delegated]
     try:
         for look in count(1):

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ...application.attempts.checkpoints import CheckpointTooLarge
+from ... import CheckpointTooLarge
 from ...application.context import Context
 from .run_records import Outcome
 from .stdout_protocol import MessageParser

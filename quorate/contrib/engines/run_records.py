@@ -15,11 +15,9 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 import msgspec
-from msgspec import Raw
 
 from ...application.context import Context
-from ...application.durable.step_store_interface import StepMove
-from ...clients import payloads
+from ...extend import encode_result
 from ...wire.durable import StepView
 
 LARGE_BYTES = 64 << 10  # The cluster stores smaller outputs itself.
@@ -139,7 +137,7 @@ class Incarnation:
 
     async def end(self, outcome: Outcome) -> None:
         """Saves the outcome before the work is removed. A large output is stored externally."""
-        text = payloads.encode_result(outcome.output)
+        text = encode_result(outcome.output)
         if len(text) > LARGE_BYTES:
             kept = await self._function.store.keep_output(text)
             outcome.output = msgspec.json.decode(kept)
@@ -148,9 +146,7 @@ class Incarnation:
         self.outcome = outcome
 
     async def _save(self, key: bytes, value: Any, *, is_shown: bool = False) -> None:
-        text = Raw(payloads.encode_result(value))
-        move = StepMove("completed", key, text, self._count, is_shown=is_shown)
-        await self._function.send_move(move)
+        await self._function.save_record(key, encode_result(value), self._count, is_shown=is_shown)
         self._count += 1
 
 

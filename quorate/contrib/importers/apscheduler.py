@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
-from ...application.lazy_annotations import header_of
 from ...application.tasks import Task
 from ...clients.durations import to_rfc3339
+from ...utils.lazy_annotations import header_of
 from ...wire.parsing.cron.fields import DAY, HOUR, MINUTE, MONTH, SECOND
 from . import safe_pickle
 from .cron_dialect_translation import Field, expand, spelled

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Mapping, MutableMapping
 from typing import Any
 
-from ...application.attempts.log_and_print_capture import PrintedLines, text_of_event
-from ...application.context import CURRENT, Context
+from ...application.context import Context, current
+from ...extend import log_event
 
 NAMES = ("job_id", "task", "attempt", "queue")
 
 
 def _context() -> Context | None:
-    get_context = CURRENT.get(None)
-    return None if get_context is None else get_context()
+    try:
+        return current()
+    except LookupError:
+        return None
 
 
 def _fields(context: Context) -> Mapping[str, Any]:
@@ -55,9 +56,8 @@ def job_fields(logger: Any, method: str, event: MutableMapping[str, Any]) -> Any
     context = _context()
     if context is None:
         return event
-    is_kept = logger is None or isinstance(logger, logging.Logger)
-    if not is_kept and not isinstance(sys.stdout, PrintedLines):
-        context.log(f"{method.upper()} {text_of_event(event)}")
+    if logger is not None and not isinstance(logger, logging.Logger):
+        log_event(context, method, event)
     for name, value in _fields(context).items():
         event.setdefault(name, value)
     return event

@@ -15,9 +15,8 @@ from sentry_sdk.integrations import DidNotEnable, Integration
 from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.utils import event_from_exception
 
-from ...application.attempts import exception_reports
 from ...application.context import Context
-from ...extend import Outcome, Watcher, hide_in, outcome_of, watch
+from ...extend import Outcome, Watcher, hide_in, is_failure_record, outcome_of, watch
 
 if TYPE_CHECKING:
     from ...application.tasks import Task
@@ -110,8 +109,7 @@ class _Sentry(Watcher):
 def _without_logged_failure(event: Any, hint: dict[str, Any]) -> Any:
     """Drops the event that `LoggingIntegration` may create from the worker's own log line about a
     failed attempt."""
-    record = hint.get("log_record")
-    return None if getattr(record, "pathname", "") == exception_reports.__file__ else event
+    return None if is_failure_record(hint.get("log_record")) else event
 
 
 MECHANISM = {"type": "quorate", "handled": False}

@@ -211,8 +211,8 @@ async def call(
     client: Client, operation: Operation | None, arguments: Mapping[str, Any]
 ) -> tuple[str, bool]:
     """Returns the cluster's response, and whether it is an error."""
-    from ...clients import payloads
     from ...errors import QuorateError
+    from ...extend import encode_payload
 
     if operation is None:
         return "There is no such tool. List the tools to see their names.", True
@@ -227,7 +227,7 @@ async def call(
         name: value for name, value in arguments.items() if name not in {*operation.places, "body"}
     }
     try:
-        body = payloads.encode(arguments.get("body", {})) if operation.body else None
+        body = encode_payload(arguments.get("body", {})) if operation.body else None
         answer = await client.transport.request(operation.method, path, body, params=query)
     except QuorateError as error:
         return str(error), True

@@ -57,7 +57,7 @@ def add(verbs: Commands) -> None:
 
 
 def _address(args: argparse.Namespace) -> str:
-    from ...application import django_setup
+    from ...utils import django_setup
 
     address = args.database or bare(os.environ.get(ADDRESS, ""))
     if not address:
@@ -103,11 +103,11 @@ def run_relay(args: argparse.Namespace) -> None:
     """Runs `quorate outbox relay`."""
     import asyncio
 
-    from ...clients.texts.log_formats import configure
-    from ...worker.stop_signals import listen
+    from ...extend import configure_logging
+    from ...utils.stop_signals import listen
     from . import Relay
 
-    configure("INFO", is_json=False)
+    configure_logging("INFO", is_json=False)
     address = _address(args)
 
     async def main() -> None:

@@ -10,9 +10,9 @@ from math import ceil
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
-from ...application import django_connections
 from ...errors import QuorateError
 from ...extend import masked
+from ...utils import django_connections
 from . import relay_connection as limits
 from .database_urls import CONNECT_SECONDS, mysql_options, postgresql_url
 from .table import MYSQL, POSTGRESQL, SQLITE, Dialect

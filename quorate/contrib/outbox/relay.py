@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 from uuid import uuid4
 
 from ...clients.client import Client
-from ...clients.minimal_thread_pool import JobThreads
 from ...clients.sync import LoopThread
+from ...utils.minimal_thread_pool import JobThreads
 from . import relay_wakeup
 from .database_drivers import database_at
 from .deferred_rows import route_of

@@ -11,10 +11,8 @@ from typing import Any
 
 import msgspec
 
-from ...clients import secret
-from ...clients.batching import SLOWEST_BYTES_PER_SECOND
-from ...clients.transport import ATTEMPT_TIMEOUT_SECONDS, Transport
 from ...errors import Conflict, PayloadTooLarge, QuorateError, ValidationError, error_from_problem
+from ...extend import Transport
 from ...wire.bulk_operations import BatchAnswer
 from .deferred_rows import route_of
 from .insert_in_transaction import as_written
@@ -84,13 +82,8 @@ async def _submit(
 ) -> tuple[BatchAnswer, bool]:
     """Sends the batch. Returns the response, and whether the cluster accepts batches atomically."""
     body = as_written(f"[{','.join(map(text_now, rows))}]").encode()
-    response = await transport.request(
-        "POST",
-        "/v1/jobs/batch",
-        secret.adopted(body),
-        headers={"Idempotency-Key": batch, NUMBER_HEADER: batch.rpartition(".")[2]},
-        answer_seconds=ATTEMPT_TIMEOUT_SECONDS + len(body) / SLOWEST_BYTES_PER_SECOND,
-    )
+    headers = {"Idempotency-Key": batch, NUMBER_HEADER: batch.rpartition(".")[2]}
+    response = await transport.submit_stored_batch(body, headers)
     is_whole = NUMBER_HEADER in response.headers
     if not is_whole:
         _warn_of_old_feature_level()

@@ -5,20 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
-
-from ...application.option_validation import judged
-from ...clients import secret
 from ...clients.handle import Handle
-from ...clients.requests import JobRequest, texts_of
+from ...clients.requests import JobRequest
 from ...clients.sync import SyncHandle
-from ...errors import ValidationError
-from ...wire.jobs import JobRequest as WholeRequest
+from ...extend import checked_requests
 from .insert_in_transaction import write, write_sync
 from .placeholder_handles import written, written_sync
 from .relay_wakeup import wake_relays
-
-_decode = msgspec.json.Decoder(WholeRequest).decode
 
 
 async def submit(requests: Sequence[JobRequest], connection: Any) -> list[Handle[Any]]:
@@ -36,24 +29,13 @@ async def submit(requests: Sequence[JobRequest], connection: Any) -> list[Handle
         OutboxMissing: The database has no outbox table. Other driver errors pass through.
         TypeError: The connection is not supported.
     """
-    await write(connection, _checked(requests))
+    await write(connection, checked_requests(requests))
     wake_relays()
     return [written(request.name) for request in requests]
 
 
 def submit_sync(requests: Sequence[JobRequest], connection: Any) -> list[SyncHandle[Any]]:
     """Writes jobs to the outbox like `submit`, but blocks, and needs a blocking connection."""
-    write_sync(connection, _checked(requests))
+    write_sync(connection, checked_requests(requests))
     wake_relays()
     return [written_sync(request.name) for request in requests]
-
-
-def _checked(requests: Sequence[JobRequest]) -> Sequence[bytes]:
-    """Validates and encodes the jobs now, because the caller will not see a later refusal."""
-    texts = [*map(secret.resolved, texts_of(requests))]
-    for request, text in zip(requests, texts, strict=True):
-        try:
-            judged(_decode, text)
-        except ValueError as error:
-            raise ValidationError(f"task {request.name}: {error}") from None
-    return texts

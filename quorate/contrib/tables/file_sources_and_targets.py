@@ -13,9 +13,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from ...clients.atomic_files import sync_folder
-from ...clients.uploads import is_address
 from ...errors import QuorateError
+from ...utils.atomic_files import sync_folder
 from ...wire.outgoing.fsspec_transfer import put_file
 from ...wire.self_cleaning_temp_folders import OwnFolder
 from .column_types import Kind
@@ -38,7 +37,7 @@ def source_file(source: str | CSV, wanted: WantedKind) -> Iterator[tuple[Store, 
     The place's `shown` omits the file name, so that next month's file continues the same load."""
     file = source if isinstance(source, CSV) else CSV(source)
     with OwnFolder("quorate-load-") as folder:
-        if is_address(file.path):
+        if "://" in file.path:
             file = file._replace(path=_fetched(file.path, folder))
         store = open_memory()
         try:
@@ -91,7 +90,7 @@ class TargetFile:
 
     def __init__(self, address: str) -> None:
         self._address = address = address.removeprefix("file://")
-        self._is_remote = is_address(address)
+        self._is_remote = "://" in address
         if self._is_remote:
             _fsspec()  # Fail before the load, not after it.
             self._path = Path(address.partition("?")[0].rpartition("/")[2])

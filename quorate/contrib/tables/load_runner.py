@@ -11,8 +11,8 @@ from typing import Any
 
 import msgspec
 
+from ... import ThreadStopped
 from ...application.context import Context
-from ...application.durable.interruptible_thread_call import ThreadStopped
 from . import incremental_cursors
 from .database_connection import Row
 from .errors import LoadRefused

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...application.durable.interruptible_thread_call import ThreadStopped
-from ...clients.minimal_thread_pool import Future, JobThreads
+from ...utils.minimal_thread_pool import Future, JobThreads
 from .process_task_tracking import PROCESS, Process
 
 if TYPE_CHECKING:

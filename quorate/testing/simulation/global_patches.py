@@ -15,11 +15,11 @@ from contextlib import ExitStack, contextmanager
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
-from ...application import django_connections
 from ...application.durable import blocking_calls
 from ...application.telemetry_observers import WATCHERS
 from ...clients.transport import Transport
 from ...errors import NonRetryable
+from ...utils import django_connections
 from .app_sharing_between_workers import clients_apart, known_sessions
 from .bypass_aiohttp_mocks import NODES
 from .deterministic_threads import SteppedQueue, Turns

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from ...application.durable.interruptible_thread_call import ThreadStopped
-from ...clients.minimal_thread_pool import JobThread
+from ...utils.minimal_thread_pool import JobThread
 from .deterministic_threads import Baton
 from .monkeypatching import replace
 from .process_task_tracking import LIVES, PROCESS, Process, call_as

@@ -12,7 +12,6 @@ import msgspec
 import pytest
 
 from quorate.application.context import GetContext
-from quorate.clients.connection.credentials import Credentials
 from quorate.contrib.engines import orphan_cleanup as leftovers
 from quorate.contrib.engines.executors.delegated import Delegated
 from quorate.contrib.engines.run_records import Name, StartRecord, job_mark
@@ -92,9 +91,8 @@ class Engine(Delegated):
 
 async def test_only_what_is_known_to_be_over_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leftovers, "EVERY_SECONDS", 0)
-    monkeypatch.setattr(leftovers, "Transport", Cluster)
     engine = Engine()
-    looking = asyncio.create_task(leftovers.end_leftovers([engine], [], Credentials(None)))
+    looking = asyncio.create_task(leftovers.end_leftovers([engine], Cluster))
     await engine.looked_often.wait()
     looking.cancel()
     await asyncio.wait((looking,))

@@ -14,8 +14,8 @@ from functools import cached_property
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from ....application import django_setup
 from ....application.app import Scheduler
+from ....utils import django_setup
 from .. import internal_canvas_jobs
 from ..canvas import MAP, STARMAP, Signature, signature
 from ..conf import Settings

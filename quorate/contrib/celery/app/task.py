@@ -13,7 +13,7 @@ from functools import lru_cache, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from ....application.lazy_annotations import header_of
+from ....utils.lazy_annotations import header_of
 from ..exceptions import Ignore, ImproperlyConfigured, MaxRetriesExceededError, Reject, Retry
 from ..request import Request, request_of, running
 

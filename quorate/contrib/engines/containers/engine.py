@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 from aiohttp import ClientResponse
 
-from ....executors.engine_settings import ContainerRules
+from ....executors import ContainerRules
 from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed
 from ..shared_http_client import Reply, reply_of, retrying_server_errors
 from .docker_api_client import ANSWER_SECONDS, EngineApi

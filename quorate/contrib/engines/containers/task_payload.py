@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from ....errors import NonRetryable
-from ....executors.engine_settings import ContainerRules
+from ....executors import ContainerRules
 from ....wire.parsing.sizes import parse_size
 from ..base import GRACE_SECONDS, GRACE_SECONDS_MAX
 

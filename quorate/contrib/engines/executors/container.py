@@ -12,8 +12,7 @@ from typing import Any
 
 import msgspec
 
-from ....application.context import GetContext
-from ....executors import Tools, read_payload
+from ....executors import GetContext, Tools, read_payload
 from ..base import patiently
 from ..containers.engine import ContainerEngine, names_of_all, remove
 from ..containers.task_payload import ContainerPayload, check_allowed

@@ -8,8 +8,7 @@ from typing import Any
 
 import msgspec
 
-from ....application.context import GetContext
-from ....executors import Tools, read_payload
+from ....executors import GetContext, Tools, read_payload
 from ..dask.task_payload import DaskPayload
 from .delegated import Delegated
 

@@ -9,8 +9,7 @@ from typing import Any
 
 import msgspec
 
-from ....application.context import GetContext
-from ....executors import Tools, read_payload
+from ....executors import GetContext, Tools, read_payload
 from ..kubernetes.task_payload import KubernetesPayload
 from .delegated import Delegated
 

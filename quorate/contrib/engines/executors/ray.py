@@ -8,8 +8,7 @@ from typing import Any
 
 import msgspec
 
-from ....application.context import GetContext
-from ....executors import Tools, read_payload
+from ....executors import GetContext, Tools, read_payload
 from ..ray.task_payload import RayPayload
 from .delegated import Delegated
 

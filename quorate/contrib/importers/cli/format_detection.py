@@ -204,7 +204,7 @@ def _rows(connection: Any, table: str) -> list[Mapping[str, Any]] | None:
 
 def of_program(spec: str) -> Read:
     """Reads the APScheduler scheduler or Celery application at `module:name`."""
-    from ....cli.processes.worker import load_module
+    from ....extend import load_module
 
     module, name = load_module(spec)
     found = getattr(module, name, None)

@@ -13,18 +13,19 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from urllib.parse import quote
 
 import msgspec
+from msgspec import Raw
 from msgspec.structs import replace
 
-from ....application.option_validation import check_definition
-from ....cli.secret_option import with_explicit_references
-from ....clients.connection.url_paths import path_of
 from ....clients.resources.locks import Lock
+from ....clients.secret import Secret
 from ....errors import NotFound, PayloadInvalid, QuorateError, Unavailable, ValidationError
-from ....extend import UsageError, complain
+from ....extend import UsageError, check_schedule_request, complain, encode_payload
 from ....wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from ....wire.parsing.schedule_fields import NOTE_CHARACTERS_MAX
+from ....wire.parsing.stored_secret_references import filled, named_in
 from ....wire.schedules import ScheduleView
 from .. import reimport_matching as matching
 from ..import_plan import Entry, Planned, Refused
@@ -315,7 +316,7 @@ def _checked(row: Row, runs: list[str] | Refusal) -> Row:
     try:
         if isinstance(runs, Refusal):
             raise ValueError(runs.why)
-        check_definition(row.step.id, row.step.body)
+        check_schedule_request(row.step.id, row.step.body)
     except (PayloadInvalid, ValueError) as error:
         entry = row.entry
         refused = Refused(line=entry.line, text=entry.text, name=entry.name, why=str(error))
@@ -335,7 +336,7 @@ async def _carry_out(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
 
     async def store(schedule_id: str) -> None:
         step = stored[schedule_id]
-        path = path_of("schedules", schedule_id)
+        path = f"/v1/schedules/{quote(schedule_id)}"
         if step.does == "create":
             await client.transport.json("PUT", path, with_explicit_references(step.body))
         elif step.does == "change":
@@ -359,6 +360,14 @@ async def _carry_out(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
     return undone | await _each(partial(_delete, client), left if is_pruning else [])
 
 
+def with_explicit_references(definition: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the schedule with the text references to secrets in its payload made explicit. The
+    payload comes from the operator's own file, and has to work where text references are off."""
+    text = encode_payload(definition.get("payload"))
+    secrets = {name: Secret(name).encode() for name in named_in(text)}
+    return {**definition, "payload": Raw(filled(text, secrets))} if secrets else definition
+
+
 async def _delete(client: Client, schedule_id: str) -> None:
     """Deletes a schedule, and its alert if `--notify` created one."""
     await client.schedules.delete(schedule_id)
@@ -370,7 +379,7 @@ async def _alert(client: Client, plan: Plan, channel: str, undone: set[str]) -> 
     """Creates an alert for each schedule whose source sends mail. Returns False on a failure."""
 
     async def watch(schedule_id: str) -> None:
-        path = path_of("alerts", _alert_name(schedule_id))
+        path = f"/v1/alerts/{quote(_alert_name(schedule_id))}"
         body = {"watch": "failures", "limit": 1, "schedule": schedule_id, "notify": [channel]}
         await client.transport.json("PUT", path, body)
 

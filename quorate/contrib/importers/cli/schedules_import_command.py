@@ -4,14 +4,23 @@ lazily."""
 from __future__ import annotations
 
 from argparse import Namespace
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
 
-from ....cli.schedules import flags
 from ....extend import Commands, leaf, option, with_client
 
+# Converts the parsed flags of a schedule to the fields of the API.
+FieldsOf = Callable[[Namespace], dict[str, Any]]
 
-def add(verbs: Commands) -> None:
-    """Declares the verb."""
-    parser = leaf(verbs, "import", run_import, "import schedules from cron or another scheduler")
+
+def add(
+    verbs: Commands, overrides: Iterable[tuple[str, Mapping[str, Any]]], fields_of: FieldsOf
+) -> None:
+    """Declares the verb. `overrides` are the flags of `schedules create` that apply to every
+    imported schedule."""
+    run = partial(run_import, fields_of)
+    parser = leaf(verbs, "import", run, "import schedules from cron or another scheduler")
     parser.add_argument(
         "files",
         nargs="+",
@@ -55,17 +64,17 @@ def add(verbs: Commands) -> None:
         help="alert channel for failures of entries whose source sends mail (MAILTO)",
     )  # fmt: skip
     option(parser, "--encoding", scope=scope, help="encoding if not Unicode, e.g. windows-1252")
-    for flag, more in flags.OVERRIDES[1:]:  # all but the payload
+    for flag, more in overrides:
         option(parser, flag, scope=scope, **more)
 
 
-def run_import(args: Namespace) -> int:
+def run_import(fields_of: FieldsOf, args: Namespace) -> int:
     """Runs `quorate schedules import`."""
     from .import_runner import import_all
     from .source_arguments import sources
 
     found = sources(args)
-    options = flags.fields(args)
+    options = fields_of(args)
     if "timezone" in options:
         del options["timezone"]  # It applies only to entries without a time zone.
     return with_client(args, lambda client: import_all(client, args, found, options))

@@ -10,10 +10,8 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from .....cli.options import common_options, use_key_file
-from .....cli.processes import worker
 from .....errors import QuorateError
-from .....extend import UsageError
+from .....extend import UsageError, add_worker_options, run_worker
 from ...options import BACKEND_VARIABLE
 from ...reloading import run_reloaded
 
@@ -31,8 +29,7 @@ class Command(BaseCommand):
             default=settings.DEBUG,
             help="restart when a Python file changes (on if DEBUG is)",
         )
-        common_options(parser, ["--nodes", "--key-file"])
-        worker.add_options(parser)
+        add_worker_options(parser)
 
     def handle(self, **options: Any) -> None:
         if options["reload"]:
@@ -40,10 +37,8 @@ class Command(BaseCommand):
             return
         if options["backend"]:
             os.environ[BACKEND_VARIABLE] = options["backend"]
-        args = argparse.Namespace(**options, app="quorate.django:app")
-        use_key_file(args)
         try:
-            code = worker.run(args)
+            code = run_worker("quorate.django:app", options)
         except (UsageError, QuorateError, ValueError, OSError) as error:
             raise CommandError(str(error)) from error
         if code:

@@ -9,12 +9,11 @@ from typing import Any
 
 import msgspec
 
-from ....application.context import GetContext
-from ....application.tasks import Task
-from ....errors import TaskDefinitionError
-from ....executors import Executor, Tools
-from ....executors.process_child import find
-from .delegated import Delegated
+from ..application.context import GetContext
+from ..application.tasks import Task
+from ..errors import TaskDefinitionError
+from .base import Executor, Tools
+from .process_child import find
 
 PROGRAM = ("-m", "quorate.delegation.inside")  # Arguments for the Python interpreter on the engine.
 
@@ -23,7 +22,7 @@ class DelegatedFunction(Executor):
     """Runs one task's function on an engine. `job` creates the executor of the engine's built-in
     task."""
 
-    def __init__(self, task: Task[Any], tools: Tools, job: Callable[[Tools], Delegated]) -> None:
+    def __init__(self, task: Task[Any], tools: Tools, job: Callable[[Tools], Any]) -> None:
         module = task.function.__module__
         found = sys.modules.get(module)
         if module == "__main__" or found is None or find(vars(found), task.name) is not task:
@@ -32,9 +31,10 @@ class DelegatedFunction(Executor):
                 f"importing {module}: define it at the top level of a module, not in the "
                 "main script or inside a function"
             )
-        self._job = job(tools)
-        self._job.needs_result = True
-        self.staying = self._job.staying
+        engine = job(tools)
+        engine.needs_result = True
+        self.staying = engine.staying
+        self._job: Executor = engine
         program = [*PROGRAM, module, task.name]
         if "image" in task.runs_in:  # Override the image's own entrypoint.
             self._asked = {"entrypoint": "python", **task.runs_in, "command": program}

@@ -17,9 +17,9 @@ import sys
 import threading
 from typing import Any
 
-from ...attached import Attached, attach
-from ...executors import process_messages as wire
-from ...executors.process_child import Process
+from ..attached import Attached, attach
+from . import process_messages as wire
+from .process_child import Process
 
 STOP_SECONDS = 2  # The time for a function to notice `ctx.cancelled`.
 STOPPED = 143  # 128 + SIGTERM

@@ -10,8 +10,6 @@ import asyncio
 import sys
 from typing import Any
 
-from .context import Context
-
 
 def are_used() -> bool:
     """Whether the application has set up Django, and may have a database."""
@@ -25,7 +23,7 @@ def _opened() -> list[Any]:
     return [each for each in every if not each.in_atomic_block]
 
 
-def refresh(context: Context | None = None, error: BaseException | None = None) -> None:
+def refresh(context: object = None, error: BaseException | None = None) -> None:
     """Closes this thread's broken or expired connections, except those in a transaction."""
     for connection in _opened():
         connection.close_if_unusable_or_obsolete()
@@ -48,11 +46,11 @@ class SharedConnections:
     def _on_new(self, **_: Any) -> None:
         self._may_be_old = True
 
-    def begin(self, context: Context) -> None:
+    def begin(self, context: object) -> None:
         """Counts a job that starts."""
         self._running += 1
 
-    async def end(self, context: Context, error: BaseException | None) -> None:
+    async def end(self, context: object, error: BaseException | None) -> None:
         """Checks the connections after a job. A success proves that its connection works."""
         self._running -= 1
         if error is not None or (self._may_be_old and not self._running):

@@ -1,0 +1,126 @@
+"""Moves a cluster to its standby region: the code behind `Client.switch_over` and
+`Client.fail_over`. A failover asks each node separately, because the cluster has no leader then."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+from ..errors import Conflict, NotCaughtUp, QuorateError, Unavailable
+from .client import Client
+
+View = dict[str, Any]
+
+POLL_SECONDS = 0.1
+# A lost region does not refuse connections, so the first round of probes is short.
+PROBE_SECONDS = (2.0, 15.0)
+FAILOVER_SECONDS = 60.0  # The time that a node may take for a failover, besides the lease.
+
+
+async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0) -> View:
+    """Starts a switchover and waits for its end. Returns the cluster's status."""
+    give_up_at = time.monotonic() + timeout_seconds
+    await client.transport.json("POST", "/v1/cluster/switchover", {"to": region})
+    while True:
+        try:
+            view = await client.cluster(consistency="leader")
+        except Unavailable:  # The leader has failed. The next one continues.
+            view = {}
+        regions = view.get("regions") or {}
+        if regions and regions["moving_to"] != region:
+            if regions["primary"] != region or regions["moving_to"]:
+                raise Conflict(f"another switchover has replaced the one to {region}")
+            return view
+        if time.monotonic() > give_up_at:
+            raise NotCaughtUp(
+                f"the switchover to {region} is not finished, and the cluster continues it: check "
+                "in `quorate cluster members` that all members of that region are connected"
+            )
+        await asyncio.sleep(POLL_SECONDS)
+
+
+def client_of(client: Client, url: str) -> Client:
+    """Returns a client that asks only this node, and only once."""
+    single = Client(url, retry_seconds=0, follow_members=False)
+    single.transport.credentials = client.transport.credentials
+    return single
+
+
+async def _view_of(client: Client, url: str, timeout_seconds: float) -> View | QuorateError:
+    async with client_of(client, url) as single:
+        try:
+            async with asyncio.timeout(timeout_seconds):
+                return await single.cluster(consistency="stale")
+        except TimeoutError:
+            return Unavailable(f"{url} gave no answer")
+        except QuorateError as error:
+            return error
+
+
+async def node_views(client: Client, is_wanted: Callable[[View], object] = bool) -> dict[str, View]:
+    """Returns the status of every node that answers. If the wanted one is not among them, it asks
+    again with a longer timeout."""
+    with suppress(Unavailable):
+        views = await _probe(client, PROBE_SECONDS[0])
+        if any(map(is_wanted, views.values())):
+            return views
+    return await _probe(client, PROBE_SECONDS[1])
+
+
+async def _probe(client: Client, timeout_seconds: float) -> dict[str, View]:
+    """Asks the client's nodes, and then all members that they name, for their status."""
+    found: dict[str, View | QuorateError] = {}
+    urls: Iterable[str] = client.transport.nodes
+    while fresh := [url for url in dict.fromkeys(urls) if url not in found]:
+        answers = await asyncio.gather(*(_view_of(client, url, timeout_seconds) for url in fresh))
+        found |= zip(fresh, answers, strict=True)
+        members = [m for view in answers if isinstance(view, dict) for m in view["members"]]
+        urls = [member["http"] for member in members if member["http"]]
+    views = {url: view for url, view in found.items() if isinstance(view, dict)}
+    if not views:
+        errors = [error for error in found.values() if isinstance(error, QuorateError)]
+        refusal = next((error for error in errors if not isinstance(error, Unavailable)), None)
+        raise refusal or Unavailable(
+            f"none of {', '.join(found)} answers: give a node of the standby in --nodes"
+        )
+    return views
+
+
+def _own_region(view: View) -> str | None:
+    return next((m.get("region") for m in view["members"] if m["id"] == view["node_id"]), None)
+
+
+async def fail_over(client: Client, region: str, *, force: bool = False) -> View:
+    """Makes the standby in `region` the primary, and returns the node's description of the loss.
+    Raises Conflict if that would be unsafe."""
+    views = await node_views(client, lambda view: _own_region(view) == region)
+    standby = {url: view for url, view in views.items() if _own_region(view) == region}
+    if not standby:
+        known = sorted({m.get("region") or "" for v in views.values() for m in v["members"]} - {""})
+        raise Conflict(
+            f"no node of the region {region!r} answers; the members' regions are: "
+            f"{', '.join(known) or 'none'}"
+        )
+    url, view = max(standby.items(), key=lambda pair: pair[1]["term"])
+    lease_seconds = (view.get("regions") or {}).get("lease_seconds") or 0.0
+    leaders = [
+        each["node_id"]
+        for each in views.values()
+        if each["is_leader"] and each.get("generation", 0) >= view["generation"]
+        if _own_region(each) != region
+    ]
+    if leaders and not lease_seconds and not force:
+        raise Conflict(
+            f"the primary still answers: {leaders[0]} leads. If it reaches the standby, use "
+            f"`quorate cluster switchover --to {region}`. If not, stop its nodes first, or accept "
+            "with --force that both regions run jobs until the network is back"
+        )
+    async with client_of(client, url) as single:
+        found: View = await single.transport.json(
+            "POST", "/v1/cluster/failover", {"to": region, "force": force},
+            replayable=False, answer_seconds=FAILOVER_SECONDS + 3 * lease_seconds,
+        )  # fmt: skip
+    return found
