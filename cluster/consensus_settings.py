@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from functools import cache
 from typing import Any
 
 from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
@@ -18,6 +19,7 @@ from quorate.wire.package_versions import release_of
 LOG_PART = 8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.
 
 
+@cache
 def release() -> str:
     """Return the installed version, or `dev` in a checkout that is not installed."""
     return release_of("quorate", "dev")

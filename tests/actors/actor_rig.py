@@ -1,11 +1,10 @@
-"""One leader on virtual time, with a log that commits when the test says so."""
+"""The actors under test, wired to a replica on a `ScriptedLog`, in virtual time."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
 import random
-from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, cast
@@ -22,16 +21,16 @@ from cluster.actors.supervisor import Supervisor
 from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.consensus import ConsensusConfig, PeerStatus, ProposalCallback, ProposalOutcome, Role
-from cluster.consensus.members.member_list import MemberList, first_members
+from cluster.consensus import ConsensusConfig, Role
 from cluster.machine.command_results import Result, Submitted
-from cluster.machine.commands import Command, DrainWorker, JobGroup, SubmitJobs, decode_batch
+from cluster.machine.commands import Command, DrainWorker, JobGroup, SubmitJobs
 from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.raft_state import RaftState
 from quorate.testing.simulation.node_clock import SimClock
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 from quorate.wire.frames.from_node import Assignment
+from tests.scripted_node import ScriptedLog
 
 LATENCY_S = 0.001
 GRACE_MS, TTL_MS = 1_000, 3_000
@@ -50,84 +49,6 @@ def virtual(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
 
 def fail(reason: str) -> None:
     raise AssertionError(reason)
-
-
-class ManualLog:
-    """Consensus of one: commits by itself after LATENCY_S, or by hand when `held`."""
-
-    _core = None  # It has no regions.
-
-    def __init__(self, config: ConsensusConfig, machine: RaftState, on_role: Any) -> None:
-        self.machine = machine
-        self.on_role = on_role
-        self.role, self.term, self.leader_id = Role.FOLLOWER, 0, cast(str | None, None)
-        self.commit_index = self.applied_index = 0
-        self.held = False
-        self.refusing = False
-        self.was_replaced = False
-        self.refusal = "no"
-        self.cluster_id = "of a test"
-        self.pending: deque[tuple[bytes, ProposalCallback]] = deque()
-        self.entries: list[bytes] = []
-        self.others: list[PeerStatus] = []
-
-    def become(self, role: Role) -> None:
-        self.role = role
-        self.term += role is Role.LEADER
-        self.leader_id = "me" if role is Role.LEADER else None
-        self.on_role(role, self.term, self.leader_id)
-
-    def propose(self, entry: bytes, callback: ProposalCallback) -> None:
-        loop = asyncio.get_running_loop()
-        if self.role is not Role.LEADER or self.refusing:
-            loop.call_soon(callback, ProposalOutcome.REFUSED, self.refusal)
-            return
-        self.pending.append((entry, callback))
-        if not self.held:
-            loop.call_later(LATENCY_S, self.commit)
-
-    def commit(self, count: int = 1) -> None:
-        for _ in range(min(count, len(self.pending))):
-            entry, callback = self.pending.popleft()
-            self.entries.append(entry)
-            self.commit_index = self.applied_index = len(self.entries)
-            callback(ProposalOutcome.APPLIED, self.machine.apply(entry, len(self.entries)))
-
-    def release(self) -> None:
-        """Commit what waits, and from now on by itself."""
-        self.held = False
-        self.commit(len(self.pending))
-
-    def lose(self, committed: bool) -> None:
-        """The answer of the oldest proposal gets lost; it commits or it never does."""
-        entry, callback = self.pending.popleft()
-        if committed:
-            self.entries.append(entry)
-            self.machine.apply(entry, len(self.entries))
-        callback(ProposalOutcome.UNKNOWN, "lost")
-
-    def doubt(self) -> None:
-        """The answer of the oldest proposal gets lost, and it has yet to commit."""
-        entry, callback = self.pending[0]
-        self.pending[0] = entry, lambda outcome, results: None
-        callback(ProposalOutcome.UNKNOWN, "lost")
-
-    async def read_index(self, timeout_ms: int) -> int:
-        """Who asks the others hears of it if it `was_replaced`."""
-        await asyncio.sleep(LATENCY_S)
-        if self.was_replaced:
-            self.become(Role.FOLLOWER)
-        return self.applied_index
-
-    def peers(self) -> list[PeerStatus]:
-        return self.others
-
-    def members(self) -> MemberList:
-        return first_members(["me", *(peer.id for peer in self.others)])
-
-    def commands(self) -> list[Command]:
-        """Everything in the log, flattened."""
-        return [command for entry in self.entries for command in decode_batch(entry).commands]
 
 
 class FakeSink:
@@ -191,8 +112,8 @@ class Rig:
         self.given_up: list[str] = []
         self.duties = Supervisor([], self.given_up.append)
 
-    def _make_log(self, config: ConsensusConfig, machine: RaftState, on_role: Any) -> ManualLog:
-        self.log = ManualLog(config, machine, on_role)
+    def _make_log(self, config: ConsensusConfig, machine: RaftState, on_role: Any) -> ScriptedLog:
+        self.log = ScriptedLog(config, machine, on_role, LATENCY_S)
         return self.log
 
     async def lead(self, actors: Sequence[Actor] = ()) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 from aiohttp import web
-from api_fakes import FakeNode
+from api_fakes import ScriptedNode
 
 from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.http.fast_connection_acceptor import Acceptor
@@ -49,7 +49,7 @@ class RawClient:
 class Served:
     """A node behind its acceptor."""
 
-    def __init__(self, node: FakeNode, runner: web.AppRunner) -> None:
+    def __init__(self, node: ScriptedNode, runner: web.AppRunner) -> None:
         assert runner.server is not None
         self.node = node
         self.server = runner.server

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from acceptor_rig import Served
 from aiohttp import web
-from api_fakes import Api, FakeNode, serving
+from api_fakes import Api, ScriptedNode, serving
 from tenants_rig import Tenants
 
 from cluster.api.swagger_ui import Document
@@ -40,7 +40,7 @@ async def api(tmp_path: Path) -> AsyncIterator[Api]:
 
 
 @pytest.fixture
-def node(api: Api) -> FakeNode:
+def node(api: Api) -> ScriptedNode:
     return api.node
 
 
@@ -52,17 +52,16 @@ async def pair(tmp_path):
         serving(tmp_path / "a", encryption_key=key) as leader,
         serving(tmp_path / "b", encryption_key=key) as follower,
     ):
-        leader.node.raft.node_id = leader.node.raft.leader_id = "a"
-        leader.node.raft.leader_http = leader.url
-        leader.node.raft.applied_index = 1000
-        follower.node.raft.node_id = "b"
-        follower.node.raft.follow("a", leader.url)
+        leader.node.rename("a", leader.url)
+        leader.node.log.applied_index = 1000
+        follower.node.rename("b", follower.url)
+        follower.node.follow("a", leader.url)
         yield leader, follower
 
 
 @pytest.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Served]:
-    node = FakeNode(tmp_path)
+    node = ScriptedNode(tmp_path)
     runner = web.AppRunner(node.app, access_log=None)
     await runner.setup()
     served = Served(node, runner)

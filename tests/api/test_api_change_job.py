@@ -16,7 +16,7 @@ async def test_a_pending_job_is_changed(api: Api) -> None:
     assert changed.status == 200
     got = {name: changed.json[name] for name in changes}
     assert got == changes
-    api.node.clock.advance(300)  # it comes back in a moment
+    api.node.wall.advance(300)  # it comes back in a moment
     await api.node.registry.complete(worker.id, [int(running)], [1], None, None)
     api.node.registry.grant(worker.id, 1)
     (next_,) = await worker.take()

@@ -31,9 +31,9 @@ async def made(api: Api, **fields: Any) -> str:
 async def test_it_is_late_until_it_tells(api: Api) -> None:
     path = await made(api)  # at 11:06:40
     assert await seen(api) == ("new", "11:30")
-    api.node.clock.advance(HOUR_MS // 2)
+    api.node.wall.advance(HOUR_MS // 2)
     assert await seen(api) == ("new", "11:30")
-    api.node.clock.advance(240_000)
+    api.node.wall.advance(240_000)
     assert await seen(api) == ("late", "11:30")
     assert (await api("GET", path)).status == 204  # at 11:40:40
     assert await seen(api) == ("ok", "12:30")
@@ -42,14 +42,14 @@ async def test_it_is_late_until_it_tells(api: Api) -> None:
 async def test_what_nobody_could_hear_is_not_missed(api: Api) -> None:
     """The cluster was down when it was expected, and for longer than it tries to tell."""
     path, node = await made(api), api.node
-    node.clock.advance(HOUR_MS * 2)  # it is 13:06:40, and no timer has fired
+    node.wall.advance(HOUR_MS * 2)  # it is 13:06:40, and no timer has fired
     await api("PUT", "/v1/checkins/other", HOURLY)
     assert await seen(api) == ("new", "11:30")
-    await expect_unheard(node.raft, node.proposer, node.guarded)
+    await expect_unheard(node.raft, node.proposer, node.clock)
     assert await seen(api) == ("new", "13:30")
-    node.clock.advance(HOUR_MS // 2)
+    node.wall.advance(HOUR_MS // 2)
     await api("PUT", "/v1/checkins/other", HOURLY)  # 7 minutes late, so that it may still tell
-    node.clock.advance(HOUR_MS // 12)
+    node.wall.advance(HOUR_MS // 12)
     assert await seen(api) == ("late", "13:30")
     await api("GET", path)
     assert await seen(api) == ("ok", "14:30")
@@ -58,7 +58,7 @@ async def test_what_nobody_could_hear_is_not_missed(api: Api) -> None:
 async def test_a_run_may_take_longer_than_until_the_next(api: Api) -> None:
     path = await made(api, **{**HOURLY, "longest_seconds": 7200})
     await api("GET", f"{path}/start")
-    api.node.clock.advance(HOUR_MS)
+    api.node.wall.advance(HOUR_MS)
     assert (await seen(api))[0] == "running"
     await api("GET", path)
     assert await seen(api) == ("ok", "12:30")
@@ -66,12 +66,12 @@ async def test_a_run_may_take_longer_than_until_the_next(api: Api) -> None:
 
 async def test_runs_that_begin_and_never_end_are_missed(api: Api) -> None:
     path = await made(api, **{**HOURLY, "longest_seconds": None})
-    api.node.clock.advance(1_400_000)  # it is 11:30
+    api.node.wall.advance(1_400_000)  # it is 11:30
     for state, minutes in (("running", 60), ("running", 11), ("late", 49), ("late", 1)):
         if minutes > 11:
             await api("GET", f"{path}/start")
         assert await seen(api) == (state, "12:30")
-        api.node.clock.advance(minutes * 60_000)
+        api.node.wall.advance(minutes * 60_000)
     await api("GET", path)
     assert await seen(api) == ("ok", "14:30")
 
@@ -87,17 +87,17 @@ def test_a_clock_that_is_set_back_makes_none_late() -> None:
 async def test_clocks_may_differ(api: Api) -> None:
     """What comes at 11:29:50 was expected at 11:30."""
     path = await made(api)
-    api.node.clock.advance(1_390_000)
+    api.node.wall.advance(1_390_000)
     await api("GET", path)
     assert await seen(api) == ("ok", "12:30")
 
 
 async def test_a_run_has_a_beginning_and_an_end(api: Api) -> None:
     path = await made(api)
-    api.node.clock.advance(1_400_000)
+    api.node.wall.advance(1_400_000)
     await api("GET", f"{path}/start")
     assert await seen(api) == ("running", "12:30")
-    api.node.clock.advance(1_201_000)
+    api.node.wall.advance(1_201_000)
     assert await seen(api) == ("overrunning", "12:30")
     assert (await api("POST", f"{path}/3", b"disk \xff full\n", type="text/x")).status == 204
     view = await api.get("/v1/checkins/backup")
@@ -110,16 +110,16 @@ async def test_a_run_has_a_beginning_and_an_end(api: Api) -> None:
 
 async def test_a_run_that_outlasts_its_hour_is_expected_at_the_next(api: Api) -> None:
     path = await made(api)
-    api.node.clock.advance(1_400_000)
+    api.node.wall.advance(1_400_000)
     await api("GET", f"{path}/start")
-    api.node.clock.advance(HOUR_MS + 60_000)
+    api.node.wall.advance(HOUR_MS + 60_000)
     await api("GET", path)  # at 12:31
     assert await seen(api) == ("ok", "13:30")
 
 
 async def test_an_interval_counts_from_the_last_time(api: Api) -> None:
     path = await made(api, every_seconds=7200)
-    api.node.clock.advance(HOUR_MS)
+    api.node.wall.advance(HOUR_MS)
     await api("GET", path)
     assert await seen(api) == ("ok", "14:06")
 

@@ -23,7 +23,7 @@ async def test_a_job_waits_for_its_release_until_somebody_lets_others_take_it(ap
     )
     changed = await api("PATCH", f"/v1/jobs/{job}", {"release": "any"})
     assert (changed.json["placement"], changed.json["keys"]) == (None, {"customer": "a"})
-    api.node.clock.advance(300)  # it comes back in a moment
+    api.node.wall.advance(300)  # it comes back in a moment
     later = await api.submit()
     taken = [*await worker.take(), *await worker.take()]
     assert {str(each.job_id) for each in taken} == {job, later}

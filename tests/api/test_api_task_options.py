@@ -42,7 +42,7 @@ BOTH = ("default", "mail")
 async def declare(
     api: Api, options: Any, queues: Any = BOTH, task: str = "t", key: Any = None, **more: Any
 ) -> Any:
-    api.node.clock.advance(1)
+    api.node.wall.advance(1)
     body = {"queues": queues, "tasks": {task: options}, **more}
     answer = await api("POST", "/v1/tasks", body, **(key or {}))
     assert answer.status == 200, answer.json
@@ -96,7 +96,7 @@ async def start(api: Api, way: str, job: dict[str, Any]) -> None:
     }
     last: Any = {}
     for method, path, body in requests[way]:
-        api.node.clock.advance(1)
+        api.node.wall.advance(1)
         answer = await api(method, path.format(**last), body)
         assert answer.status in (200, 201, 202, 204), answer.json
         last = {} if answer.status == 204 else answer.json
@@ -397,6 +397,6 @@ async def test_bad_options_change_nothing(api: Api, options: Any, pointer: str) 
 
 
 async def test_declarations_need_the_feature_level(api: Api) -> None:
-    api.node.raft.state.level = BILLS
+    api.node.set_level(BILLS)
     answer = await api("POST", "/v1/tasks", {"queues": BOTH, "tasks": {"t": SIMPLE}})
     assert answer.code == "feature_level"

@@ -45,7 +45,7 @@ async def test_what_waits_and_what_has_failed_follow_a_rollback(
     await api("PUT", "/v1/templates/report", {**GOOD, "job": {**GOOD["job"], "max_retries": 0}})
     worker = await api.worker(tasks=("report", "reprot"))
     old = await submit(api, "2026-12-01")
-    api.node.clock.advance(1_000)
+    api.node.wall.advance(1_000)
     bad = {**BAD, "job": {**BAD["job"], "max_retries": 0}}
     assert (await api("PUT", "/v1/templates/report", bad)).json["version"] == 2
     failed, runs = await submit(api, "2026-12-02"), await submit(api, "2026-12-03")
@@ -87,7 +87,7 @@ async def test_the_old_version_starts_no_more_while_thousands_follow(
     await api("PATCH", f"/v1/jobs/{changed}", {"payload": "by hand"})
     done = (await api("POST", ACTIVATE, {"version": 1, "pending": True})).json
     assert (done["jobs_changed"], [each["id"] for each in done["left"]]) == (4, [changed])
-    api.node.clock.advance(300)  # all come back in a moment
+    api.node.wall.advance(300)  # all come back in a moment
     worker, given = await api.worker(tasks=("report", "reprot")), dict[str, str]()
     while len(given) < len(jobs):
         given |= {str(job.job_id): job.name for job in await worker.take()}

@@ -145,7 +145,7 @@ async def test_counts_of_dead_letters_follow_a_purge_and_its_undo(api: Api) -> N
     assert await count() == 0
     await api("POST", f"/v1/undo/{done['undo']}")
     await api("POST", "/v1/dlq/purge", {"ids": [second]})
-    api.node.clock.advance(60_000)
+    api.node.wall.advance(60_000)
     assert await count() == 1
 
 

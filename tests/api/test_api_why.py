@@ -61,7 +61,7 @@ async def test_the_nearest_miss_among_workers_is_named(api: Api) -> None:
 
 async def test_whose_task_was_renamed_is_told_how_to_keep_its_jobs(api: Api) -> None:
     job = await api.submit(name="send", queue="mail")
-    api.node.clock.advance(5_000)
+    api.node.wall.advance(5_000)
     worker = await api.worker(queues=("mail",), tasks=("deliver",))
     assert (await causes(api, job))["no_worker"] == (
         "operator",
@@ -73,7 +73,7 @@ async def test_whose_task_was_renamed_is_told_how_to_keep_its_jobs(api: Api) -> 
 
 async def test_work_for_an_engine_names_the_flag_that_workers_need(api: Api) -> None:
     job = await api.submit(name="container", queue="mail")
-    api.node.clock.advance(5_000)
+    api.node.wall.advance(5_000)
     worker = await api.worker(queues=("mail",), tasks=("send_mail",))
     assert (await causes(api, job))["no_worker"] == (
         "operator",
@@ -118,7 +118,7 @@ async def test_a_job_that_began_late_says_what_held_it(api: Api) -> None:
     async def late(shut: tuple[str, str, Any], opened: tuple[str, str, Any], **fields: Any) -> str:
         assert (await api(*shut)).status < 300
         job_id = await api.submit(queue="q", **fields)
-        api.node.clock.advance(7_000)
+        api.node.wall.advance(7_000)
         assert (await api(*opened)).status < 300
         assert [str(job.job_id) for job in await worker.take()] == [job_id]
         told: str = (await why(api, job_id))["explanation"]
@@ -152,7 +152,7 @@ async def test_a_job_that_began_late_says_what_held_it(api: Api) -> None:
 
 async def test_a_job_that_waited_for_its_worker_says_so(api: Api) -> None:
     job_id = await api.submit(queue="q")
-    api.node.clock.advance(7_000)
+    api.node.wall.advance(7_000)
     await (worker := await api.worker(queues=("q",))).take()
     told = (await why(api, job_id))["explanation"]
     assert f"; w{worker.id} (fake) joined only at 2" in told
@@ -161,7 +161,7 @@ async def test_a_job_that_waited_for_its_worker_says_so(api: Api) -> None:
 async def estimated_s(api: Api, job_id: str) -> float:
     """After how long it is said to start, in half of all cases."""
     told = (await why(api, job_id))["estimated_start"]["p50"]
-    return datetime.fromisoformat(told).timestamp() - api.node.clock.now_ms() / 1000
+    return datetime.fromisoformat(told).timestamp() - api.node.wall.now_ms() / 1000
 
 
 async def run_for(api: Api, seconds: int, slots: int) -> None:
@@ -171,7 +171,7 @@ async def run_for(api: Api, seconds: int, slots: int) -> None:
         jobs = await worker.take()
         while not worker.jobs.empty():
             jobs += await worker.take()
-        api.node.clock.advance(1_000)
+        api.node.wall.advance(1_000)
         ids, attempts = [job.job_id for job in jobs], [job.attempt for job in jobs]
         await api.node.registry.complete(worker.id, ids, attempts, None, None)
         api.node.registry.grant(worker.id, len(ids))
@@ -197,7 +197,7 @@ async def test_an_estimate_heeds_the_limits_of_keys(api: Api) -> None:
 
 async def test_a_terse_stored_error_is_explained(api: Api) -> None:
     job_id = await api.submit(queue_timeout_seconds=5)
-    api.node.clock.advance(6_000)
+    api.node.wall.advance(6_000)
     await api.submit()  # The next log entry fires the timer.
     assert (await why(api, job_id))["explanation"] == (
         "it never started: nobody started it before expires_at "

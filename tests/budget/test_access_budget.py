@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from acceptor_rig import JOB, Served, post
 from aiohttp import web
-from api_fakes import FakeNode
+from api_fakes import ScriptedNode
 from steps import Steps
 
 from cluster.api.access import quota_enforcement
@@ -28,7 +28,7 @@ async def measured(
     options: bytes = b"",
 ) -> float:
     """Instructions of the node and its client together."""
-    node = FakeNode(folder)
+    node = ScriptedNode(folder)
     runner = web.AppRunner(node.app, access_log=None)
     await runner.setup()
     served, head = Served(node, runner), []

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 from aiohttp import web
-from api_fakes import FakeNode
+from api_fakes import ScriptedNode
 
 from cluster.api.access.oidc_token_verification import IssuerMetadata, Issuers
 from cluster.api.access.quota_enforcement import SUBMISSIONS
@@ -101,7 +101,7 @@ class _Connection(asyncio.Transport):
 
 
 class Node:
-    def __init__(self, fake: FakeNode, acceptor: Acceptor) -> None:
+    def __init__(self, fake: ScriptedNode, acceptor: Acceptor) -> None:
         self.fake = fake
         self._acceptor = acceptor
 
@@ -144,8 +144,8 @@ def cut_off_network(patch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def running_node(folder: Path) -> AsyncIterator[Node]:
-    fake = FakeNode(folder, encryption_key=ENCRYPTION_KEYS)
-    fake.duties.start()
+    fake = ScriptedNode(folder, encryption_key=ENCRYPTION_KEYS)
+    fake.log.add_peer("successor:1", **fake.raft.support.meta())  # It can take over as the leader.
     runner = web.AppRunner(fake.app, access_log=None, shutdown_timeout=0.01)
     await runner.setup()
     assert runner.server is not None
@@ -153,5 +153,4 @@ async def running_node(folder: Path) -> AsyncIterator[Node]:
         yield Node(fake, Acceptor(fake.services, runner.server, fake.app[SUBMISSIONS]))
     finally:
         await runner.cleanup()
-        fake.duties.stop()
         await fake.close()

@@ -509,5 +509,5 @@ class Things:
         return await self._put("sign-on", EXAMPLES["SignOnRequest"][0])
 
     async def member(self) -> str:
-        self._node.fake.raft.members["example.invalid:1"] = "learner"
+        self._node.fake.log.add_peer("example.invalid:1", standing="learner")
         return "example.invalid:1"

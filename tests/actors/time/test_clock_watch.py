@@ -7,7 +7,7 @@ import logging
 from typing import Any, cast
 
 import pytest
-from actor_rig import ManualLog, virtual
+from actor_rig import LATENCY_S, virtual
 
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_skew_monitor import SETTLE_MS, AskError, ClockWatch
@@ -17,6 +17,7 @@ from cluster.consensus import ConsensusConfig, PeerStatus, Role
 from cluster.consensus.members.member_list import MemberList, first_members
 from cluster.raft_state import RaftState
 from quorate.testing.simulation.node_clock import SimClock
+from tests.scripted_node import ScriptedLog
 
 BOUND_MS = 10_000
 HOUR_MS = 3_600_000
@@ -59,7 +60,7 @@ class Others:
         )
 
 
-class ThreeLog(ManualLog):
+class ThreeLog(ScriptedLog):
     """A log that has two other members."""
 
     alone = False
@@ -86,7 +87,7 @@ class Rig:
         self.group = Supervisor([self.watch], lambda actor: None)
 
     def _make_log(self, config: ConsensusConfig, machine: RaftState, on_role: Any) -> ThreeLog:
-        self.log = ThreeLog(config, machine, on_role)
+        self.log = ThreeLog(config, machine, on_role, LATENCY_S)
         return self.log
 
     async def start(self) -> None:

@@ -85,7 +85,7 @@ async def test_where_workers_are_connected_they_have_an_hour_to_get_keys(api: Ap
     assert (await api("POST", "/v1/workers", {"tasks": ["t"]})).status == 201
     assert (await api("POST", "/v1/queues/default/pause")).code == "forbidden"
     assert (await api.get("/v1/access"))["payloads"] is True
-    api.node.clock.advance(HOUR_MS)
+    api.node.wall.advance(HOUR_MS)
     assert (await api("POST", "/v1/jobs", {"name": "t"})).status == 401
     assert (await api.get("/v1/access", **admin))["grace_until"] is None
     assert (await api.get("/v1/access"))["payloads"] is False
@@ -107,7 +107,7 @@ async def test_a_revoked_key_and_an_expired_one_end_at_once(api: Api) -> None:
     key_id = (await api.get("/v1/access", **revoked))["key_id"]
     assert (await api("DELETE", f"/v1/keys/{key_id}", **admin)).status == 204
     assert (await api("POST", "/v1/jobs", {"name": "t"}, **revoked)).status == 401
-    api.node.clock.advance(60_000)
+    api.node.wall.advance(60_000)
     ended = await api("POST", "/v1/jobs", {"name": "t"}, **passing)
     assert (ended.status, "expired" in ended.json["detail"]) == (401, True)
     (shown,) = [k for k in (await api.get("/v1/keys", **admin))["items"] if k["expired"]]
@@ -185,7 +185,7 @@ async def test_a_key_is_rotated_without_a_gap(api: Api) -> None:
     assert "is valid until 2026-11-18 11:07 UTC" in again.json["detail"]
     for headers in (old, new):
         assert (await api.get("/v1/access", **headers))["key_id"] == key_id
-    api.node.clock.advance(60_000)
+    api.node.wall.advance(60_000)
     assert (await api("GET", "/v1/jobs", **old)).status == 401
     newer = await api("POST", f"/v1/keys/{key_id}/rotate", **admin)
     newest = await api("POST", f"/v1/keys/{key_id}/rotate", {"overlap_seconds": 0}, **admin)

@@ -82,7 +82,7 @@ async def test_a_running_job_outlives_the_key_of_its_worker(
     worker = await connected(api, key)
     job = (await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"]
     assert await worker.hear("jobs")
-    api.node.clock.advance(60_000)
+    api.node.wall.advance(60_000)
     await worker.say("heartbeat")
     kind, why = await worker.hear("drain")  # it gets no others
     assert kind and why.startswith("its key has expired: restart the worker with a valid key")
@@ -100,7 +100,7 @@ async def test_so_it_does_where_workers_poll(api: Api) -> None:
     worker = (await api("POST", "/v1/workers", {"tasks": ["t"]}, **mine)).json["worker_id"]
     job = (await api("POST", "/v1/jobs", {"name": "t"}, **admin)).json["id"]
     assert len((await api("POST", f"/v1/workers/{worker}/poll", **mine)).json["jobs"]) == 1
-    api.node.clock.advance(60_000)
+    api.node.wall.advance(60_000)
     assert (await api("POST", f"/v1/workers/{worker}/poll", **mine)).code == "unauthorized"
     runs = {"running": [{"job_id": job, "attempt": 1}]}
     assert (await api("POST", f"/v1/workers/{worker}/heartbeat", runs, **mine)).status == 200
@@ -116,7 +116,7 @@ async def test_a_worker_that_polls_without_a_key_finishes_what_it_has(api: Api) 
     await api("POST", "/v1/access/close", **admin)
     runs = {"running": [{"job_id": jobs[0], "attempt": 1}]}
     for _ in range(2):
-        api.node.clock.advance(4_000)
+        api.node.wall.advance(4_000)
         assert (await api("POST", f"/v1/workers/{worker}/heartbeat", runs)).status == 200
     assert (await api("POST", f"/v1/workers/{worker}/poll")).code == "unauthorized"
     assert (await api("POST", f"/v1/jobs/{jobs[0]}/secrets", runs)).code == "unauthorized"

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from api_fakes import serving
@@ -37,16 +36,10 @@ class Encrypted(Tenants):
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Encrypted]:
+async def cluster(tmp_path: Path) -> AsyncIterator[Encrypted]:
     async with serving(tmp_path, encryption_key=f"red={'ab' * 32}", alerts_to="127.0.0.1") as api:
         found = Encrypted(api)
-        found.entries, commit = [], api.node.raft._commit
-
-        def record(entry: bytes, callback: Any) -> None:
-            found.entries.append(entry)
-            commit(entry, callback)
-
-        monkeypatch.setattr(api.node.raft, "_commit", record)
+        found.entries = api.node.log.entries
         await found.open()
         assert (await found("cluster", "PUT", "/v1/tenants/red/encryption", {})).json["enabled"]
         yield found
@@ -73,7 +66,7 @@ async def test_a_rule_from_before_the_upgrade_is_encrypted_when_stored_again(
 ) -> None:
     state = cluster.api.node.raft.state
     for level in (BILLS, ISOLATION):
-        state.level = level
+        cluster.api.node.set_level(level)
         assert (await cluster("red", "PUT", "/v1/rules/r", RULE)).status == 200
         assert (PRIVATE in str(rules(state).find("red.r"))) == (level == BILLS)
         assert ("qbox-" in str(rules(state).find("red.r"))) == (level == ISOLATION)

@@ -25,7 +25,7 @@ async def test_nothing_is_answered_before_the_key_is_known_either(tmp_path: Path
         early = await api("GET", "/v1/jobs", **shown)  # nobody gives up because of a good key
         assert (early.status, early.code) == (503, "not_ready")
         assert (await api("POST", "/v1/access/init")).code == "conflict"
-        assert not api.node.raft.applied_index
+        assert not api.node.writes
         unready = await api("GET", "/readyz")
         assert unready.status == 503 and "first_key_known" in unready.json["detail"]
         async with asyncio.timeout(60):
@@ -52,7 +52,7 @@ async def test_who_lost_all_admin_keys_adds_one_by_a_setting(tmp_path: Path) -> 
 
 async def test_a_cluster_in_an_upgrade_names_the_command_that_ends_it(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
-        api.node.raft.state.level = SHARING - 1
+        api.node.set_level(SHARING - 1)
         refused = await api("POST", "/v1/access/init")
         assert (refused.status, refused.code) == (409, "feature_level")
         assert "run `quorate cluster upgrade`" in refused.json["detail"]

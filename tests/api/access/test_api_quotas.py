@@ -87,11 +87,11 @@ async def test_quotas_hold_for_what_arrives_together(
     schedules = [("PUT", f"/v1/schedules/a{n}", every) for n in range(5)]
     for name, sent in (("pending", jobs), ("scheduled", schedules)):
         note(name)
-        tenants.api.node.raft.held = []
+        tenants.api.node.log.held = True
         answers = [asyncio.create_task(tenants("red", *each)) for each in sent]
         for _ in sent:
             await asked[name].get()
-        tenants.api.node.raft.release_held()
+        tenants.api.node.log.release()
         statuses = [answer.status for answer in await asyncio.gather(*answers)]
         assert sorted(statuses) == [201, 201, 429, 429, 429]
 
@@ -113,7 +113,7 @@ async def test_a_full_tenant_gets_no_jobs_in_other_ways_but_its_first_answers_ag
     dead = (await tenants("red", "POST", "/v1/jobs", expiring)).json["id"]
     every = {"name": "t", "every_seconds": 60, "overlap": "allow_all"}
     assert (await tenants("red", "PUT", "/v1/schedules/a", every)).status == 201
-    tenants.api.node.clock.advance(2_000)
+    tenants.api.node.wall.advance(2_000)
     await tenants("cluster", "PUT", "/v1/tenants/red", {"jobs": 3})
     assert (await tenants.get("red", f"/v1/jobs/{dead}"))["status"] == "failed"
     for path, body in (
@@ -210,7 +210,7 @@ async def test_everybody_may_submit_so_often_a_minute(
 async def test_a_tenant_above_its_quota_may_do_what_adds_no_jobs(tenants: Tenants) -> None:
     expiring = {"name": "t", "queue_timeout_seconds": 1}
     dead = (await tenants("red", "POST", "/v1/jobs", expiring)).json["id"]
-    tenants.api.node.clock.advance(2_000)
+    tenants.api.node.wall.advance(2_000)
     waiting = (await tenants("red", "POST", "/v1/jobs", {"name": "t"})).json["id"]
     replayed = await tenants("red", "POST", "/v1/dlq/replay", {"ids": [dead]})
     await tenants("cluster", "PUT", "/v1/tenants/red", {"jobs": 1})

@@ -146,7 +146,7 @@ async def test_a_token_is_good_for_a_key_of_its_role(
     assert (job.status, job.json["queue"]) == (201, "mail")
     assert (await api("GET", "/v1/keys", **key)).status == 403
     assert issuer.asked == 1  # no request waits for it
-    api.node.clock.advance(601_000)
+    api.node.wall.advance(601_000)
     ended = await api("GET", "/v1/jobs", **key)
     assert (ended.status, "`quorate access login`" in ended.json["detail"]) == (401, True)
     entry = (await api.get("/v1/audit?limit=1", **closed))["items"][0]
@@ -274,7 +274,7 @@ async def test_a_wrong_issuer_changes_nothing(api: Api, closed: dict[str, str]) 
 )
 async def test_a_browser_signs_on_with_a_real_provider(tmp_path: Path) -> None:
     async with serving(tmp_path, encryption_key="ab" * 32) as api:
-        api.node.clock.advance(round(time.time() * 1000) - NOW_MS)  # the provider has its own
+        api.node.wall.advance(round(time.time() * 1000) - NOW_MS)  # the provider has its own
         port, back = unused_port(), f"{api.url}/v1/access/return"
         process = await create_subprocess_exec(
             "node", PROVIDER / "provider.mjs", str(port), back, stdout=PIPE, stderr=PIPE

@@ -172,7 +172,7 @@ async def test_dead_letters_and_changes_of_a_deleted_tenant_are_not_those_of_the
     for who in ("red", "blue"):
         job = {"name": "t", "queue": "web", "queue_timeout_seconds": 1}
         assert (await tenants(who, "POST", "/v1/jobs/batch", [job] * 2)).status == 201
-    tenants.api.node.clock.advance(2_000)
+    tenants.api.node.wall.advance(2_000)
     await tenants("blue", "POST", "/v1/jobs", {"name": "t"})  # the next entry has the new time
     assert len((await tenants.get("red", "/v1/dlq"))["items"]) == 2
     assert (await tenants("cluster", "DELETE", "/v1/tenants/red")).status == 204

@@ -112,12 +112,12 @@ async def test_a_node_that_stops_ends_its_streams(api):
 
 async def test_series_count_steps_and_say_what_is_not_known(api):
     await api.submit()
-    api.node.clock.advance(10_000)
+    api.node.wall.advance(10_000)
     await api.submit()
-    api.node.clock.advance(10_000)
+    api.node.wall.advance(10_000)
     hour = await api.get("/v1/stats/series")
     assert hour["step_seconds"] == 10 and len(hour["submitted"]) == 360
-    assert hour["submitted"][-2:] == [0, 1] and hour["pending"][-3:] == [None, 1, 2]
+    assert hour["submitted"][-2:] == [1, 1] and hour["pending"][-3:] == [None, 1, 2]
     days = await api.get("/v1/stats/series?span=days")
     assert days["step_seconds"] == 60 and len(days["submitted"]) == 2_880
     assert (await api.get("/v1/stats/series/queues"))["queues"]["default"][-1] == 2
@@ -126,8 +126,8 @@ async def test_series_count_steps_and_say_what_is_not_known(api):
 async def test_a_node_that_joined_learns_the_past_from_another(pair):
     leader, follower = pair
     await leader.submit()
+    follower.node.raft.restore(leader.node.raft.snapshot())
     for api in pair:
-        api.node.clock.advance(20_000)
+        api.node.wall.advance(20_000)
     assert (await follower.get("/v1/stats/series?own=true"))["pending"][-1] is None
-    follower.node.raft.addresses = lambda: [("a", leader.url), ("b", None)]
     assert (await follower.get("/v1/stats/series"))["pending"][-1] == 1

@@ -109,7 +109,7 @@ async def test_the_rule_of_a_limited_key_replaces_no_job_in_another_queue(tenant
     assert (other["status"], other["payload"]) == ("pending", "mine")
     (own,) = (await tenants.get("mail", "/v1/jobs"))["items"]
     assert own["unique_key"] == "7"
-    tenants.api.node.raft.state.level = BILLS
+    tenants.api.node.set_level(BILLS)
     assert (await tenants("mail", "PUT", "/v1/rules/b", replacing)).code == "feature_level"
 
 

@@ -75,16 +75,16 @@ async def test_a_repetition_across_the_upgrade_starts_no_second_job(api: Api, se
         return bool((await post(api, body, **headers)).json["is_new"])
 
     state, digest = api.node.raft.state, hashlib.sha256(b"1").hexdigest()
-    state.level = BILLS
+    api.node.set_level(BILLS)
     await hook(api, sender)
     assert await is_new(b"1", "a")
     # A leader of the previous release looks for exactly this key.
     old_id = {"github": digest, "shopify": f"orders/paid {digest}", "token": "a"}[sender]
     assert state.tables.requests.get(f"{KEY} h {hashlib.sha256(old_id.encode()).hexdigest()}")
-    state.level = ISOLATION
-    api.node.clock.advance(KNOWN_MS - 60_000)
+    api.node.set_level(ISOLATION)
+    api.node.wall.advance(KNOWN_MS - 60_000)
     assert not await is_new(b"1", "a")
-    api.node.clock.advance(120_000)
+    api.node.wall.advance(120_000)
     assert await is_new(b"2", "b")
     # The old key has expired, so a delivery that only shares that key is new.
     similar = (b"3", "a") if sender == "token" else (b"1", "c")
@@ -118,7 +118,7 @@ async def test_documented_headers_reach_the_job_on_request(api: Api) -> None:
 
 
 async def test_options_that_older_members_cannot_read_need_the_feature_level(api: Api) -> None:
-    api.node.raft.state.level = BILLS
+    api.node.set_level(BILLS)
     assert (await hook(api, "github", headers=True)).code == "feature_level"
     assert (await hook(api, "github", deduplicate_by="body")).code == "feature_level"
     assert (await hook(api, "github")).status == 200
@@ -219,7 +219,7 @@ async def test_slack_gets_an_empty_body_where_it_would_act_on_one(api: Api) -> N
     await hook(api, "slack", events=["view_submission", "/deploy", "message"])
 
     async def send(text: str) -> Answer:
-        sent = str(api.node.clock.now_ms() // 1000)
+        sent = str(api.node.wall.now_ms() // 1000)
         digest = hmac.new(SECRET.encode(), f"v0:{sent}:{text}".encode(), "sha256").hexdigest()
         headers = {"X-Slack-Signature": f"v0={digest}", "X-Slack-Request-Timestamp": sent}
         return await post(api, text.encode(), type=FORM, **headers)

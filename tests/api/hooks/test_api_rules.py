@@ -14,10 +14,10 @@ from cluster.machine import events
 
 async def rule(api: Api, name: str, event: str, **fields: Any) -> None:
     body = {"event": event, "job": {"name": name}, **fields}
-    api.node.clock.advance(1)
+    api.node.wall.advance(1)
     answer = await api("PUT", f"/v1/rules/{name}", body)
     assert answer.status == 200, answer.json
-    api.node.clock.advance(1)
+    api.node.wall.advance(1)
 
 
 async def started(api: Api, event: str, payload: Any, **headers: str) -> list[Any]:

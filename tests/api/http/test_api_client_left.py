@@ -45,7 +45,7 @@ async def abandoned(served: Served, leader: SlowLeader, request: bytes) -> None:
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", leader.answer)
     async with TestServer(app) as server:
-        served.node.raft.follow("a", str(server.make_url("")).rstrip("/"))
+        served.node.follow("a", str(server.make_url("")).rstrip("/"))
         client = await served.connect()
         client.send(request)
         await leader.asked.wait()

@@ -11,7 +11,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 from aiohttp import web
-from api_fakes import FakeNode
+from api_fakes import ScriptedNode
 
 from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.vitals import Vitals
@@ -22,7 +22,7 @@ JOB = {"name": "t"}
 class Served:
     """A node behind its acceptor; each client has a connection of its own."""
 
-    def __init__(self, node: FakeNode, acceptor: Acceptor) -> None:
+    def __init__(self, node: ScriptedNode, acceptor: Acceptor) -> None:
         self.vitals = node.services.vitals
         self.url = f"http://127.0.0.1:{acceptor.port}"
         self.clients: list[aiohttp.ClientSession] = []
@@ -40,7 +40,7 @@ class Served:
 
 @pytest.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Served]:
-    node = FakeNode(tmp_path)
+    node = ScriptedNode(tmp_path)
     runner = web.AppRunner(node.app, access_log=None)
     await runner.setup()
     assert runner.server is not None

@@ -37,19 +37,19 @@ async def test_every_read_honours_its_level(pair):
     for row in reads():
         path = row.path.replace("{job_id}", "1").replace("{schedule_id}", "s").replace("{", "")
         await _honours_its_level(leader, follower, row.method, path.replace("}", ""))
-        leader.node.raft.read_indexes = follower.node.raft.read_indexes = 0
+        leader.node.log.read_indexes = follower.node.log.read_indexes = 0
 
 
 async def _honours_its_level(leader, follower, method, path):
     body = {"ids": ["1"]} if method == "POST" else None
-    for level, index in (("stale", "0"), ("leader", "1000")):
+    for level, index in (("stale", "1"), ("leader", "1000")):
         answer = await follower(method, f"{path}?consistency={level}", body)
         assert answer.headers["X-Quorate-Index"] == index, (path, level)
-        assert follower.node.raft.read_indexes == 0, (path, level)
+        assert follower.node.log.read_indexes == 0, (path, level)
     answer = await follower(method, f"{path}?consistency=linearizable", body)
     # It is answered here, but not before it was confirmed.
-    assert answer.headers["X-Quorate-Index"] == "0", path
-    assert (follower.node.raft.read_indexes, leader.node.raft.read_indexes) == (1, 0), path
+    assert answer.headers["X-Quorate-Index"] == "1", path
+    assert (follower.node.log.read_indexes, leader.node.log.read_indexes) == (1, 0), path
     answer = await follower(method, f"{path}?consistency=perhaps", body)
     assert (answer.status, answer.code) == (422, "validation"), path
     assert [error["pointer"] for error in answer.json["errors"]] == ["/consistency"], path
@@ -100,12 +100,12 @@ async def test_a_read_that_cannot_be_confirmed_is_refused_and_a_stale_one_is_not
     api, node, failure, code
 ):
     await api.submit()
-    node.raft.read_failure = failure
+    node.log.read_failure = failure
     answer = await api("GET", "/v1/jobs/1?consistency=linearizable")
     assert (answer.status, answer.code) == (503, code)
     assert answer.headers["Retry-After"] == "1"
     assert "consistency=stale" in answer.json["detail"]
-    node.raft.follow(None, None)
+    node.follow(None)
     assert (await api("GET", "/v1/jobs/1?consistency=stale")).json["job_id"] == "1"
 
 
@@ -126,9 +126,9 @@ async def test_a_confirmed_read_sees_a_job_as_finished_before_it_is_on_disk(api,
 async def test_what_a_history_lacks_is_found_in_another_one(pair, asked):
     """A node that was restored from a snapshot never saw the job end."""
     leader, follower = pair
-    lacking, having = (follower, leader) if asked == "follower" else (leader, follower)
-    lacking.node.raft.peers = [peer("http://127.0.0.1:1"), peer(having.url)]
-    having.node.raft.peers = [peer(lacking.url)]
+    lacking = follower if asked == "follower" else leader
+    lacking.node.log.others.insert(0, peer("http://127.0.0.1:1"))
+    leader.node.log.add_peer("b", follower.url)
     job_id = await leader.submit()
     assert (await leader("POST", f"/v1/jobs/{job_id}/cancel")).status == 200
     follower.node.raft.state = leader.node.raft.state
@@ -148,7 +148,7 @@ async def test_what_a_history_lacks_is_found_in_another_one(pair, asked):
 
 async def test_another_node_answers_while_a_history_cannot_be_read(pair):
     leader, follower = pair
-    leader.node.raft.peers, follower.node.raft.peers = [peer(follower.url)], [peer(leader.url)]
+    leader.node.log.add_peer("b", follower.url)
     job_id = await leader.submit()
     await leader("POST", f"/v1/jobs/{job_id}/cancel")
     follower.node.raft.state = leader.node.raft.state
@@ -166,12 +166,12 @@ async def test_another_node_answers_while_a_history_cannot_be_read(pair):
 
 async def test_what_no_history_has_is_unknown_and_nobody_asks_in_circles(pair):
     leader, follower = pair
-    leader.node.raft.peers, follower.node.raft.peers = [peer(follower.url)], [peer(leader.url)]
+    leader.node.log.add_peer("b", follower.url)
     leader.node.raft.state.next_job_id = 100  # job 7 ended long ago and was pruned everywhere
     follower.node.raft.state = leader.node.raft.state
     answer = await follower("GET", "/v1/jobs/7?consistency=linearizable")
     assert (answer.status, answer.code) == (404, "unknown_job")
-    assert (follower.node.raft.read_indexes, leader.node.raft.read_indexes) == (1, 1)
+    assert (follower.node.log.read_indexes, leader.node.log.read_indexes) == (1, 1)
 
 
 def peer(url):
@@ -205,13 +205,12 @@ async def test_a_follower_waits_for_a_job_by_itself(pair):
     """`wait` needs no leader either: each node hears of the end from the log."""
     leader, follower = pair
     await leader.submit()
-    state, listeners = leader.node.raft.state, leader.node.raft._listeners
-    follower.node.raft.state = state  # as if it had applied the same log
-    listeners += follower.node.raft._listeners
+    follower.node.log.apply(leader.node.log.entries[-1])
     waiting = asyncio.create_task(follower.get("/v1/jobs/1?wait=5&consistency=linearizable"))
     while not follower.node.waiters._waiting:  # noqa: ASYNC110
         await asyncio.sleep(0)
     assert (await leader("POST", "/v1/jobs/1/cancel")).status == 200
+    follower.node.log.apply(leader.node.log.entries[-1])
     assert (await waiting)["status"] == "cancelled"
 
 

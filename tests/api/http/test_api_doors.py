@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from acceptor_rig import JOB, RawClient, Served, post
 from aiohttp import web
-from api_fakes import FakeNode
+from api_fakes import ScriptedNode
 
 from cluster.api.access import quota_enforcement
 from cluster.history import HistoryError
@@ -91,7 +91,7 @@ async def shown(client: RawClient) -> Any:
 
 @asynccontextmanager
 async def serving(folder: Path) -> AsyncIterator[Served]:
-    node = FakeNode(folder, request_max_bytes=2_048, payload_max_bytes=1_024)
+    node = ScriptedNode(folder, request_max_bytes=2_048, payload_max_bytes=1_024)
     runner = web.AppRunner(node.app, access_log=None)
     await runner.setup()
     served = Served(node, runner)
@@ -110,11 +110,10 @@ async def doors(tmp_path: Path) -> AsyncIterator[Doors]:
         leader, follower = [
             await stack.enter_async_context(serving(tmp_path / name)) for name in "ab"
         ]
-        raft, url = leader.node.raft, f"http://127.0.0.1:{leader.acceptor.port}"
-        raft.node_id = raft.leader_id = "a"
-        raft.leader_http = url
+        url = f"http://127.0.0.1:{leader.acceptor.port}"
+        leader.node.rename("a", url)
         follower.node.raft.node_id = "b"
-        follower.node.raft.follow("a", url)
+        follower.node.follow("a", url)
         yield Doors(leader, follower)
 
 

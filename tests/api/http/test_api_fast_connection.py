@@ -121,18 +121,18 @@ async def test_requests_may_come_in_pieces_and_many_at_once(served: Served) -> N
 
 
 async def test_what_waits_for_the_same_entry_shares_a_command(served: Served) -> None:
-    served.node.raft.held = []
+    served.node.log.held = True
     clients = [await served.connect() for _ in range(10)]
     for client in clients:
         client.send(post())
     await until(lambda: served.acceptor.submitted_total == 10)
     for _ in range(10):
         await asyncio.sleep(0)
-    while served.node.raft.held:
-        served.node.raft.release_held()
+    while served.node.log.pending:
+        served.node.log.release()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        served.node.raft.held = served.node.raft.held or []
+        served.node.log.held = True
     ids = {(await client.answer())[2]["id"] for client in clients}
     assert ids == {str(number) for number in range(1, 11)}
     assert served.node.proposer.commands_total < 10
@@ -223,7 +223,7 @@ async def test_a_lane_may_end_in_the_middle(served: Served) -> None:
 
 
 async def test_an_unknown_outcome_is_told(served: Served) -> None:
-    served.node.raft.fate = ProposalOutcome.UNKNOWN
+    served.node.log.fate = ProposalOutcome.UNKNOWN
     client = await served.connect()
     client.send(post())
     status, headers, problem = await client.answer()
@@ -232,11 +232,11 @@ async def test_an_unknown_outcome_is_told(served: Served) -> None:
 
 
 async def test_a_node_that_leads_no_more_lets_the_ordinary_server_look(served: Served) -> None:
-    served.node.raft.fate = ProposalOutcome.REFUSED
+    served.node.log.fate = ProposalOutcome.REFUSED
     client = await served.connect()
     client.send(post())
     await until(lambda: served.acceptor.submitted_total)
-    served.node.raft.follow(None, None)
+    served.node.follow(None)
     status, _, problem = await client.answer()
     assert (status, problem["code"]) == (503, "no_quorum")
 
@@ -247,26 +247,26 @@ async def test_a_connection_that_says_nothing_is_closed_and_one_at_work_is_not(
     monkeypatch.setattr(fast_connection, "LOOK_S", 0.01)
     monkeypatch.setattr(fast_connection, "KEEP_ALIVE_S", 0.05)
     monkeypatch.setattr(fast_connection, "SILENT_S", 0.02)
-    served.node.raft.held = []
+    served.node.log.held = True
     silent, halfway, busy = [await served.connect() for _ in range(3)]
     halfway.send(post()[:-3])
     busy.send(post())
-    await until(lambda: served.node.raft.held)
+    await until(lambda: served.node.log.pending)
     await silent.ended()
     await halfway.ended()
-    served.node.raft.release_held()
+    served.node.log.release()
     assert (await busy.answer())[0] == 201
     await busy.ended()
 
 
 async def test_what_is_under_way_is_answered_when_the_port_closes(served: Served) -> None:
-    served.node.raft.held = []
+    served.node.log.held = True
     busy, idle = await served.connect(), await served.connect()
     busy.send(post())
-    await until(lambda: served.node.raft.held)
+    await until(lambda: served.node.log.pending)
     closing = asyncio.create_task(served.acceptor.close(5.0))
     await idle.ended()
-    served.node.raft.release_held()
+    served.node.log.release()
     assert (await busy.answer())[0] == 201
     await busy.ended()
     await closing

@@ -66,9 +66,9 @@ async def test_a_follower_answers_for_itself_where_it_can(pair):
     _, follower = pair
     for path in ("/livez", "/readyz", "/metrics", "/docs", "/openapi.json", "/v1/cluster"):
         answer = await follower("GET", path)
-        assert (answer.status, answer.headers["X-Quorate-Index"]) == (200, "0"), path
+        assert (answer.status, answer.headers["X-Quorate-Index"]) == (200, "1"), path
     stale = await follower("GET", "/v1/stats?consistency=stale")
-    assert (stale.status, stale.headers["X-Quorate-Index"]) == (200, "0")
+    assert (stale.status, stale.headers["X-Quorate-Index"]) == (200, "1")
     assert (await follower("GET", "/v1/workers?consistency=stale")).json["items"] == []
 
 
@@ -87,7 +87,7 @@ async def test_headers_pass_and_the_way_is_noted(api, node):
         return web.Response(status=299, text="ok", headers={"X-Own": "1", "Connection": "close"})
 
     async with leader_that(leader) as url:
-        node.raft.follow("a", url)
+        node.follow("a", url)
         answer = await api("POST", "/v1/jobs", T, X_Custom="y", Idempotency_Key="k", Origin=api.url)
     assert (answer.status, answer.raw, answer.headers["X-Own"]) == (299, b"ok", "1")
     assert seen["X-Custom"] == "y" and seen["Idempotency-Key"] == "k"
@@ -98,7 +98,7 @@ async def test_headers_pass_and_the_way_is_noted(api, node):
 
 async def test_without_a_leader_there_is_no_quorum(api, node, monkeypatch):
     monkeypatch.setattr(forwarding, "LEADER_WAIT_SECONDS", 0.05)
-    node.raft.follow(None, None)
+    node.follow(None)
     for method, body in (("GET", None), ("POST", T)):
         answer = await api(method, "/v1/jobs", body)
         assert (answer.status, answer.code) == (503, "no_quorum")
@@ -108,19 +108,17 @@ async def test_without_a_leader_there_is_no_quorum(api, node, monkeypatch):
 
 
 async def test_a_request_waits_for_the_end_of_an_election(api, node):
-    node.raft.follow(None, None)
+    node.follow(None)
     request = asyncio.create_task(api("POST", "/v1/jobs", T))
     await asyncio.sleep(0.05)
-    node.raft.is_leader = True
-    node.raft.leader_id = node.raft.node_id
+    node.lead()
     assert (await request).status == 201
 
 
 async def test_leadership_that_moves_during_a_request_moves_the_request(pair):
     leader, follower = pair
-    old = leader.node.raft  # the one that is asked, and leads until the proposal is refused
-    follower.node.raft.is_leader = True
-    follower.node.raft.leader_id = "b"
+    old = leader.node  # the one that is asked, and leads until the proposal is refused
+    follower.node.lead()
 
     def refuse(group):
         old.follow("b", follower.url)
@@ -136,7 +134,7 @@ async def test_leadership_that_moves_during_a_request_moves_the_request(pair):
 async def test_requests_do_not_go_round_in_circles(pair, monkeypatch):
     monkeypatch.setattr(forwarding, "LEADER_WAIT_SECONDS", 0.05)
     leader, follower = pair
-    leader.node.raft.follow("b", follower.url)  # each takes the other for the leader
+    leader.node.follow("b", follower.url)  # each takes the other for the leader
     answer = await follower("POST", "/v1/jobs", T)
     assert (answer.status, answer.code) == (503, "no_quorum")
 
@@ -144,12 +142,12 @@ async def test_requests_do_not_go_round_in_circles(pair, monkeypatch):
 async def test_a_dead_leader_is_no_quorum_until_another_leads(pair, monkeypatch):
     monkeypatch.setattr(forwarding, "LEADER_WAIT_SECONDS", 0.1)
     leader, follower = pair
-    follower.node.raft.follow("c", f"http://127.0.0.1:{unused_port()}")
+    follower.node.follow("c", f"http://127.0.0.1:{unused_port()}")
     answer = await follower("POST", "/v1/jobs", T)
     assert (answer.status, answer.code) == (503, "no_quorum")
     request = asyncio.create_task(follower("POST", "/v1/jobs", {**T, "payload": "y" * 5000}))
     await asyncio.sleep(0.03)
-    follower.node.raft.follow("a", leader.url)
+    follower.node.follow("a", leader.url)
     assert (await request).status == 201
 
 
@@ -163,7 +161,7 @@ async def test_an_answer_that_got_lost_is_an_unknown_outcome(api, node, monkeypa
         return web.Response()
 
     async with leader_that(vanishing) as url:
-        node.raft.follow("a", url)
+        node.follow("a", url)
         answer = await api("POST", "/v1/jobs", T)
         assert (answer.status, answer.code) == (504, "outcome_unknown")
         assert asked == [("POST", msgspec.json.encode(T))]
@@ -187,7 +185,7 @@ async def test_nothing_is_sent_twice_when_a_kept_connection_breaks(api, node, me
         return web.Response()
 
     async with leader_that(vanishing) as url:
-        node.raft.follow("a", url)
+        node.follow("a", url)
         assert (await api("GET", "/v1/stats")).status == 200
         answer = await api(method, path, T if method == "POST" else None)
     assert (answer.status, answer.code) == (504, "outcome_unknown")
@@ -204,11 +202,11 @@ async def test_a_silent_leader_is_not_waited_for_when_another_leads(pair):
         return web.Response()
 
     async with leader_that(silent) as url:
-        follower.node.raft.follow("c", url)
+        follower.node.follow("c", url)
         reading = asyncio.create_task(follower("GET", "/v1/stats"))
         writing = asyncio.create_task(follower("POST", "/v1/jobs", T))
         assert {await asked.get(), await asked.get()} == {"GET", "POST"}
-        follower.node.raft.follow("a", leader.url)
+        follower.node.follow("a", leader.url)
         assert (await reading).status == 200  # asked again, of the new leader
         answer = await writing
         silence.set()
@@ -225,10 +223,10 @@ async def test_a_leader_that_handed_over_may_still_answer(pair):
         return web.json_response({}, status=201)
 
     async with leader_that(slow) as url:
-        follower.node.raft.follow("c", url)
+        follower.node.follow("c", url)
         writing = asyncio.create_task(follower("POST", "/v1/jobs", T))
         await asked.wait()
-        follower.node.raft.follow("a", leader.url)
+        follower.node.follow("a", leader.url)
         go_on.set()
         assert (await writing).status == 201
 
@@ -244,7 +242,7 @@ async def test_a_silent_leader_is_given_up(api, node, monkeypatch):
     for row in TABLE:
         monkeypatch.setitem(row.__dict__, "patience_s", 0.05)
     async with leader_that(silent) as url:
-        node.raft.follow("a", url)
+        node.follow("a", url)
         answer = await api("POST", "/v1/jobs", T)
         assert (answer.status, answer.code) == (504, "outcome_unknown")
         silence.set()
@@ -273,13 +271,13 @@ async def test_a_hanging_leader_is_given_up_once_another_leads(pair, monkeypatch
     leader, follower = pair
     await leader.submit()
     async with hanging_leader() as (url, asked):
-        follower.node.raft.follow("c", url)
+        follower.node.follow("c", url)
         reading = asyncio.create_task(follower("GET", "/v1/jobs/1?wait=300"))
         asking = asyncio.create_task(follower("POST", "/v1/jobs/status", {"ids": ["1"]}))
         writing = asyncio.create_task(follower("POST", "/v1/jobs", T))
         for _ in range(3):
             await asked.get()
-        follower.node.raft.follow("a", leader.url)
+        follower.node.follow("a", leader.url)
         assert (await asking).json["items"][0]["status"] == "pending"
         answer = await writing
         assert (answer.status, answer.code) == (504, "outcome_unknown")
@@ -299,11 +297,11 @@ async def test_a_leader_that_is_back_in_time_is_waited_for(api, node, monkeypatc
         return web.Response(status=299)
 
     async with leader_that(slow) as url:
-        node.raft.follow("a", url)
+        node.follow("a", url)
         request = asyncio.create_task(api("POST", "/v1/jobs", T))
         await until(lambda: forwarding_of(node)._waiting)
-        node.raft.follow(None, None)  # its connection broke; it still leads
-        node.raft.follow("a", url)
+        node.follow(None)  # its connection broke; it still leads
+        node.follow("a", url)
         asyncio.get_running_loop().call_later(0.06, struck.set)
         await struck.wait()
         go_on.set()
@@ -321,14 +319,14 @@ async def test_an_earlier_change_of_leader_ends_no_later_request(api, node, monk
         return web.Response(status=299)
 
     async with leader_that(slow) as first, leader_that(slow) as second:
-        node.raft.follow("a", first)
+        node.follow("a", first)
         early = asyncio.create_task(api("POST", "/v1/jobs", T))
         await until(lambda: len(forwarding_of(node)._waiting) == 1)
-        node.raft.follow("b", second)
+        node.follow("b", second)
         late = asyncio.create_task(api("POST", "/v1/jobs", T))
         waiting = forwarding_of(node)._waiting
         await until(lambda: second in [asked for asked, _ in waiting.values()])
-        node.raft.follow(None, None)
+        node.follow(None)
         assert (await early).code == "outcome_unknown"
         go_on.set()
         assert (await late).status == 299
@@ -350,7 +348,7 @@ async def test_a_leader_that_takes_no_body_is_given_up(tmp_path, monkeypatch):
     stop = asyncio.Event()
     server = await asyncio.start_server(deaf, "127.0.0.1", 0, limit=1 << 10)
     async with serving(tmp_path, request_max_bytes=32 << 20) as api:
-        api.node.raft.follow("a", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        api.node.follow("a", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
         answer = await api("POST", "/v1/jobs/batch", b'[{"name":"' + b"t" * (24 << 20) + b'"}]')
     assert (answer.status, answer.code) == (504, "outcome_unknown")
     stop.set()
@@ -362,12 +360,12 @@ async def test_requests_that_wait_for_the_leader_are_bounded(api, node, monkeypa
     monkeypatch.setattr(forwarding, "LEADER_WAIT_SECONDS", 0.01)
     monkeypatch.setattr(forwarding, "LEADERLESS_SECONDS", 0.01)
     async with hanging_leader() as (url, asked):
-        node.raft.follow("a", url)
+        node.follow("a", url)
         waiting = [asyncio.create_task(api("GET", "/v1/stats")) for _ in range(2)]
         for _ in waiting:
             await asked.get()
         answer = await api("GET", "/v1/stats")
         assert (answer.status, answer.code) == (503, "overloaded")
-        node.raft.follow(None, None)
+        node.follow(None)
         assert [(await each).code for each in waiting] == ["no_quorum"] * 2
     assert forwarding_of(node)._waiting == {}

@@ -54,7 +54,7 @@ async def test_a_repetition_counts_although_its_moment_has_passed(api, node):
     first = await api("POST", "/v1/jobs", body, Idempotency_Key="k1")
     batch = await api("POST", "/v1/jobs/batch", [body, T, body], Idempotency_Key="k2")
     alone = await api("POST", "/v1/jobs/batch", [body], Idempotency_Key="k3")
-    node.clock.advance(60_000)
+    node.wall.advance(60_000)
     again = await api("POST", "/v1/jobs", body, Idempotency_Key="k1")
     assert (again.status, again.json["job_id"]) == (201, first.json["job_id"])
     again = await api("POST", "/v1/jobs/batch", [body, T, body], Idempotency_Key="k2")
@@ -76,7 +76,7 @@ async def test_a_repetition_counts_although_the_queue_is_full(tmp_path):
 async def test_a_key_is_forgotten_after_its_time(api, node):
     ttl = {"Idempotency_Key": "k1", "X_Quorate_Key_TTL": "5"}
     await api("POST", "/v1/jobs", T, **ttl)
-    node.clock.advance(7_000)
+    node.wall.advance(7_000)
     again = await api("POST", "/v1/jobs", T, **ttl)
     assert (again.json["job_id"], "Idempotency-Replayed" in again.headers) == ("2", False)
 
@@ -85,7 +85,7 @@ async def test_a_key_lives_no_longer_than_the_cluster_allows(tmp_path):
     async with serving(tmp_path, idempotency_ttl_seconds=3) as api:
         ttl = {"Idempotency_Key": "k1", "X_Quorate_Key_TTL": "1000000"}
         await api("POST", "/v1/jobs", T, **ttl)
-        api.node.clock.advance(5_000)
+        api.node.wall.advance(5_000)
         assert (await api("POST", "/v1/jobs", T, **ttl)).json["job_id"] == "2"
 
 
@@ -130,7 +130,7 @@ async def test_a_schedule_is_made_once_also_when_its_moment_has_passed(api, node
     body = {"name": "t", "at": ["2026-11-18T11:10:00Z"], **named}
     first = await api("POST", "/v1/schedules", body, Idempotency_Key="k1")
     again = await api("POST", "/v1/schedules", body, Idempotency_Key="k1")
-    node.clock.advance(600_000)
+    node.wall.advance(600_000)
     late = await api("POST", "/v1/schedules", body, Idempotency_Key="k1")
     assert [first.status, again.status, late.status] == [201, 201, 201]
     assert {first.json["id"], again.json["id"], late.json["id"]} == {first.json["id"]}

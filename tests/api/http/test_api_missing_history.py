@@ -19,14 +19,13 @@ async def heir(pair: tuple[Api, Api]) -> tuple[Api, Api]:
     assert (await old("POST", "/v1/jobs/1/cancel")).status == 200
     await finish(old, 1)  # job 2
     knows(new, old)
-    raft = new.node.raft
-    raft.is_leader, raft.leader_id, raft.leader_http = True, "b", new.url
+    new.node.lead()
     return old, new
 
 
 def falls_silent(api: Api) -> None:
     """Its only peer."""
-    api.node.raft.peers = [replace(api.node.raft.peers[0], connected=False)]
+    api.node.log.others = [replace(api.node.log.others[0], connected=False)]
 
 
 LEVELS = ("leader", "linearizable")

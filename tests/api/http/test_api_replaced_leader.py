@@ -46,11 +46,9 @@ async def nodes(tmp_path: Path) -> AsyncIterator[tuple[Api, Api]]:
     """`(old, new)`: both lead, each by its own log, until one is told that it was `replaced`."""
     key = {"encryption_key": f"{'5e' * 32} c={'5e' * 32}"}
     async with serving(tmp_path / "old", **key) as old, serving(tmp_path / "new", **key) as new:
-        for api, name in ((old, "old"), (new, "new")):
-            raft = api.node.raft
-            raft.node_id = raft.leader_id = name
-            raft.leader_http = api.url
-        new.node.raft.applied_index = NEW
+        old.node.rename("old", old.url)
+        new.node.rename("new", new.url)
+        new.node.log.applied_index = NEW
         yield old, new
 
 
@@ -61,11 +59,11 @@ def replace(old: Api, new: Api) -> None:
 
     async def read_index(timeout_ms: int) -> int:
         index = await honest(timeout_ms)
-        raft.follow("new", new.url)
+        old.node.follow("new", new.url)
         return index
 
     def propose_raw(commands: Any, callback: Any) -> None:
-        raft.follow("new", new.url)
+        old.node.follow("new", new.url)
         callback(ProposalOutcome.REFUSED, "this node does not lead")
 
     async def add_member(*_: Any, **__: Any) -> None:
@@ -86,7 +84,7 @@ async def test_no_route_answers_for_a_leader_that_was_replaced(
     nodes: tuple[Api, Api], row: Endpoint
 ) -> None:
     old, new = nodes
-    new.node.raft.members[MEMBER] = "voter"
+    new.node.log.add_peer(MEMBER)
     replace(old, new)
     answer = await old(row.method, address(row), BODIES.get(name_of(row)))
     assert int(answer.headers["X-Quorate-Index"]) >= NEW, answer
@@ -96,14 +94,14 @@ async def test_no_route_answers_without_a_majority(nodes: tuple[Api, Api]) -> No
     """One leader stands for all routes, as nothing that it is told gets into its state."""
     old, new = nodes
     replace(old, new)
-    old.node.raft.read_failure = ReadFailure.NO_QUORUM
-    old.node.raft.fate = ProposalOutcome.UNKNOWN
+    old.node.log.read_failure = ReadFailure.NO_QUORUM
+    old.node.log.fate = ProposalOutcome.UNKNOWN
     del old.node.raft.propose_raw  # type: ignore[attr-defined]  # it goes into a log of its own
     for row in by_leader():
         answer = await old(row.method, address(row), BODIES.get(name_of(row)))
         said = answer.status, answer.code
         assert said in ((503, "no_quorum"), (504, "outcome_unknown")), name_of(row)
-        assert (old.node.raft.is_leader, old.node.raft.applied_index) == (True, 0), name_of(row)
+        assert (old.node.raft.is_leader, old.node.writes) == (True, 0), name_of(row)
 
 
 SCHEDULE = "/v1/schedules/x"
@@ -167,9 +165,9 @@ async def test_what_goes_through_the_log_asks_nobody(nodes: tuple[Api, Api]) -> 
         ("DELETE", f"/v1/cluster/members/{MEMBER}", None, 200),
     ):
         assert (await api(method, path, body)).status == status, path
-    assert api.node.raft.read_indexes == 0
+    assert api.node.log.read_indexes == 0
     assert (await api("DELETE", "/v1/schedules/x/backfills/one")).status == 404
-    assert api.node.raft.read_indexes == 1
+    assert api.node.log.read_indexes == 1
 
 
 async def test_a_change_that_is_half_done_is_not_begun_anew_by_the_next_leader(

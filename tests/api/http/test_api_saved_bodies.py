@@ -73,7 +73,7 @@ async def test_another_document_is_no_file_of_lines(api, node, text):
     answer = await api("POST", "/v1/jobs/batch", text.encode(), type=NDJSON)
     assert (answer.status, answer.code) == (400, "invalid_json")
     assert "write one job per line" in answer.json["detail"]
-    assert node.raft.applied_index == 0
+    assert node.writes == 0
 
 
 async def test_a_declared_character_set_counts_where_it_must(api, node):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from acceptor_rig import RawClient, Served, post
 from aiohttp.test_utils import unused_port
-from api_fakes import FakeNode, until
+from api_fakes import ScriptedNode, until
 
 from cluster.api_server import Serving
 from cluster.consensus import ProposalOutcome
@@ -18,20 +18,20 @@ async def test_submissions_go_to_the_next_leader_when_a_node_stops(
 ) -> None:
     (tmp_path / "stopping").mkdir()
     port = unused_port()
-    node = FakeNode(tmp_path / "stopping", http=f"127.0.0.1:{port}")
+    node = ScriptedNode(tmp_path / "stopping", http=f"127.0.0.1:{port}")
     serving = Serving(node.services)
     await serving.start()
     idle, busy = [RawClient(*await asyncio.open_connection("127.0.0.1", port)) for _ in range(2)]
-    node.raft.held = []
+    node.log.held = True
     busy.send(post())
-    await until(lambda: node.raft.held)
+    await until(lambda: node.log.pending)
     stopping = asyncio.create_task(serving.stop())
     await idle.ended()
     for _ in range(100):  # as far as it comes
         await asyncio.sleep(0)
-    node.raft.follow("next", f"http://127.0.0.1:{served.acceptor.port}")
-    node.raft.fate = ProposalOutcome.REFUSED
-    node.raft.release_held()
+    node.follow("next", f"http://127.0.0.1:{served.acceptor.port}")
+    node.log.fate = ProposalOutcome.REFUSED
+    node.log.release()
     assert (await busy.answer())[0] == 201
     await busy.ended()
     await stopping

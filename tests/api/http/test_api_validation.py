@@ -90,7 +90,7 @@ async def test_a_wrong_field_is_pointed_at(api, node, body, pointer, word):
     answer = await api("POST", "/v1/jobs", body)
     assert (answer.status, answer.code) == (422, "validation")
     assert (answer.pointer, word in answer.json["detail"]) == (pointer, True), answer.json
-    assert node.raft.applied_index == 0
+    assert node.writes == 0
 
 
 @pytest.mark.parametrize(
@@ -303,7 +303,7 @@ async def test_compressed_bodies_are_refused_unread(api, node, encoding):
     headers = {"Content-Encoding": encoding}
     answer = await api("POST", "/v1/jobs", packed, **headers)
     assert (answer.status, answer.code) == (415, "unsupported_encoding")
-    assert node.raft.applied_index == 0
+    assert node.writes == 0
     answer = await api("POST", "/v1/jobs", b'{"name":"t"}', **{"Content-Encoding": "identity"})
     assert answer.status == 201
 
@@ -331,7 +331,7 @@ async def test_a_name_that_is_not_the_nodes_is_turned_away(api):
 
 
 async def test_a_lost_answer_and_an_overload_are_told_apart(api, node):
-    node.raft.fate = ProposalOutcome.UNKNOWN
+    node.log.fate = ProposalOutcome.UNKNOWN
     answer = await api("POST", "/v1/jobs", T)
     assert (answer.status, answer.code) == (504, "outcome_unknown")
 
@@ -363,14 +363,12 @@ async def test_losing_leadership_during_a_request_is_no_quorum_when_nobody_leads
     api, node, monkeypatch
 ):
     monkeypatch.setattr(forwarding, "LEADER_WAIT_SECONDS", 0.05)
-    node.raft.held = []
+    node.log.held = True
     request = asyncio.create_task(api("POST", "/v1/jobs", T))
-    await until(lambda: node.raft.held)
-    held, node.raft.held = node.raft.held, None
-    node.raft.fate = ProposalOutcome.REFUSED
-    node.raft.follow(None, None)
-    for entry, callback in held:
-        node.raft._commit(entry, callback)
+    await until(lambda: node.log.pending)
+    node.log.fate = ProposalOutcome.REFUSED
+    node.follow(None)
+    node.log.release()
     answer = await request
     assert (answer.status, answer.code) == (503, "no_quorum")
     assert answer.headers["Retry-After"] == "1"

@@ -121,7 +121,7 @@ async def test_unique_keys_in_a_batch_are_answered_one_by_one(api):
 async def test_an_empty_batch_does_nothing(api, node):
     answer = await api("POST", "/v1/jobs/batch", [])
     assert (answer.status, answer.json) == (201, {"ids": [], "errors": []})
-    assert node.raft.applied_index == 0
+    assert node.writes == 0
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ async def test_an_empty_batch_does_nothing(api, node):
 async def test_a_body_that_is_no_batch_is_refused_whole(api, node, body, status, code):
     answer = await api("POST", "/v1/jobs/batch", body)
     assert (answer.status, answer.code) == (status, code)
-    assert node.raft.applied_index == 0
+    assert node.writes == 0
 
 
 async def test_commands_in_a_batch_keep_their_own_payload(api, node):
@@ -204,7 +204,7 @@ async def test_a_batch_of_far_too_many_jobs_is_refused_by_its_count(api, packed)
 
 @pytest.mark.parametrize("level", [HIGHEST_LEVEL, REPAIRS])
 async def test_jobs_of_several_priorities_keep_their_places(api, node, level):
-    node.raft.state.level = level
+    node.set_level(level)
     wanted = [5, "high", 5, 9, "low", 5]
     jobs = [{"name": "t", "payload": n, "priority": p} for n, p in enumerate(wanted)]
     jobs += [{"name": "t", "priority": 11}, {"name": "t", "queue": "other", "priority": 2}]

@@ -20,7 +20,7 @@ async def index(api: Api, version: int, **fields: Any) -> int:
 
 async def later(api: Api, seconds: int) -> None:
     """Time passes with the entries of the log."""
-    api.node.clock.advance(seconds * SECOND_MS)
+    api.node.wall.advance(seconds * SECOND_MS)
     await api("POST", "/v1/events/tick", {})
 
 

@@ -147,11 +147,11 @@ async def test_a_job_is_found_by_its_unique_key(api):
 
 @pytest.mark.parametrize("is_over", [False, True])
 async def test_a_key_of_an_older_release_answers_for_its_task(api, node, is_over):
-    node.raft.state.level = SHARING - 1
+    node.set_level(SHARING - 1)
     first = await api.submit(unique_key="k")
     if is_over:
         await finish(api, node, first)
-    node.raft.state.level = SHARING
+    node.set_level(SHARING)
     again = await api("POST", "/v1/jobs", {"name": "t", "unique_key": "k"})
     assert (again.status, again.json["job_id"]) == (200, first)
     assert (await api("POST", "/v1/jobs", {"name": "other", "unique_key": "k"})).status == 201
@@ -188,7 +188,7 @@ async def test_a_unique_key_outlives_its_job_for_a_day(api, node):
     await finish(api, node, first)
     again = await api("POST", "/v1/jobs", {"name": "t", "unique_key": "k"})
     assert (again.status, again.json["job_id"], again.json["status"]) == (200, first, "completed")
-    node.clock.advance(86_400_000 + 1_000)
+    node.wall.advance(86_400_000 + 1_000)
     later = await api("POST", "/v1/jobs", {"name": "t", "unique_key": "k"})
     assert later.status == 201
     assert later.json["job_id"] != first
@@ -298,7 +298,7 @@ async def test_the_timeline_tells_the_life_of_a_job(api, node):
     worker = await api.worker()
     await worker.take()
     await node.registry.fail(worker.id, [AttemptError(int(job_id), 1, "OSError", "gone", log="l1")])
-    node.clock.advance(100)
+    node.wall.advance(100)
     node.proposer.tick()
     await worker.take()
     await node.registry.complete(worker.id, [int(job_id)], [2], None, ["l2"])
@@ -372,7 +372,7 @@ async def test_progress_tells_when_the_job_will_have_ended(api, node):
     for fraction in (0.4, 0.5, 0.6, None):
         node.registry.progress(worker.id, [(int(job_id), 1, fraction, "at work")])
         ends.append((await api.get(f"/v1/jobs/{job_id}"))["progress"]["estimated_end"])
-        node.clock.advance(10_000)
+        node.wall.advance(10_000)
     begun = datetime.fromisoformat((await api.get(f"/v1/jobs/{job_id}"))["started_at"])
     assert ends[0] is None
     assert [(datetime.fromisoformat(end) - begun).seconds for end in ends[1:]] == [60, 60, 60]

@@ -20,7 +20,7 @@ async def bring_to(api: Api, job_id: str, end: str) -> None:
     elif end != "pending":
         worker = await api.worker(labels={"price": "9999/h"})
         (job,) = await worker.take()
-        api.node.clock.advance(1_000)
+        api.node.wall.advance(1_000)
         if end == "completed":
             await api.node.registry.complete(worker.id, [job.job_id], [job.attempt], None, None)
         elif end == "failed":
@@ -228,18 +228,18 @@ STEPS = [{"id": "a", "name": "t"}, {"id": "b", "after": ["a"], "undo": LATER, "n
 async def test_older_members_are_sent_no_notes_that_they_would_drop(
     api: Api, path: str, body: dict[str, Any]
 ) -> None:
-    api.node.raft.state.level = HOLDS
+    api.node.set_level(HOLDS)
     refused = await api("POST", f"/v1/{path}", body)
     assert (refused.status, refused.code) == (409, "feature_level")
     assert "quorate cluster upgrade" in refused.json["detail"]
-    api.node.raft.state.level = HIGHEST_LEVEL
+    api.node.set_level(HIGHEST_LEVEL)
     assert (await api("POST", f"/v1/{path}", body)).status == 201
 
 
 async def test_a_retry_for_a_release_is_refused_where_older_members_would_forget_it(
     api: Api,
 ) -> None:
-    api.node.raft.state.level = HOLDS
+    api.node.set_level(HOLDS)
     job_id = await api.submit(max_retries=0)
     await bring_to(api, job_id, "failed")
     refused = await api("POST", f"/v1/jobs/{job_id}/retry", {"release": "r2"})

@@ -134,7 +134,7 @@ async def test_the_setting_holds_for_requests_at_the_same_time(
 async def test_a_full_queue_takes_back_what_it_had(api: Api) -> None:
     """The manual promises it: these jobs were accepted once."""
     dead = [await api.submit(queue_timeout_seconds=1) for _ in range(3)]
-    api.node.clock.advance(2_000)
+    api.node.wall.advance(2_000)
     cancelled = await api("POST", "/v1/jobs/cancel", {"ids": [await api.submit()]})
     await api.submit()
     await api("PATCH", "/v1/queues/default", {"jobs_max": 1})

@@ -18,7 +18,7 @@ def numbered(number: int, name: str = "r1") -> dict[str, str]:
 @pytest.fixture(params=[HOLDS, HIGHEST_LEVEL])
 async def api(request, tmp_path):
     async with serving(tmp_path, queue_jobs_max=2) as served:
-        served.node.raft.state.level = request.param
+        served.node.set_level(request.param)
         yield served
 
 
@@ -37,7 +37,7 @@ async def test_a_repetition_is_known_whatever_its_words(api):
 async def test_a_batch_from_before_the_cluster_was_raised_is_known(tmp_path):
     async with serving(tmp_path) as api:
         for level, ids in ((HOLDS, ["1"]), (HIGHEST_LEVEL, ["1"])):
-            api.node.raft.state.level = level
+            api.node.set_level(level)
             answer = await api("POST", "/v1/jobs/batch", JOBS[:1], **numbered(1))
             assert (answer.status, answer.json["ids"]) == (201, ids)
 

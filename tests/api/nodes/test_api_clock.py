@@ -5,31 +5,33 @@ from __future__ import annotations
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from api_fakes import NOW_MS, Api, FakeNode
+from api_fakes import NOW_MS, Api, ScriptedNode
 
 from cluster.actors.time.clock_skew_monitor import AskError
 from cluster.actors.time.peer_clocks import ClockAnswer
 from cluster.api.nodes.peer_clock_client import READING_PATH, PeerClockClient
-from cluster.clock import Trust
+from cluster.clock import Trust, host_id
+from cluster.consensus_settings import release
 from cluster.machine.levels import REPAIRS
+from cluster.policy.timing import RELEASES
 
 HOUR_MS = 3_600_000
 
 
-def jump(node: FakeNode, off_ms: int) -> None:
-    node.clock.set_now(NOW_MS + off_ms)
+def jump(node: ScriptedNode, off_ms: int) -> None:
+    node.wall.set_now(NOW_MS + off_ms)
 
 
 async def test_a_node_shows_its_clock(api: Api) -> None:
     shown = await api.get("/v1/cluster/clock")
     assert (shown["standing"], shown["refused"], shown["off_seconds"]) == ("alone", False, 0.0)
     assert shown["wall"] == shown["now"] == "2026-11-18T11:06:40.000Z"
-    assert (shown["releases"], shown["version"]) == ("tzdata 1", "1.0")
+    assert (shown["releases"], shown["version"]) == (RELEASES, release())
     assert shown["warnings"] == shown["peers"] == []
 
 
 async def test_a_refused_clock_is_seen_everywhere_and_the_node_stays_ready(
-    api: Api, node: FakeNode
+    api: Api, node: ScriptedNode
 ) -> None:
     jump(node, HOUR_MS)
     shown = await api.get("/v1/cluster/clock")
@@ -42,13 +44,13 @@ async def test_a_refused_clock_is_seen_everywhere_and_the_node_stays_ready(
     assert (ready["status"], ready["warnings"]) == ("ok", [warning])
 
 
-async def test_jobs_keep_to_the_time_that_the_node_runs_at(api: Api, node: FakeNode) -> None:
+async def test_jobs_keep_to_the_time_that_the_node_runs_at(api: Api, node: ScriptedNode) -> None:
     jump(node, HOUR_MS)
     job_id = await api.submit(delay_seconds=60)
     assert (await api.get(f"/v1/jobs/{job_id}"))["scheduled_at"] == "2026-11-18T11:07:40.000Z"
 
 
-async def test_an_operator_accepts_the_clock(api: Api, node: FakeNode) -> None:
+async def test_an_operator_accepts_the_clock(api: Api, node: ScriptedNode) -> None:
     jump(node, -HOUR_MS)
     await api.get("/v1/cluster/clock")
     answer = await api("POST", "/v1/cluster/clock/accept")
@@ -70,16 +72,16 @@ async def test_accepting_reaches_the_leader(pair: tuple[Api, Api]) -> None:
     assert asked["standing"] == "accepted"
 
 
-async def test_members_have_versions_and_skews(api: Api, node: FakeNode) -> None:
-    node.raft.members["b"] = "voter"
+async def test_members_have_versions_and_skews(api: Api, node: ScriptedNode) -> None:
+    node.log.add_peer("b")
     answer = ClockAnswer(node_id="b", wall_ms=NOW_MS + 1_500, now_ms=0, version="2", releases="t 2")
     node.clocks.peers.answered("b", answer, 0, 0)
     for path in ("/v1/cluster", "/v1/cluster/members"):
         rows = {row["id"]: row for row in (await api.get(path))["members"]}
         own = rows[node.raft.node_id]
         assert (own["version"], own["releases"], own["clock_skew_seconds"]) == (
-            "1.0",
-            "tzdata 1",
+            release(),
+            RELEASES,
             0,
         )
         assert (rows["b"]["version"], rows["b"]["releases"]) == ("2", "t 2")
@@ -87,7 +89,7 @@ async def test_members_have_versions_and_skews(api: Api, node: FakeNode) -> None
     assert "b: t 2" in (await api.get("/v1/cluster"))["warnings"][0]
 
 
-async def test_one_node_reads_anothers_clock(api: Api, node: FakeNode) -> None:
+async def test_one_node_reads_anothers_clock(api: Api, node: ScriptedNode) -> None:
     jump(node, HOUR_MS)
     client = PeerClockClient()
     answer = await client.ask(api.url)
@@ -97,8 +99,9 @@ async def test_one_node_reads_anothers_clock(api: Api, node: FakeNode) -> None:
         wall_ms=NOW_MS + HOUR_MS,
         now_ms=NOW_MS,
         refused=True,
-        version="1.0",
-        releases="tzdata 1",
+        version=release(),
+        releases=RELEASES,
+        host=host_id(),
         trust=Trust.JUMPED,
     )
 
@@ -127,7 +130,7 @@ async def test_what_is_no_reading_is_refused(status: int, body: str) -> None:
 DAY_MS = 24 * HOUR_MS
 
 
-async def test_the_way_back_of_a_cluster_whose_time_ran_ahead(api: Api, node: FakeNode) -> None:
+async def test_the_way_back_of_a_cluster_whose_time_ran_ahead(api: Api, node: ScriptedNode) -> None:
     due = await api.submit(delay_seconds=3_600)
     jump(node, 3 * DAY_MS)
     assert (await api("POST", "/v1/cluster/clock/accept")).status == 200
@@ -149,12 +152,12 @@ async def test_the_way_back_of_a_cluster_whose_time_ran_ahead(api: Api, node: Fa
 
 
 async def test_an_older_release_among_the_nodes_cannot_follow_back(
-    api: Api, node: FakeNode
+    api: Api, node: ScriptedNode
 ) -> None:
     jump(node, DAY_MS)
     await api("POST", "/v1/cluster/clock/accept")
     await api.submit()
-    node.raft.state.level = REPAIRS - 1
+    node.set_level(REPAIRS - 1)
     jump(node, 0)
     answer = await api("POST", "/v1/cluster/clock/correct")
     assert (answer.status, answer.json["code"]) == (409, "feature_level")

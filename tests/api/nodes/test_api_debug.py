@@ -8,22 +8,23 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from api_fakes import Api, FakeNode, serving
+from api_fakes import Api, ScriptedNode, serving
 
 from cluster.api.nodes import debug
+from cluster.consensus_settings import release
 from cluster.settings import HIDDEN, Settings
 from cluster.settings.file_env_and_flags import is_secret
 
 SECRET = 'quote" and \\ slash and ümlaut'
 
 
-async def test_a_node_tells_what_it_knows_of_itself(api: Api, node: FakeNode) -> None:
+async def test_a_node_tells_what_it_knows_of_itself(api: Api, node: ScriptedNode) -> None:
     node.services.vitals.queues = lambda: {"dispatcher.mailbox": 3}
     (node.settings.data / "journal").mkdir()
     (node.settings.data / "journal" / "00000001.seg").write_bytes(b"x" * 70)
     told = await api.get("/v1/debug")
     assert told["node_id"] == node.raft.node_id
-    assert told["versions"]["quorate"] == "1.0"
+    assert told["versions"]["quorate"] == release()
     assert told["versions"]["pysyncobj"] == "0.3.17"
     assert told["settings"]["heartbeat_ms"] == 75
     assert set(told["readiness"].values()) == {""}
@@ -38,14 +39,14 @@ async def test_a_node_tells_what_it_knows_of_itself(api: Api, node: FakeNode) ->
     assert told["tasks_total"] >= 1 and any(" in " in line for line in told["tasks"])
 
 
-async def test_it_is_told_without_a_leader_and_while_draining(api: Api, node: FakeNode) -> None:
-    node.raft.follow(None, None)
+async def test_it_is_told_without_a_leader_and_while_draining(api: Api, node: ScriptedNode) -> None:
+    node.follow(None)
     node.services.draining = True
     told = await api.get("/v1/debug")
     assert told["readiness"]["leader_known"] and told["readiness"]["not_draining"]
 
 
-async def test_the_last_lines_of_the_log_are_in_it(api: Api, node: FakeNode) -> None:
+async def test_the_last_lines_of_the_log_are_in_it(api: Api, node: ScriptedNode) -> None:
     node.services.vitals.start()
     logging.getLogger("quorate.anything").warning("something happened")
     told = await api.get("/v1/debug")
@@ -86,7 +87,7 @@ async def test_no_secret_is_told_wherever_it_got_to(tmp_path: Path) -> None:
 
 
 async def test_a_folder_of_many_files_is_cut(
-    api: Api, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    api: Api, node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(debug, "FILES_MAX", 3)
     before = len(list(node.settings.data.iterdir()))

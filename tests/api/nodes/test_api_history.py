@@ -13,7 +13,6 @@ from api_fakes import Api
 from cluster.actors.history.gap_fetcher import AskError, AskLaterError, Fetcher
 from cluster.api.endpoint_framework import HISTORY_HEADER
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, PIECE_PATH, PeerHistoryClient
-from cluster.consensus import PeerStatus
 from cluster.history.transfer.gaps import LogPlace
 from cluster.history.transfer.transfer_message import PieceCodec
 
@@ -46,9 +45,8 @@ def knows(follower: Api, leader: Api) -> None:
     """As if the follower had been started from the leader's snapshot."""
     node = follower.node
     node.raft.state = leader.node.raft.state
-    node.raft.applied_index = leader.node.raft.applied_index
-    address = leader.url.removeprefix("http://")
-    node.raft.peers = [PeerStatus("a", True, {"http": address}, 0, 0.0)]
+    node.log.applied_index = leader.node.raft.applied_index
+    node.log.add_peer("a", leader.url)
     node.history.skip_to(node.raft.applied_index, node.raft.state.now_ms)
 
 

@@ -21,7 +21,7 @@ async def test_a_node_is_added_and_removed(api, node):
     answer = await api("DELETE", f"/v1/cluster/members/{NEW}")
     assert (answer.status, [m["id"] for m in answer.json["members"]]) == (200, [node.raft.node_id])
     await api("POST", "/v1/cluster/members", {"id": NEW, "learner": True})
-    assert node.raft.changes == [("add", NEW, "joining"), ("remove", NEW), ("add", NEW, "learner")]
+    assert node.log.changes == [("add", NEW, "joining"), ("remove", NEW), ("add", NEW, "learner")]
 
 
 @pytest.mark.parametrize(
@@ -38,34 +38,33 @@ async def test_a_node_is_added_and_removed(api, node):
     ],
 )
 async def test_refusals_say_what_is_wrong(api, node, refusal, status, code):
-    node.raft.refusals = [refusal]
+    node.log.refusals = [refusal]
     answer = await api("POST", "/v1/cluster/members", {"id": NEW})
     assert (answer.status, answer.code) == (status, code)
     if code == "validation":
         assert answer.json["errors"][0]["pointer"] == "/id"
     elif code != "outcome_unknown":
         assert answer.json["detail"] == str(refusal)
-    assert node.raft.members == {}
+    assert node.log.standings == {}
 
 
 @pytest.fixture
 async def pair(tmp_path):
     """`(leader a, follower b)`; on request `a` hands over to `b`."""
     async with serving(tmp_path / "a") as old, serving(tmp_path / "b") as new:
-        old.node.raft.node_id, new.node.raft.node_id = "a", "b"
-        old.node.raft.leader_id, old.node.raft.leader_http = "a", old.url
-        new.node.raft.follow("a", old.url)
+        old.node.rename("a", old.url)
+        new.node.rename("b", new.url)
+        old.node.log.add_peer("b", new.url)
+        new.node.follow("a", old.url)
 
         async def hand_over(target):
-            new.node.raft.is_leader = True
-            new.node.raft.hear_of("b", new.url)
+            new.node.lead()
             await asyncio.sleep(0.05)  # long enough for the old leader to be given up
-            old.node.raft.follow("b", new.url)
+            old.node.follow("b", new.url)
             return "b"
 
         old.node.raft.transfer = hand_over
-        new.node.raft.members = {"a": "voter"}
-        old.node.raft.refusals = [MembershipError("is_leader", "a leads")]
+        old.node.log.refusals = [MembershipError("is_leader", "a leads")]
         yield old, new
 
 
@@ -74,8 +73,8 @@ async def test_a_leader_hands_over_and_the_next_one_removes_it(pair, monkeypatch
     monkeypatch.setattr("cluster.api.http.forwarding.SUPERSEDED_SECONDS", 0.0)
     old, new = pair
     answer = await new("DELETE", "/v1/cluster/members/a")
-    assert (answer.status, new.node.raft.members) == (200, {})
-    assert (old.node.raft.changes, new.node.raft.changes) == ([("remove", "a")],) * 2
+    assert (answer.status, new.node.log.standings) == (200, {})
+    assert (old.node.log.changes, new.node.log.changes) == ([("remove", "a")],) * 2
 
 
 async def test_a_leader_that_is_asked_itself_says_who_leads_now(pair):
@@ -83,27 +82,23 @@ async def test_a_leader_that_is_asked_itself_says_who_leads_now(pair):
     answer = await old("DELETE", "/v1/cluster/members/a")
     assert (answer.status, answer.code) == (503, "handed_over")
     assert (answer.json["leader"], answer.headers["Retry-After"]) == (new.url, "1")
-    assert new.node.raft.members == {"a": "voter"}
+    assert new.node.log.standings == {"a": "voter"}
     assert (await old("DELETE", "/v1/cluster/members/a")).status == 200
 
 
 async def test_a_leader_that_nobody_can_follow_stays(api, node):
-    async def nobody(target):
-        return await type(node.raft).transfer(node.raft, "nobody")
-
-    node.raft.transfer = nobody
-    node.raft.refusals = [MembershipError("is_leader", "this one leads")]
-    answer = await api("DELETE", f"/v1/cluster/members/{node.raft.node_id}")
+    node.log.refusals = [MembershipError("is_leader", "this one leads")]
+    answer = await api("DELETE", f"/v1/cluster/members/{node.raft.node_id}?force=true")
     assert (answer.status, answer.code) == (409, "transfer_failed")
 
 
 async def test_a_deposed_leader_refuses_for_sure(api, node, monkeypatch):
     monkeypatch.setattr("cluster.api.http.forwarding.LEADER_WAIT_SECONDS", 0.05)
-    node.raft.refusals = [MembershipError("refused", "leadership was lost")]
+    node.log.refusals = [MembershipError("refused", "leadership was lost")]
     request = asyncio.create_task(api("POST", "/v1/cluster/members", {"id": NEW}))
     answer = await request
-    assert (answer.status, node.raft.members) == (201, {NEW: "joining"})  # it still led: once more
-    node.raft.follow(None, None)
+    assert (answer.status, node.log.standings) == (201, {NEW: "joining"})  # it still led: once more
+    node.follow(None)
     answer = await api("POST", "/v1/cluster/members", {"id": NEW})
     assert (answer.status, answer.code) == (503, "no_quorum")
 
@@ -112,7 +107,7 @@ async def test_a_deposed_leader_refuses_for_sure(api, node, monkeypatch):
 async def test_bodies_are_checked(api, node, body):
     answer = await api("POST", "/v1/cluster/members", body)
     assert (answer.status, answer.code) == (422, "validation")
-    assert node.raft.changes == []
+    assert node.log.changes == []
 
 
 async def test_a_client_may_wait_for_other_members(api, node, monkeypatch):
@@ -139,13 +134,13 @@ async def test_a_node_that_stops_keeps_nobody_waiting(api, node):
 
 async def test_workers_that_speak_of_members_hear_of_them_on_their_stream(api, node, monkeypatch):
     monkeypatch.setattr("cluster.api.nodes.member_change_notifications.LOOK_SECONDS", 0.01)
-    own = [node.raft.node_id, f"http://{node.raft.node_id}"]
+    own = [node.raft.node_id, node.raft.own_url]
     async with linked(api) as link, linked(api) as old:
         await link.register(speaks=["members"])
         await old.register()
         assert await link.next() == ["members", [own]]
         await api("POST", "/v1/cluster/members", {"id": NEW})
-        assert await link.next() == ["members", [own, [NEW, None]]]
+        assert await link.next() == ["members", [[NEW, None], own]]
         await api("DELETE", f"/v1/cluster/members/{NEW}")
         assert await link.next() == ["members", [own]]
         job = int(await api.submit())

@@ -13,11 +13,12 @@ from openapi_spec_validator import validate
 from cluster.api.app import build_app
 from cluster.api.route_table import TABLE
 from cluster.api.swagger_ui import FILES, STATIC
-from cluster.consensus import ReadFailure
+from cluster.consensus import PeerStatus, ReadFailure, Role
 from cluster.consensus.read_only_views import Health
 from cluster.machine.commands import PutCalendar
-from cluster.machine.levels import BASE_LEVEL, COMMAND_LEVELS, MemberLevels, Support
+from cluster.machine.levels import BASE_LEVEL, COMMAND_LEVELS, Support
 from cluster.machine.levels import HIGHEST_LEVEL as TOP
+from cluster.raft_state import RaftState
 
 JOB_OF_LAB = {"job_type": "t", "execution_time_ms": 1}
 
@@ -28,32 +29,39 @@ async def test_health(api, node):
     verbose = await api.get("/readyz?verbose")
     assert set(verbose["checks"].values()) == {True}
     assert verbose["warnings"] == []
-    node.raft.follow("other", "http://127.0.0.1:1")
+    node.follow("other", "http://127.0.0.1:1")
     assert (await api("GET", "/readyz")).status == 200
 
 
 def elected_with_an_open_question(node):
-    node.raft.is_leader = False
+    node.log.held = True
+    node.log.become(Role.LEADER)
 
 
 def with_a_clock_nobody_vouches_for(node):
-    node.raft.is_leader = False
-    node.raft.voters = lambda: ("a", "b", "c")
+    node.log.add_peer("b")
+    node.log.add_peer("c")
+    node.log.become(Role.LEADER)
 
 
 def behind(node):
-    node.raft.caught_up = False
+    node.log.commit_index += 1
+
+
+def with_health(node, health):
+    """The scripted log has no disk and receives no snapshots."""
+    node.raft.__class__ = type("Troubled", (RaftState,), {"health": health})
 
 
 def installing(node):
-    node.raft.caught_up = False
-    node.raft.health = Health(snapshot_is_arriving=True)
+    behind(node)
+    with_health(node, Health(snapshot_is_arriving=True))
 
 
 @pytest.mark.parametrize(
     ("trouble", "why"),
     [
-        (lambda node: node.raft.follow(None, None), "leader_known: no leader is known here"),
+        (lambda node: node.follow(None), "leader_known: no leader is known here"),
         (
             elected_with_an_open_question,
             "epoch_open: this node was elected, and waits for a majority to hold",
@@ -62,14 +70,14 @@ def installing(node):
             with_a_clock_nobody_vouches_for,
             "epoch_open: this node was elected, and waits for a majority to confirm its clock",
         ),
-        (behind, "caught_up: 0 of 0 committed entries are applied"),
+        (behind, "caught_up: 1 of 2 committed entries are applied"),
         (installing, "entries are applied, a snapshot is arriving"),
         (
-            lambda node: setattr(node.raft, "health", Health(disk_is_full=True)),
+            lambda node: with_health(node, Health(disk_is_full=True)),
             "disk_takes_writes: the disk is full",
         ),
         (
-            lambda node: setattr(node.raft, "health", Health(False, 3_100, 3_000)),
+            lambda node: with_health(node, Health(False, 3_100, 3_000)),
             "disk_takes_writes: the disk has not answered for 3.1 s",
         ),
         (
@@ -93,7 +101,7 @@ async def test_a_node_that_is_not_ready_says_why(api, node, trouble, why):
     ids=["an fsync takes its time", "a snapshot that nobody needs any more"],
 )
 async def test_what_ends_by_itself_is_no_reason_to_stay_away(api, node, health):
-    node.raft.health = health
+    with_health(node, health)
     assert (await api("GET", "/readyz")).status == 200
 
 
@@ -191,18 +199,17 @@ async def test_the_feature_level_is_shown_and_raised(api, node):
     known = {"level": TOP, "known": TOP, "willing": TOP, "raises_in_seconds": None}
     assert shown["feature_level"] == known
     assert shown["members"][0]["feature_levels"] == [BASE_LEVEL, TOP]
-    raft.state.level = 2
-    raft.members["b"] = "voter"
-    raft.other_levels = [MemberLevels("b", Support(TOP, held=2))]
+    node.set_level(2)
+    node.log.add_peer("b", **Support(TOP, held=2).meta())
     shown = await api.get("/v1/cluster")
     assert shown["feature_level"] == {**known, "level": 2, "willing": 2}
     assert [row["feature_level_max"] for row in shown["members"]] == [None, 2]
-    raft.other_levels.append(MemberLevels("c", None))
+    node.log.others.append(PeerStatus("c", False, {}, 0, None))
     answer = await api("POST", "/v1/cluster/upgrade")
     assert (answer.status, answer.code) == (409, "upgrade_refused")
     assert "b limits the level to 2" in answer.json["detail"]
     assert "c is not connected" in answer.json["detail"]
-    raft.other_levels = []
+    node.log.others = []
     trial = await api("POST", "/v1/cluster/upgrade", {"dry_run": True})
     assert trial.json == {"before": 2, "level": TOP, "dry_run": True}
     assert raft.feature_level == 2
@@ -214,14 +221,15 @@ async def test_the_feature_level_is_shown_and_raised(api, node):
 
 
 async def test_what_not_all_members_can_read_yet_is_a_conflict(api, node, monkeypatch):
-    node.raft.state.level = 2
+    node.set_level(2)
     monkeypatch.setitem(COMMAND_LEVELS, PutCalendar, 3)
     answer = await api("POST", "/v1/calendars", {"name": "de", "days": ["2026-12-25"]})
     assert (answer.status, answer.code) == (409, "feature_level")
     assert "quorate cluster upgrade" in answer.json["detail"]
 
 
-async def test_leadership_can_be_handed_over(api):
+async def test_leadership_can_be_handed_over(api, node):
+    node.log.add_peer("n2")
     answer = await api("POST", "/v1/cluster/transfer", {"to": "n2"})
     assert (answer.status, answer.json) == (200, {"leader_id": "n2"})
     assert (await api("POST", "/v1/cluster/transfer")).status == 200
@@ -240,12 +248,12 @@ async def test_metrics_are_prometheus_text(api):
 async def test_totals_are_not_shown_before_a_node_that_starts_has_caught_up(api, node):
     """They would go back, and every `rate()` over them would count the whole past once more."""
     await api.submit()
-    node.metrics.is_behind, node.raft.read_failure = True, ReadFailure.NO_QUORUM
+    node.metrics.is_behind, node.log.read_failure = True, ReadFailure.NO_QUORUM
     early = (await api("GET", "/metrics")).raw
     assert b"quorate_raft_is_leader" in early
     for name in (b"jobs_scheduled_total", b"dead_letters_total", b"queue_depth", b"job_duration"):
         assert name not in early
-    node.raft.read_failure = None
+    node.log.read_failure = None
     assert b"jobs_scheduled_total 1.0" in (await api("GET", "/metrics")).raw
 
 
@@ -399,7 +407,7 @@ async def address(node):
 async def test_a_client_that_leaves_while_a_leader_is_elected_is_no_error(node, address, caplog):
     """Its body never came, and nobody is there to be told; found by killing leaders."""
     caplog.set_level("DEBUG", "quorate.api")
-    node.raft.follow(None, None)
+    node.follow(None)
     reader, other = await asyncio.open_connection(*address)
 
     async def answered():
@@ -415,7 +423,7 @@ async def test_a_client_that_leaves_while_a_leader_is_elected_is_no_error(node, 
     writer.close()
     await writer.wait_closed()
     await answered()
-    node.raft.is_leader = True
+    node.lead()
     async with asyncio.timeout(60):
         while not caplog.records:  # noqa: ASYNC110
             await asyncio.sleep(0.005)

@@ -33,9 +33,7 @@ async def heir(
     old, new = pair
     await finish(old, 5)
     knows(new, old)
-    raft = new.node.raft
-    raft.members = {"a": "voter"}
-    raft.is_leader, raft.leader_id, raft.leader_http = True, "b", new.url
+    new.node.lead()
     asks(new, source)
     return old, new
 
@@ -55,7 +53,7 @@ async def test_a_member_that_alone_has_finished_jobs_stays(heir: tuple[Api, Api]
     assert answer.json["entries_at_risk"] == index
     assert f"only a has the jobs that log entries 1 to {index} finished" in answer.json["detail"]
     assert answer.headers["Retry-After"] == "1"
-    assert new.node.raft.members == {"a": "voter"}
+    assert new.node.log.standings == {"a": "voter"}
 
 
 async def test_it_goes_once_the_history_is_fetched(
@@ -64,7 +62,7 @@ async def test_it_goes_once_the_history_is_fetched(
     _, new = heir
     await fetched(new, source)
     assert (await new("DELETE", f"{MEMBERS}/a")).status == 200
-    assert new.node.raft.members == {}
+    assert new.node.log.standings == {}
 
 
 async def test_a_removal_waits_for_a_history_that_is_almost_there(
@@ -80,13 +78,13 @@ async def test_a_removal_waits_for_a_history_that_is_almost_there(
 async def test_by_force_it_goes_at_once(heir: tuple[Api, Api]) -> None:
     _, new = heir
     assert (await new("DELETE", f"{MEMBERS}/a?force=true")).status == 200
-    assert new.node.raft.members == {}
+    assert new.node.log.standings == {}
     assert (await new("DELETE", f"{MEMBERS}/a?force=perhaps")).status == 422
 
 
 async def test_of_a_dead_member_the_worst_is_assumed(heir: tuple[Api, Api]) -> None:
     _, new = heir
-    new.node.raft.peers = [replace(new.node.raft.peers[0], connected=False)]
+    new.node.log.others = [replace(new.node.log.others[0], connected=False)]
     answer = await new("DELETE", f"{MEMBERS}/a")
     assert (answer.status, answer.code) == (409, "history_at_risk")
     assert "a does not answer" in answer.json["detail"]
@@ -102,16 +100,16 @@ async def test_a_dead_member_that_lacked_the_same_takes_nothing_along(
     knows(new, old)
     asks(new, source)
     assert await new.node.services.holders.risk_without("a") is None
-    raft = new.node.raft
-    raft.peers = [replace(raft.peers[0], connected=False)]
+    log = new.node.log
+    log.others = [replace(log.others[0], connected=False)]
     assert await new.node.services.holders.risk_without("a") is None
-    raft.peers = [replace(raft.peers[0], id="c"), *raft.peers]
+    log.others = [replace(log.others[0], id="c"), *log.others]
     assert await new.node.services.holders.risk_without("a") is None
-    raft.peers = raft.peers[1:]
+    log.others = log.others[1:]
     asks(new, source)  # a node that has restarted since does not know that any more
     risk = await new.node.services.holders.risk_without("a")
     assert risk is not None
-    assert (risk.entries, risk.answers) == (raft.applied_index, False)
+    assert (risk.entries, risk.answers) == (log.applied_index, False)
 
 
 async def test_what_a_dead_member_fetched_from_one_that_has_left_counts(
@@ -121,10 +119,10 @@ async def test_what_a_dead_member_fetched_from_one_that_has_left_counts(
     old.node.history.skip_to(old.node.raft.applied_index, 0)
     knows(new, old)
     asks(new, source)
-    raft = new.node.raft
-    raft.peers.append(replace(raft.peers[0], id="c", connected=False))
+    log = new.node.log
+    log.others.append(replace(log.others[0], id="c", connected=False))
     assert await new.node.services.holders.risk_without("a") is None
-    raft.peers = [replace(raft.peers[0], connected=False)]
+    log.others = [replace(log.others[0], connected=False)]
     assert await new.node.services.holders.risk_without("a") is not None
 
 
@@ -133,9 +131,8 @@ async def test_a_member_that_never_caught_up_takes_nothing_along(
     heir: tuple[Api, Api], standing: str
 ) -> None:
     _, new = heir
-    peer = replace(new.node.raft.peers[0], id="x", connected=False, standing=standing)
-    new.node.raft.peers.append(peer)
-    new.node.raft.members["x"] = standing
+    peer = replace(new.node.log.others[0], id="x", connected=False, standing=standing)
+    new.node.log.others.append(peer)
     answer = await new("DELETE", f"{MEMBERS}/x")
     # What a voter may have, somebody who answers has, too.
     assert answer.status == 200
@@ -145,11 +142,7 @@ async def test_a_leader_that_goes_counts_on_the_others(
     heir: tuple[Api, Api], source: PeerHistoryClient
 ) -> None:
     old, new = heir
-    raft = old.node.raft
-    raft.is_leader, raft.members = True, {"b": "voter"}
-    address = new.url.removeprefix("http://")
-    raft.peers = [replace(new.node.raft.peers[0], id="b", meta={"http": address})]
-    raft.members["a"] = "voter"
+    old.node.log.add_peer("b", new.url)
     asks(old, source)
     answer = await old("DELETE", f"{MEMBERS}/a")
     assert (answer.status, answer.code) == (409, "history_at_risk")

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from api_fakes import Api, FakeNode
+from api_fakes import Api, ScriptedNode
 
 from cluster.machine.commands import PutCalendar, PutSchedule
 from cluster.machine.shared_value_types import JobSpec
@@ -24,10 +24,10 @@ async def create(api: Api, name: str = "xmas", **fields: Any) -> Any:
     return answer.json
 
 
-async def use(node: FakeNode, name: str) -> None:
+async def use(node: ScriptedNode, name: str) -> None:
     """A schedule that names the calendar."""
     plan = Plan((Trigger(cron="0 6 * * *"),), calendars=(name,), on_holiday="skip")
-    due_ms = node.clock.now_ms() + 3_600_000
+    due_ms = node.wall.now_ms() + 3_600_000
     command = PutSchedule(
         schedule_id="daily",
         spec=JobSpec("t"),
@@ -86,22 +86,22 @@ async def test_put_creates_and_sets_everything(api: Api) -> None:
     assert (refused.status, refused.code) == (422, "validation")
 
 
-async def test_a_change_that_meets_another_one_loses_nothing(api: Api, node: FakeNode) -> None:
+async def test_a_change_that_meets_another_one_loses_nothing(api: Api, node: ScriptedNode) -> None:
     await create(api)
-    node.raft.held = []
+    node.log.held = True
     first = asyncio.create_task(api("PATCH", "/v1/calendars/xmas", {"add": [EVE]}))
     second = asyncio.create_task(api("PATCH", "/v1/calendars/xmas", {"add": ["2027-01-01"]}))
     async with asyncio.timeout(60):
-        while len(node.raft.held) + node.proposer.queued < 2:  # noqa: ASYNC110
+        while len(node.log.pending) + node.proposer.queued < 2:  # noqa: ASYNC110
             await asyncio.sleep(0)
-    node.raft.release_held()
+    node.log.release()
     assert (await first).status == (await second).status == 200
     shown = await api.get("/v1/calendars/xmas")
     assert dates(shown) == [EVE, DAY, BOXING, "2027-01-01"]
     assert shown["version"] == 3
 
 
-async def test_a_calendar_that_a_schedule_names_stays(api: Api, node: FakeNode) -> None:
+async def test_a_calendar_that_a_schedule_names_stays(api: Api, node: ScriptedNode) -> None:
     await create(api)
     await use(node, "xmas")
     assert (await api.get("/v1/calendars/xmas"))["used_by"] == ["daily"]
@@ -217,7 +217,7 @@ async def test_without_the_package_the_answer_says_what_to_install(
     assert "quorate[calendars]" in answer.json["detail"]
 
 
-async def test_the_log_holds_dates_and_no_rule(api: Api, node: FakeNode) -> None:
+async def test_the_log_holds_dates_and_no_rule(api: Api, node: ScriptedNode) -> None:
     await take(api, country="DE")
     row = node.raft.state.tables.calendars["de"]
     command = PutCalendar("de", list(row.days), list(row.labels), source=row.source)

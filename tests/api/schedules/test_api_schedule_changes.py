@@ -176,7 +176,7 @@ async def test_a_backfill_waits_for_the_runs_of_a_deleted_schedule(api, worker, 
     await api("DELETE", X)
     (undo,) = (await api.get("/v1/undo"))["items"]
     assert undo["schedule_id"] == "x"
-    api.node.clock.advance(1_000)
+    api.node.wall.advance(1_000)
     await store(api, definition)
     await api("POST", f"{X}/backfill", {**MARCH, "max_parallel": 3})
     for date in DAYS[2:]:

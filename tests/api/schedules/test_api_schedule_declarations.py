@@ -19,7 +19,7 @@ MAIL = {"queue": "mail", "max_retries": 20}
 
 
 async def declare(api: Api, options: Any, task: str = "t", **key: Any) -> None:
-    api.node.clock.advance(1)
+    api.node.wall.advance(1)
     body = {"queues": ["default", "mail"], "tasks": {task: options}}
     assert (await api("POST", "/v1/tasks", body, **key)).json["refused"] == []
 
@@ -67,9 +67,9 @@ async def test_giving_the_current_value_pins_it_and_null_releases_it(api: Api) -
 
 
 async def test_an_older_schedule_stays_until_it_is_put_again(api: Api) -> None:
-    api.node.raft.state.level = BILLS
+    api.node.set_level(BILLS)
     version = (await api("PUT", PATH, HOURLY)).json["version"]
-    api.node.raft.state.level = ISOLATION
+    api.node.set_level(ISOLATION)
     await declare(api, MAIL)
     assert (await options(api), (await api.get(PATH))["version"]) == (("default", 3), version)
     await api("PATCH", PATH, {"max_retries": None})

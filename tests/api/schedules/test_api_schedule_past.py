@@ -54,7 +54,7 @@ async def test_a_deleted_schedule_keeps_its_past(five):
 async def test_the_timeline_tells_launches_and_what_was_left_out(five, node):
     await five("POST", "/v1/schedules/x/trigger", {"overlap": "skip"})
     await five("POST", "/v1/schedules/x/pause", {"note": "holiday"})
-    node.clock.advance(180_000)
+    node.wall.advance(180_000)
     await five("POST", "/v1/schedules/x/resume")
     events = (await five.get("/v1/schedules/x/timeline"))["events"]
     told = [(event["kind"], event["count"], event["text"]) for event in events]
@@ -74,7 +74,7 @@ async def test_the_timeline_tells_launches_and_what_was_left_out(five, node):
 async def test_like_omissions_in_a_row_are_told_once(five):
     for _ in range(3):
         await five("POST", "/v1/schedules/x/trigger", {"overlap": "skip"})
-        five.node.clock.advance(1_000)
+        five.node.wall.advance(1_000)
     event = (await five.get("/v1/schedules/x/timeline"))["events"][0]
     assert (event["kind"], event["count"]) == ("skipped", 3)
     assert (event["nominal_at"], event["last_nominal_at"]) == (

@@ -82,10 +82,10 @@ async def test_a_blackout_may_name_its_zone(api):
 
 @pytest.mark.parametrize("line", ["0 0 9 * * * 2027", "0 9 * * FRI#L", "0 9 1 * +MON"])
 async def test_an_older_member_gets_no_line_that_it_cannot_read(api, node, line):
-    node.raft.state.level = REPAIRS - 1
+    node.set_level(REPAIRS - 1)
     body = {"name": "t", "any_of": [{"schedule": line}, {"every_seconds": 60}]}
     refused = await api("PUT", "/v1/schedules/x", body)
     assert (refused.status, refused.code) == (409, "feature_level")
     assert (await api("POST", "/v1/jobs", {"name": "t", "schedule": line})).status == 409
-    node.raft.state.level = REPAIRS
+    node.set_level(REPAIRS)
     assert (await api("PUT", "/v1/schedules/x", body)).status == 201

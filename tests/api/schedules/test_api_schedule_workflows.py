@@ -53,8 +53,8 @@ async def fire(api, hours=0):
     """Lets the next occurrence come, `hours` late, and launches it as the leader would."""
     node = api.node
     row = node.raft.state.tables.schedules["x"]
-    node.clock.advance(row.next_fire_ms + hours * 3_600_000 - node.clock.now_ms())
-    decision = at_once(decision_of(node.raft.state, row, node.clock.now_ms(), 1_000))
+    node.wall.advance(row.next_fire_ms + hours * 3_600_000 - node.wall.now_ms())
+    decision = at_once(decision_of(node.raft.state, row, node.wall.now_ms(), 1_000))
     await node.proposer.propose(command_of(row, decision, ""))
 
 

@@ -53,7 +53,7 @@ async def test_pause_resume_and_trigger(api, node):
     )
     job = await api.get("/v1/jobs/1")
     assert (job["schedule_id"], job["nominal_at"]) == ("x", "2026-11-18T11:06:40.000Z")
-    node.clock.advance(600_000)
+    node.wall.advance(600_000)
     resumed = (await api("POST", "/v1/schedules/x/resume")).json
     assert (resumed["paused"], resumed["note"]) == (False, None)
     assert resumed["next_run"] == "2026-11-18T11:20:00.000Z"

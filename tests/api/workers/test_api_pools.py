@@ -97,7 +97,7 @@ async def test_a_label_stays_one_pool_when_a_release_changes_its_queues(
     assert len(released.json["items"]) == 2
     for worker in (old, new):
         await api("DELETE", f"/v1/workers/w{worker.id}")
-        api.node.clock.advance(120_000)
+        api.node.wall.advance(120_000)
         assert (await scaling(api, "pool=gpu"))["gpu"]["queues"] == [*after]
     await submit(api, 600, queue="b")
     assert (await scaling(api, "pool=gpu"))["gpu"]["wanted_workers"] == 5

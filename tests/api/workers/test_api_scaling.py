@@ -26,7 +26,7 @@ async def scaling(
     api: Api, query: str = "target_seconds=60", after_ms: int = 1_500
 ) -> dict[str, dict[str, Any]]:
     """By pool, `after_ms` later: for a second what was found before is told again."""
-    api.node.clock.advance(after_ms)
+    api.node.wall.advance(after_ms)
     return {each["pool"]: each for each in (await api.get(f"/v1/scaling?{query}"))["items"]}
 
 
@@ -49,7 +49,7 @@ async def test_the_first_that_ends_says_how_long_a_task_runs(api: Api) -> None:
     await submit(api, 1)
     assert (await scaling(api))["default"]["busy_slots"] == 1
     (first,) = await worker.take()
-    api.node.clock.advance(28_500)
+    api.node.wall.advance(28_500)
     await api("PUT", f"/v1/jobs/{first.job_id}/complete", {"attempt": 1})
     await submit(api, 600)
     assert (await scaling(api))["default"]["wanted_slots"] == 300
@@ -64,7 +64,7 @@ async def test_jobs_that_take_longer_than_they_used_to_ask_for_more(api: Api) ->
     await submit(api, 600)
     jobs = await worker.take()
     assert len(jobs) == 60
-    api.node.clock.advance(10_000)
+    api.node.wall.advance(10_000)
     for job in jobs:
         await api("PUT", f"/v1/jobs/{job.job_id}/complete", {"attempt": 1})
     wanted = (await scaling(api))["default"]["wanted_slots"]

@@ -54,7 +54,7 @@ def arrive(api: Api, peak_ms: int, days_ago: tuple[int, ...], jobs: int, queue: 
 
 
 async def pools_at(api: Api, at_ms: int, query: str = "") -> list[dict[str, Any]]:
-    api.node.clock.advance(at_ms - api.node.clock.now_ms())
+    api.node.wall.advance(at_ms - api.node.wall.now_ms())
     await api("PATCH", "/v1/queues/other", {"paused": False})  # This advances replicated time.
     return list((await api.get(f"/v1/scaling?{query}"))["items"])
 
@@ -66,7 +66,7 @@ async def test_a_pool_at_zero_grows_just_before_the_usual_peak(
     offer = {"tasks": ["t"], "slots": 4}
     worker_id = (await api("POST", "/v1/workers", offer)).json["worker_id"]
     await api("DELETE", f"/v1/workers/{worker_id}")
-    peak_ms = (api.node.clock.now_ms() // STEP_MS + 2) * STEP_MS
+    peak_ms = (api.node.wall.now_ms() // STEP_MS + 2) * STEP_MS
     arrive(api, peak_ms, days_ago, 6_000, "default")
     arrive(api, peak_ms, days_ago, 6_000, "deleted")  # No known pool would run these.
     (pool,) = await pools_at(api, peak_ms - 120_000)

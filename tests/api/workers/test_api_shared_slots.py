@@ -19,7 +19,7 @@ async def test_the_way_of_their_results_is_not_paid_for(api: Api) -> None:
         await link.register(slots=1, labels=PRICE)
         await link.send("credit", 4)
         await link.next()
-        api.node.clock.advance(TOOK_MS + LAG_MS)
+        api.node.wall.advance(TOOK_MS + LAG_MS)
         shared = [[i, 1, 0, 0, TOOK_MS * 3 // 4, TOOK_MS] for i in ids[:3]]
         waited = [ids[3], 1, 0, 0, TOOK_MS]  # it did so for others, and has a slot again
         await link.send("measured", [*shared, waited])
@@ -34,12 +34,12 @@ async def test_nor_the_entries_that_come_before_theirs(api: Api) -> None:
         await link.register(slots=1, labels=PRICE)
         await link.send("credit", 3)
         await link.next()
-        api.node.clock.advance(TOOK_MS)
+        api.node.wall.advance(TOOK_MS)
         await link.send("measured", [[i, 1, 0, 0, TOOK_MS * 3 // 4, TOOK_MS] for i in ids])
         for number, job_id in enumerate(ids, 1):
             await link.send("done", number, [[job_id, 1]])
             assert await link.next() == ["ack", number, []]
-            api.node.clock.advance(TOOK_MS)
+            api.node.wall.advance(TOOK_MS)
     assert await micros(api, ids) == [250_000] * 3
 
 
@@ -47,7 +47,7 @@ async def test_nor_by_requests(api: Api) -> None:
     worker = await api.worker(1, labels=PRICE)
     job_id = int(await api.submit())
     await worker.take()
-    api.node.clock.advance(TOOK_MS + LAG_MS)
+    api.node.wall.advance(TOOK_MS + LAG_MS)
     body = {"attempt": 1, "slotless_seconds": 0.75, "took_seconds": 1}
     assert (await api("PUT", f"/v1/jobs/{job_id}/complete", body)).status == 204
     assert await micros(api, [job_id]) == [250_000]

@@ -161,7 +161,7 @@ async def test_a_worker_of_an_older_release_does_not_begin_functions_anew(
     async with linked(api) as new:
         await new.register(speaks=["waking"])
         await new.send("credit", 1)
-        api.node.clock.advance(1_000)
+        api.node.wall.advance(1_000)
         await api("POST", "/v1/events/tick", {})  # time passes with the entries of the log
         (job,) = (await new.next())[1]
         assert (str(job[0]), job[-1]) == (function, True)

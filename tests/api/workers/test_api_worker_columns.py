@@ -55,16 +55,16 @@ async def test_rows_and_columns_share_a_commit(api, node):
         await link.register(speaks=["columns"])
         await link.send("credit", 4)
         await link.next()
-        node.raft.held = []
+        node.log.held = True
         await link.send("done", 1, [[ids[0], 1]])
-        await until(lambda: node.raft.held)
+        await until(lambda: node.log.pending)
         before = node.proposer.commands_total
         await link.send("completed", 2, [ids[1]], [1])
         await link.send("done", 3, [[ids[2], 1, b"2", "log"], [77, 1]])
         await link.send("completed", 4, [ids[3]], [1], [b"3"])
         connection = next(iter(node.app[stream.CONNECTIONS]))
         await until(lambda: connection._intake.items == 5)
-        node.raft.release_held()
+        node.log.release()
         acks = [await link.next() for _ in range(4)]
         assert acks == [["ack", 1, []], ["ack", 2, []], ["ack", 3, [77]], ["ack", 4, []]]
         assert node.proposer.commands_total == before + 1

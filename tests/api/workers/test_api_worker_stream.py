@@ -127,16 +127,16 @@ async def test_results_that_arrive_during_a_commit_share_the_next_one(api, node)
         await link.register()
         await link.send("credit", 4)
         await link.next()
-        node.raft.held = []
+        node.log.held = True
         await link.send("done", 1, [[ids[0], 1]])
-        await until(lambda: node.raft.held)
+        await until(lambda: node.log.pending)
         before = node.proposer.commands_total
         await link.send("done", 2, [[ids[1], 1], [77, 1]])
         await link.send("done", 3, [[ids[2], 1]])
         await link.send("failed", 4, [[ids[3], 1, "E", "m", False]])
         connection = next(iter(node.app[stream.CONNECTIONS]))
         await until(lambda: connection._intake.items == 5)
-        node.raft.release_held()
+        node.log.release()
         acks = [await link.next() for _ in range(4)]
         assert acks == [["ack", 1, []], ["ack", 2, [77]], ["ack", 3, []], ["ack", 4, []]]
         assert node.proposer.commands_total == before + 2  # one of both done frames, one failed
@@ -321,7 +321,7 @@ async def test_unknown_frames_and_further_fields_are_ignored(api):
 async def test_a_node_that_stops_leading_sends_its_workers_on(api, node):
     async with linked(api) as link:
         await link.register()
-        node.raft.follow("other", "http://127.0.0.1:1")
+        node.follow("other", "http://127.0.0.1:1")
         assert await link.next() == ["moved", "http://127.0.0.1:1"]
         assert await link.next() is None
 
@@ -332,20 +332,20 @@ async def test_results_of_unknown_outcome_are_not_acknowledged(api, node):
         await link.register()
         await link.send("credit", 1)
         await link.next()
-        node.raft.fate = ProposalOutcome.UNKNOWN
+        node.log.fate = ProposalOutcome.UNKNOWN
         await link.send("done", 1, [[job_id, 1]])
         assert await link.next() == ["moved", node.raft.leader_http]
 
 
 async def test_a_follower_refuses_the_upgrade_and_names_the_leader(api, node):
-    node.raft.follow("other", "http://127.0.0.1:1")
+    node.follow("other", "http://127.0.0.1:1")
     answer = await api(
         "GET", "/v1/workers/stream", Upgrade="websocket", Connection="Upgrade",
         Sec_WebSocket_Version="13", Sec_WebSocket_Key="dGhlIHNhbXBsZSBub25jZQ==",
     )  # fmt: skip
     assert (answer.status, answer.code) == (503, "not_leader")
     assert answer.json["leader"] == "http://127.0.0.1:1"
-    node.raft.follow(None, None)
+    node.follow(None)
     assert (await api("GET", "/v1/workers/stream")).json["leader"] is None
 
 
@@ -382,13 +382,13 @@ async def test_too_many_results_stop_the_reading(api, node, monkeypatch):
     monkeypatch.setattr(stream, "RESULTS_WAITING_MAX", 5)
     async with linked(api) as link:
         await link.register()
-        node.raft.held = []
+        node.log.held = True
         for seq in range(10):
             await link.send("done", seq, [[1000 + seq, 1], [2000 + seq, 1]])
         connection = next(iter(node.app[stream.CONNECTIONS]))
         await until(lambda: connection._intake.items > 5)
         assert connection._intake.items < 20
-        node.raft.release_held()
+        node.log.release()
         for seq in range(10):
             assert await link.next() == ["ack", seq, [1000 + seq, 2000 + seq]]
 
@@ -473,9 +473,9 @@ async def test_a_node_that_leads_again_keeps_no_pieces_without_those_before_them
         assert (await link.next())[0] == "jobs"
         await link.send("pieces", 1, [[job_id, 1, 1, [b"1", b"2"]]])
         assert await link.next() == ["ack", 1, []]
-        own_id = node.raft.leader_id
-        node.raft.follow(None, None)
-        node.raft.is_leader, node.raft.leader_id = True, own_id
+        node.follow(None)
+        node.registry._to_redirect.clear()  # The redirect is still on its way.
+        node.lead()
         await link.send("pieces", 2, [[job_id, 1, 3, [b"3"]]])  # has not heard that it should leave
         await link.send("done", 3, [[999, 1]])
         assert await link.next() == ["ack", 3, [999]]

@@ -93,7 +93,7 @@ async def test_a_worker_of_any_kind_is_spoken_for(api, node):
     answer = await api("POST", beat, {"blocked_seconds": 12.5})
     assert (answer.status, answer.json["drain"]) == (200, False)
     assert (await api.get(f"/v1/workers/{worker_id}"))["blocked_seconds"] == 12.5
-    node.clock.advance(1)
+    node.wall.advance(1)
     job_id = await api.submit()
     await poll(api, worker_id, max=1, wait=5)
     held = [{"job_id": job_id, "attempt": 1}]
@@ -128,10 +128,10 @@ async def test_a_fetched_job_that_never_arrived_is_taken_back_after_one_ttl(api,
     beat = f"/v1/workers/{registered['worker_id']}/heartbeat"
     job_id = await api.submit()
     [job] = await poll(api, registered["worker_id"], max=1, wait=5)
-    node.clock.advance(9_000)
+    node.wall.advance(9_000)
     await api("POST", beat, {"running": []})
     assert (await api.get(f"/v1/jobs/{job_id}"))["status"] == "running"
-    node.clock.advance(2_000)
+    node.wall.advance(2_000)
     held = {"job_id": job_id, "attempt": job["attempt"]}
     await api("POST", beat, {"running": [held]})
     assert (await api.get(f"/v1/jobs/{job_id}"))["status"] == "running"
@@ -265,7 +265,7 @@ async def test_who_holds_the_job_need_not_name_the_attempt(api, node):
     assert await poll(api, worker_id, wait=5)
     assert (await api("PUT", f"{path}/fail", {"error": "Worker crashed"})).status == 204
     assert (await api.get(path))["error_message"] == "Worker crashed"
-    node.clock.advance(1_000)
+    node.wall.advance(1_000)
     await api.submit(queue="other")  # time moves with the log
     assert [job["attempt"] for job in await poll(api, worker_id, wait=5)] == [2]
     foreign = await api("PUT", f"{path}/complete", {"status": "success", "worker_id": "w99"})

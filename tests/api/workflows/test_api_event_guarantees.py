@@ -43,7 +43,7 @@ async def test_a_refused_event_can_be_sent_again_with_its_key(api: Api) -> None:
     await api("PUT", "/v1/rules/book", RULE)
     await api("PATCH", "/v1/queues/few", {"jobs_max": 1})
     await send(api, "a", 1, "first")
-    api.node.clock.advance(1)  # keys expire on whole seconds
+    api.node.wall.advance(1)  # keys expire on whole seconds
     assert (await send(api, "b", 1, "second")).code == "queue_full"
     await api("PATCH", "/v1/queues/few", {"jobs_max": 2})
     assert len((await send(api, "b", 1, "second")).json["job_ids"]) == 1

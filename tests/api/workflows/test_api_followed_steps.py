@@ -41,7 +41,7 @@ async def test_each_item_is_followed(api: Api) -> None:
 
 
 async def test_older_members_are_not_asked_for_it(api: Api) -> None:
-    api.node.raft.state.level = 8
+    api.node.set_level(8)
     step: dict[str, Any] = {"id": "a", "name": "t", "on_failure": ALERT}
     refused = await api("POST", "/v1/workflows", {"name": "w", "steps": [step]})
     assert (refused.status, refused.code) == (409, "feature_level")
