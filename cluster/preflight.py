@@ -89,4 +89,4 @@ def require_store(address: str) -> None:
     try:
         require_known(address)
     except BackupError as error:
-        raise NodeStartError(f"backup_store: {error}") from error
+        raise NodeStartError(f"the setting backup_store cannot be used: {error}") from error

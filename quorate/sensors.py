@@ -234,11 +234,11 @@ class _HttpSensor(Sensor[Any]):
         except NotAnswered as error:
             raise NotReady(str(error)) from None
         except NotAllowed as error:
-            raise NonRetryable(f"The request to {self.what} {error}.") from None
+            raise NonRetryable(f"The request to {self.what} failed: {error}.") from None
         finally:
             await outgoing.close()
         if answer.status in NOT_YET or answer.status >= 500:
-            raise NotReady(f"status {answer.status}")
+            raise NotReady(f"the server answered with status {answer.status}")
         if answer.status >= 300:
             raise QuorateError(f"{self.what} answered with status {answer.status}.")
         if answer.is_cut:
@@ -306,9 +306,9 @@ class _RunSensor(Sensor[list["RunDate"]]):
         if self._fail_fast and (bad := [run for run in runs if run.status in BAD]):
             raise NonRetryable(f"Gave up on {self.what}: its status is {bad[0].status}.")
         if not runs:
-            raise NotReady("it has not started")
+            raise NotReady("the run has not started")
         if unfinished := [run for run in runs if run.status != "completed"]:
-            raise NotReady(f"its status is {unfinished[0].status}")
+            raise NotReady(f"the run's status is {unfinished[0].status}")
         if not_started:
-            raise NotReady(f"its run of {not_started[0].isoformat()} has not started")
+            raise NotReady(f"the schedule's run of {not_started[0].isoformat()} has not started")
         return runs[::-1]

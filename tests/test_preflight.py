@@ -79,5 +79,6 @@ async def test_a_store_that_cannot_be_reached_does_not_keep_a_node_from_starting
 
 async def test_a_store_that_nothing_installed_knows_is_refused_in_one_line(tmp_path: Path) -> None:
     told = await refusal(tmp_path, "nosuch://host/backups")
-    assert told.startswith("backup_store: ") and "nosuch" in told and "\n" not in told
+    assert told.startswith("the setting backup_store cannot be used: ")
+    assert "nosuch" in told and "\n" not in told
     assert not list(tmp_path.iterdir())

@@ -129,7 +129,9 @@ class _Edge:
                     "the connection was closed by the client before its answer was sent",
                 )
             if problem is None:
-                log.exception("%s %s failed", request.method, request.path)
+                log.exception(
+                    "the request %s %s failed with an internal error", request.method, request.path
+                )
                 problem = ProblemError(
                     "internal", "an internal error kept the node from answering; see the node's log"
                 )
@@ -166,7 +168,9 @@ def _require_plain(request: web.Request) -> None:
         return
     if (row := _row(request)) is None or not row.compressed:
         raise ProblemError(
-            "unsupported_encoding", f"send the body without Content-Encoding: {encoding:.40}"
+            "unsupported_encoding",
+            "this request body must not be compressed: send the body without "
+            f"Content-Encoding: {encoding:.40}",
         )
 
 

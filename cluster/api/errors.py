@@ -253,7 +253,9 @@ def problem_of(error: BaseException) -> ProblemError | None:
     if isinstance(error, NotLeader):
         return no_leader()
     if isinstance(error, DiskFull):
-        return ProblemError("disk_full", f"{error}; nothing was applied, free space there")
+        return ProblemError(
+            "disk_full", f"{error}; nothing was applied, so free space on that disk and try again"
+        )
     if isinstance(error, Overloaded):
         return ProblemError("overloaded", str(error), retry_after_s=error.retry_after_s)
     if isinstance(error, TenantsMixed):
@@ -261,7 +263,7 @@ def problem_of(error: BaseException) -> ProblemError | None:
     if isinstance(error, OutcomeUnknown):
         return outcome_unknown()
     if isinstance(error, LevelTooLow):
-        return ProblemError("feature_level", f"this {error.cure}")
+        return ProblemError("feature_level", f"this request {error.cure}")
     if isinstance(error, HistoryError):
         return ProblemError("history_unavailable", str(error))
     if isinstance(error, web.HTTPException):
@@ -309,7 +311,9 @@ def require_rules(request: Any, place: str = "") -> None:
 def method_not_allowed(methods: Iterable[str]) -> ProblemError:
     allowed = ", ".join(sorted(methods))
     return ProblemError(
-        "method_not_allowed", f"this method is not allowed; allowed here: {allowed}", allow=allowed
+        "method_not_allowed",
+        f"this HTTP method is not allowed on this path; allowed here: {allowed}",
+        allow=allowed,
     )
 
 

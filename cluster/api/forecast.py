@@ -110,7 +110,11 @@ def _question(query: ForecastQuery) -> ForecastParameters:
 def _wanted(text: str) -> RequestedSize:
     name, _, count = text.rpartition("=")
     if not (name and count.isascii() and count.isdigit()):
-        raise ProblemError("validation", f"a pool is given as gpu=3, not as {text!r}")
+        raise ProblemError(
+            "validation",
+            "a pool must be given as a name and a number of workers, such as gpu=3, not as "
+            f"{text!r}",
+        )
     return RequestedSize(name, min(int(count[:DIGITS_MAX]), wire.WORKERS_MAX))
 
 

@@ -49,7 +49,7 @@ def _write(text: BytesIO, raw: bytes) -> Generator[None, None, None]:
     except msgpack.StackError:
         raise ProblemError("validation", "the body is nested too deeply", pointer="") from None
     except msgpack.FormatError:
-        raise _no_document("it contains a byte that begins no value") from None
+        raise _no_document("the data contains a byte that begins no MessagePack value") from None
     if size != len(raw):
         raise _no_document(f"trailing characters (byte {size})")
 

@@ -164,8 +164,8 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         default=IDS_SKIPPED,
         help=(
-            "how many job and worker ids to skip, so that ids issued after the backup are "
-            f"not reused ({IDS_SKIPPED})"
+            "how many job and worker ids to skip, so that ids issued after the backup are not "
+            f"reused (default: {IDS_SKIPPED})"
         ),
     )
     into.add_argument(
@@ -198,7 +198,7 @@ def _moment_ms(text: str) -> int:
     try:
         return round(parse_moment(text).timestamp() * 1000)
     except ValueError as error:
-        raise _WrongArgument(f"--to-time: {error}") from None
+        raise _WrongArgument(f"the value of --to-time is invalid: {error}") from None
 
 
 def _figures(result: Restored) -> dict[str, Any]:

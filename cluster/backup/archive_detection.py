@@ -64,7 +64,7 @@ def open_bundle(path: Path) -> Bundle:
             tar = opened.enter_context(tarfile.open(file, "r:"))
             first = tar.next()
             if first is None or first.name != MANIFEST:
-                raise ValueError(f"it does not begin with {MANIFEST}")
+                raise ValueError(f"the archive does not begin with {MANIFEST}")
             manifest = decode_manifest(_part(tar, first).read())
         except (OSError, ValueError, tarfile.TarError) as error:
             raise BackupError(f"{path} is not a backup: {error}") from error
@@ -89,7 +89,7 @@ def manifest_of(file: BinaryIO) -> Manifest:
                     return decode_manifest(layer.read())
             except (*BROKEN, *LOCKED) as error:
                 raise ValueError(str(error)) from error
-    raise ValueError(f"it has no {MANIFEST}")
+    raise ValueError(f"the archive has no {MANIFEST}")
 
 
 def _first(archive: IO[bytes], is_zip: bool, opened: ExitStack) -> tuple[str, IO[bytes]]:
@@ -107,7 +107,7 @@ def _first(archive: IO[bytes], is_zip: bool, opened: ExitStack) -> tuple[str, IO
                 break
     members = [one for one in members if not _is_desktop_metadata(one.name)]
     if not members:
-        raise ValueError("it is empty")
+        raise ValueError("the archive is empty")
     found = next((one for one in members if PurePosixPath(one.name).name == MANIFEST), members[0])
     return PurePosixPath(found.name).name, opened.enter_context(found.open())
 
@@ -144,7 +144,7 @@ def unpacked(path: Path, scratch: Path) -> Path:
     """Return the backup as a plain tar that starts with its manifest: either `path` itself or a new
     file in `scratch`. Raises BackupError, naming the file type if it is recognized."""
     if not path.exists():
-        raise BackupError(f"{path} does not exist")
+        raise BackupError(f"the backup {path} does not exist")
     found = path
     for layer in range(LAYERS_MAX):
         try:

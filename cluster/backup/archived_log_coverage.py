@@ -76,7 +76,7 @@ def replay_to_the_end(
         newer = _newer(state, index, cluster_id, target)
         if newer is None:
             raise
-        raise BackupError(f"{error}; or begin with {_shown(newer)}") from error
+        raise BackupError(f"{error}; or restore from a newer backup, {_shown(newer)}") from error
     if target.index or target.at_ms:
         return
     newer = _newer(state, index, cluster_id, target)
@@ -123,4 +123,4 @@ def digest_of(backup: Listed, scratch: Path) -> tuple[str, int]:
             _, _, _, chunks = read_copy(file)
             return bundle.manifest.cluster_id, snapshot.digest_in(chunks)
     except (SnapshotFileError, ValueError, OSError) as error:
-        raise BackupError(f"{backup.at} cannot be read: {error}") from error
+        raise BackupError(f"the backup {backup.at} cannot be read: {error}") from error

@@ -63,7 +63,7 @@ def listed(text: str) -> list[Listed]:
     except BackupError:
         raise
     except Exception as error:  # Store libraries raise their own exception types.
-        raise BackupError(f"{text} cannot be read: {reason(error)}") from error
+        raise BackupError(f"the backups in {text} cannot be listed: {reason(error)}") from error
     return sorted(found, key=lambda one: (one.folder, one.index, one.created_ms, one.name))
 
 
@@ -129,7 +129,7 @@ def chosen(text: str, index: int = 0, at_ms: int = 0) -> Listed | None:
     if is_address(text):
         is_place = "." not in text.rstrip("/").rpartition("/")[2]
     elif not Path(text).exists():
-        raise BackupError(f"{text} does not exist")
+        raise BackupError(f"the backup location {text} does not exist")
     else:
         is_place = Path(text).is_dir() and not (Path(text) / MANIFEST).is_file()
     if not is_place:

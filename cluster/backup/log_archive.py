@@ -348,7 +348,7 @@ def kept_entries(folder: Path, after: int) -> Iterator[tuple[int, int, bytes]]:
     try:
         files = readable_files(folder)
     except OSError as error:
-        raise BackupError(f"{folder} cannot be read: {error.strerror}") from error
+        raise BackupError(f"the log archive {folder} cannot be read: {error.strerror}") from error
     last, wanted = after, set(needed(files, after))
     for index, digest, entry in _merged([file for file in files if file.path in wanted]):
         if index > last:

@@ -62,7 +62,7 @@ def require_known(address: str) -> None:
         for scheme in schemes:
             fsspec.get_filesystem_class(scheme)
     except (ImportError, ValueError) as error:  # The error names the missing package.
-        raise BackupError(f"{address} cannot be reached: {error}") from error
+        raise BackupError(f"the backup store {address} cannot be reached: {error}") from error
 
 
 class Store:
@@ -80,7 +80,7 @@ class Store:
             # Avoid a cached connection, which may have broken.
             self._files, self._root = fsspec.url_to_fs(address, skip_instance_cache=True)
         except ValueError as error:
-            raise BackupError(f"{address} cannot be reached: {error}") from error
+            raise BackupError(f"the backup store {address} cannot be reached: {error}") from error
         self._is_folder = isinstance(self._files, LocalFileSystem)
         self._is_sftp = "sftp" in self._files.protocol
         # Bucket-based stores have no folders, and creating one would create the bucket.
@@ -319,7 +319,7 @@ def fetched(text: str, folder: Path) -> Path:
     except BackupError:
         raise
     except Exception as error:  # Store libraries raise their own exception types.
-        raise BackupError(f"{text} cannot be read: {reason(error)}") from error
+        raise BackupError(f"the backup {text} cannot be read: {reason(error)}") from error
 
 
 def fetched_log(text: str, folder: Path, after: int) -> Path:
@@ -340,7 +340,7 @@ def fetched_log(text: str, folder: Path, after: int) -> Path:
     except BackupError:
         raise
     except Exception as error:
-        raise BackupError(f"{text} cannot be read: {reason(error)}") from error
+        raise BackupError(f"the log archive {text} cannot be read: {reason(error)}") from error
     return folder
 
 

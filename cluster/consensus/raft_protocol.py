@@ -237,7 +237,7 @@ class Core:
             work(*arguments)
         except Exception as error:
             if not isinstance(error, FatalError):
-                logger.exception("consensus failed")
+                logger.exception("consensus failed with an internal error, so this node stops")
             if isinstance(error, LogDivergedError):
                 self.on_diverged(str(error))
             self.fail(f"consensus: {error!r}")

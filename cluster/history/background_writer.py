@@ -325,7 +325,7 @@ class History:
         be kept, and a restart replays them.
         """
         if self._closing:
-            raise HistoryError(f"history {self._path} is closed")
+            raise HistoryError(f"the job history {self._path} is closed")
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[None] = loop.create_future()
         with self._changed:
@@ -485,7 +485,7 @@ class History:
         self._counts["write_errors"] += 1
         if not self._failing:
             log.error(
-                "%s; finished jobs wait in memory",
+                "%s; finished jobs wait in memory until the history can be written",
                 error,
                 exc_info=not isinstance(error, HistoryError),
             )

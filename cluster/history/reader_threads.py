@@ -54,7 +54,7 @@ class Readers:
 
         def attempt() -> Awaitable[T]:
             if self._closed:
-                raise HistoryError(f"history {self._path} is closed")
+                raise HistoryError(f"the job history {self._path} is closed")
             return loop.run_in_executor(self._threads[which], _locked, work, store)
 
         return await self._with_repair(attempt)

@@ -185,7 +185,7 @@ def check(db: sqlite3.Connection, path: Path) -> None:
     except OSError as error:
         raise HistoryError(f"history {path} cannot be read ({error}): check its disk") from error
     if verdict != "ok":
-        raise HistoryDamagedError(f"history {path} is damaged ({verdict:.200})")
+        raise HistoryDamagedError(f"the job history {path} is damaged ({verdict:.200})")
 
 
 def set_aside(path: Path, now_ms: int) -> Path:

@@ -385,7 +385,7 @@ class Store:
         form, blob, expected = blobs[0]
         try:
             if zlib.crc32(blob) != expected:
-                raise ValueError(f"chunk {chunk_id} has a wrong checksum")
+                raise ValueError(f"the history's chunk {chunk_id} has a wrong checksum")
             rows = Chunk.decode(form, blob)
         except (zlib.error, msgspec.MsgspecError, ValueError) as error:
             damage = failure(self._path, "decoded", error)

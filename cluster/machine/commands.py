@@ -140,7 +140,7 @@ def _decode_one_by_one(data: bytes) -> Batch:
     try:
         batch = decode_raw_batch(data)
     except RecursionError as error:
-        raise msgspec.DecodeError("nested too deeply") from error
+        raise msgspec.DecodeError("the batch of commands is nested too deeply") from error
     commands = [decode_command(raw) for raw in batch.commands]
     return Batch(batch.epoch, batch.now_ms, commands, batch.setbacks)
 

@@ -246,7 +246,10 @@ class Asked:
 
     def __getattr__(self, name: str) -> Any:
         if name not in self._kinds:
-            raise LookupError(f"reads {name} and did not ask for it: see `RaftState.on_effects`")
+            raise LookupError(
+                f"a listener reads the effects {name} and did not ask for them: see "
+                "`RaftState.on_effects`"
+            )
         return getattr(self._effects, name)
 
 

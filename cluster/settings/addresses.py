@@ -73,7 +73,7 @@ def check_outgoing(alerts_to: str, dashboard_url: str, traces_to: str) -> None:
     try:
         AddressRules.parse(alerts_to)
     except ValueError as error:
-        raise SettingsError(f"alerts_to: {error}") from None
+        raise SettingsError(f"the setting alerts_to is invalid: {error}") from None
     if dashboard_url and not re.fullmatch(r"https?://[^/?#\s]+", dashboard_url):
         raise SettingsError(
             f"dashboard_url = {dashboard_url!r} is not a valid base URL: write e.g. "

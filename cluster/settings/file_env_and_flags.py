@@ -77,11 +77,13 @@ class Layers:
             if key not in self._fields:
                 known = list(self._fields)
                 hint = did_you_mean(key, known) or ": see config/dev.toml for all keys"
-                raise SettingsError(f"{path}: unknown key {key!r}{hint}")
+                raise SettingsError(
+                    f"the configuration file {path} has an unknown key {key!r}{hint}"
+                )
             try:
                 values[key] = self._convert(key, value, "TOML")
             except SettingsError as error:
-                raise SettingsError(f"{path}: {error}") from None
+                raise SettingsError(f"the configuration file {path} is invalid: {error}") from None
         return values
 
     def _of_environment(self, environ: Mapping[str, str]) -> dict[str, Any]:
@@ -99,7 +101,7 @@ class Layers:
             ):
                 hint = did_you_mean(variable, list(variables), cutoff=0.88)
                 if hint:
-                    raise SettingsError(f"unknown variable {variable}{hint}")
+                    raise SettingsError(f"unknown environment variable {variable}{hint}")
         return values
 
     def _convert(self, key: str, value: object, source: str) -> object:
@@ -138,7 +140,7 @@ class Layers:
             default = info.default
             example = f", for example {default}" if isinstance(default, int | float | Path) else ""
             raise SettingsError(
-                f"{origin} is refused: write {_expected(info.type)}{example}{why}"
+                f"the setting {origin} is refused: write {_expected(info.type)}{example}{why}"
             ) from None
 
     def _parser(self) -> argparse.ArgumentParser:

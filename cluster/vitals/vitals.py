@@ -189,13 +189,15 @@ class Level:
         share = self.share
         if share >= WARN_SHARE and not self.is_warned:
             self.is_warned = True
-            log.warning("%s: %s", self.sentence(), self._advice)
+            log.warning(
+                "this node is close to a resource limit, as %s: %s", self.sentence(), self._advice
+            )
         elif share < WARN_SHARE - HYSTERESIS_SHARE and self.is_warned:
             self.is_warned = False
             log.info("usage is back to normal: %s", self.sentence())
         if share >= REFUSE_SHARE and not self.is_out:
             self.is_out = True
-            log.error("%s: new work is refused", self.sentence())
+            log.error("%s: new work is refused until usage falls", self.sentence())
         elif share < REFUSE_SHARE - HYSTERESIS_SHARE:
             self.is_out = False
 

@@ -255,10 +255,14 @@ class Scheduler:
             try:
                 task.cache = cache_seconds(cache)
             except (TypeError, ValueError) as error:
-                raise TaskDefinitionError(f"task {task.name}: {error}") from None
+                raise TaskDefinitionError(
+                    f"the cache option of task {task.name} is invalid: {error}"
+                ) from None
             check_function(function, task.name, final, is_batch=batch is not None)
             if task.name in self.tasks:
-                raise TaskDefinitionError(f"two tasks are named {task.name!r}")
+                raise TaskDefinitionError(
+                    f"two tasks are named {task.name!r}; give one of them another name"
+                )
             self.tasks[task.name] = task
             return task
 

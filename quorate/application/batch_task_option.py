@@ -37,9 +37,11 @@ class Batch:
         coalesce: Literal["latest"] | None = None,
     ) -> None:
         if not 1 <= size <= SIZE_MAX:
-            raise TaskDefinitionError(f"a batch has 1 to {SIZE_MAX} jobs, not {size}")
+            raise TaskDefinitionError(
+                f"the size of a batch must be 1 to {SIZE_MAX} jobs, not {size}"
+            )
         if coalesce not in (None, "latest"):
-            raise TaskDefinitionError(f"coalesce is 'latest' or left out, not {coalesce!r}")
+            raise TaskDefinitionError(f"coalesce must be 'latest' or left out, not {coalesce!r}")
         self.size = size
         self.wait_seconds = to_seconds(wait)
         self.key_of = _field(key) if isinstance(key, str) else key or _same

@@ -68,7 +68,7 @@ class DeclaredRule(msgspec.Struct, frozen=True):
             encoded = payloads.encode({"event": self.event, "job": job, "when": when})
             return msgspec.json.decode(encoded, type=RuleRequest)
         except (msgspec.ValidationError, PayloadInvalid) as error:
-            raise TaskDefinitionError(f"{about}: {error}") from None
+            raise TaskDefinitionError(f"the event rule {about} is invalid: {error}") from None
 
 
 def begun_by(app: Scheduler, given: Any) -> Task[Any]:

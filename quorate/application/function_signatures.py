@@ -250,7 +250,7 @@ def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
     """Returns the signature with which a batch task is submitted: one item of its list."""
     whole = read_signature(function, name)
     if whole.context is not None or len(whole.names) != 1:
-        raise TaskDefinitionError(f"task {name}: {BATCH_RULE}")
+        raise TaskDefinitionError(f"the batch task {name} has the wrong parameters: {BATCH_RULE}")
     hints = typing.get_type_hints(function)
     (parameter,) = header_of(function).parameters.values()
     items = hints.get(parameter.name, list)

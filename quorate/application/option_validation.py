@@ -53,7 +53,7 @@ def check_task(name: str, options: Mapping[str, Any]) -> None:
         require_release(options.get("release") or ANY)
         _check(_decode_job, {"name": name, **_fields(known)})
     except (PayloadInvalid, TypeError, ValueError) as error:
-        raise TaskDefinitionError(f"task {name}: {error}") from None
+        raise TaskDefinitionError(f"task {name} cannot be declared: {error}") from None
 
 
 def check_function(
@@ -68,7 +68,7 @@ def check_function(
             )
     parameters = parameters_of(function, name)
     if is_batch and len(parameters) != 1:
-        raise TaskDefinitionError(f"task {name}: {BATCH_RULE}")
+        raise TaskDefinitionError(f"the batch task {name} has the wrong parameters: {BATCH_RULE}")
     if parameters and parameters[0].name == "self":
         logger.warning(
             "task %s: `self` is an ordinary argument, which every job has to supply. For "
@@ -102,7 +102,7 @@ def _fields(options: Mapping[str, Any]) -> dict[str, Any]:
         try:
             fields |= {} if _is_task(name, value) else option_fields({name: value})
         except ValueError as error:
-            raise ValueError(f"{name}: {error}") from None
+            raise ValueError(f"the option {name} is invalid: {error}") from None
     return fields
 
 
@@ -134,7 +134,7 @@ def _decode_and_validate(decode: Callable[[bytes], Any], text: bytes) -> Any:
             )
     retry = request.retry
     if retry is not None and retry.max_seconds < retry.base_seconds:
-        raise ValueError("retry: max_seconds is less than base_seconds")
+        raise ValueError("retry: max_seconds must not be less than base_seconds")
     return request
 
 
@@ -146,7 +146,7 @@ def checked_requests(requests: Sequence[JobRequest]) -> list[bytes]:
         try:
             _decode_and_validate(_request_decoder().decode, text)
         except ValueError as error:
-            raise ValidationError(f"task {request.name}: {error}") from None
+            raise ValidationError(f"the job of task {request.name} is invalid: {error}") from None
     return texts
 
 
@@ -170,7 +170,7 @@ def check_schedule(schedule_id: str, spec: ScheduleSpec) -> None:
         followed = {k: v for k, v in spec.options.items() if not _is_task(k, v)}
         check_definition(schedule_id, {"name": spec.name, **schedule_fields(followed)})
     except (PayloadInvalid, ValueError) as error:
-        raise TaskDefinitionError(f"schedule {schedule_id}: {error}") from None
+        raise TaskDefinitionError(f"schedule {schedule_id} cannot be declared: {error}") from None
 
 
 def check_definition(schedule_id: str, body: Mapping[str, Any]) -> None:
@@ -179,7 +179,7 @@ def check_definition(schedule_id: str, body: Mapping[str, Any]) -> None:
     from ..wire.parsing.schedule_fields import SCHEDULE_ID, SCHEDULE_ID_RULE, ScheduleFields
 
     if not re.match(SCHEDULE_ID, schedule_id):
-        raise ValueError(f"its id must have {SCHEDULE_ID_RULE}: set one with id=")
+        raise ValueError(f"a schedule's id must have {SCHEDULE_ID_RULE}: set one with id=")
     _check(msgspec.json.Decoder(ScheduleFields).decode, body)
     check_timing(schedule_id, body)
 
@@ -205,7 +205,7 @@ def check_timing(schedule_id: str, fields: Mapping[str, Any]) -> None:
                 time_of_day_s(text)
     start, end = fields.get("start_at"), fields.get("end_at")
     if start and end and parse_moment(end) <= parse_moment(start):
-        raise ValueError("end_at: the time must come after start_at")
+        raise ValueError("end_at must come after start_at")
 
 
 def with_sample_time(payload: Any) -> Any:

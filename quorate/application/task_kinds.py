@@ -54,4 +54,6 @@ def _check_place(name: str, kind: str, runs_in: Mapping[str, Any]) -> None:
     try:
         msgspec.convert({"command": ["python"], **runs_in}, extend.hook(f"{kind}.payload"))
     except msgspec.ValidationError as error:
-        raise TaskDefinitionError(f'{name}: runs_in of kind="{kind}": {error}') from None
+        raise TaskDefinitionError(
+            f'the option runs_in of {name} is invalid for kind="{kind}": {error}'
+        ) from None

@@ -232,7 +232,9 @@ class Task(Undoable, Generic[R]):
         except PayloadInvalid as error:
             if OUTPUT_MARK in raw and not is_open:  # The worker resolves the reference.
                 return request
-            raise PayloadInvalid(f"task {self.name}: {error}") from None
+            raise PayloadInvalid(
+                f"the arguments of task {self.name} are invalid: {error}"
+            ) from None
         if raw[:1] == b"{":
             request.payload = msgspec.Raw(self.signature().marked(raw))
         if is_open:

@@ -72,7 +72,7 @@ class DeclaredTemplate:
             for task in tasks:
                 found |= _parameters(task, self.parameters)
             if unknown := [name for name in self.parameters if name not in found]:
-                raise ValueError(f"none of its functions has a parameter {unknown[0]}")
+                raise ValueError(f"none of the template's functions has a parameter {unknown[0]}")
             said = TemplateContent(_first_line(self.made), found)
             kind = "workflow" if is_flow else "job"
             if not is_flow and TRIGGERS & self.options.keys():
@@ -83,7 +83,7 @@ class DeclaredTemplate:
                 raise ValueError(": ".join(filter(None, broken)))
             return content_of(said)
         except (PayloadInvalid, TypeError, ValueError) as error:
-            raise TaskDefinitionError(f"template {self.name}: {error}") from None
+            raise TaskDefinitionError(f"template {self.name} cannot be declared: {error}") from None
 
     @cached_property
     def digest(self) -> str:
@@ -95,7 +95,7 @@ class DeclaredTemplate:
             return {"name": self.made.name, "steps": self.made.definition(_Placeholders(None))}
         options = {**self.made.options, **self.options}
         if is_computed(options):
-            raise ValueError("its keys and costs have to be fixed values, not functions")
+            raise ValueError("a template's keys and costs have to be fixed values, not functions")
         options = {name: _in_stable_order(value) for name, value in options.items()}
         fields = option_fields(options) if kind == "job" else schedule_fields(options)
         payload = _placeholders(self.made)
@@ -153,7 +153,7 @@ def _parameters(task: Task[Any], said: Mapping[str, Mapping[str, Any]]) -> dict[
         try:
             found[name] = msgspec.convert(fields, Parameter)
         except msgspec.ValidationError as error:
-            raise ValueError(f"parameter {name}: {error}") from None
+            raise ValueError(f"the parameter {name} is invalid: {error}") from None
     return found
 
 

@@ -282,7 +282,7 @@ class Flow:
         results of the steps in `after`, and the step's result is that of its last steps."""
         step_id = step_id or inner.name
         if inner is self:
-            raise TaskDefinitionError(f"{self.name} cannot be a step of itself")
+            raise TaskDefinitionError(f"the workflow {self.name} cannot be a step of itself")
         whole = Whole(self, step_id, self._joined(step_id, after, join), inner)
         self.steps[step_id] = whole
         return whole

@@ -58,7 +58,8 @@ def add(verbs: Commands) -> None:
         "--window",
         scope="alert",
         type=seconds,
-        help="the period for failure_rate, slowdown, failure_spike and workers_lost (10min)",
+        help="the period for failure_rate, slowdown, failure_spike and workers_lost (default: "
+        "10min)",
     )
     option(
         store,
@@ -80,11 +81,11 @@ def add(verbs: Commands) -> None:
         scope="alert",
         type=seconds,
         default=0,
-        help="fire only after the condition has lasted this long (0)",
+        help="fire only after the condition has lasted this long (default: 0)",
     )
     option(
         store, "--quiet", scope="alert", type=seconds, default=300,
-        help="resolve the incident after the condition has been absent this long (5min)",
+        help="resolve the incident after the condition has been absent this long (default: 5min)",
     )  # fmt: skip
     option(
         store,

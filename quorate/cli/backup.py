@@ -23,12 +23,17 @@ def add(verbs: Commands) -> None:
     check.add_argument(
         "file", help="a backup file, or a folder to use its newest backup; a path or a URL"
     )
-    text = "folder or URL of the archived log, to check how far it reaches (the backup's folder)"
+    text = (
+        "folder or URL of the archived log, to check how far it reaches (default: the backup's "
+        "folder)"
+    )
     option(check, "--log", scope="verify", help=text)
     shown = leaf(
         verbs, "list", run_list, "list the backups in a folder or object store", ("--json",)
     )
-    shown.add_argument("place", help="a folder, or an address such as s3://bucket/quorate")
+    shown.add_argument(
+        "place", help="where the backups are: a folder, or an address such as s3://bucket/quorate"
+    )
     text = "create the data folder for a node of a new cluster from a backup"
     into = leaf(verbs, "restore", run_restore, text, ("--json",))
     into.add_argument(

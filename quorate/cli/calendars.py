@@ -42,7 +42,10 @@ def add(verbs: Commands) -> None:
         create, "--description", scope="calendar", default="", help="a description of the calendar"
     )
     taken.add_argument(
-        "file", nargs="?", metavar="FILE", help="ICS, CSV or a saved mail (.eml); -: standard input"
+        "file",
+        nargs="?",
+        metavar="FILE",
+        help="the file to import: ICS, CSV or a saved mail (.eml); - reads standard input",
     )
     option(
         taken,
@@ -141,7 +144,9 @@ def run_import(args: Namespace) -> None:
         with_client(args, lambda client: _import_public(client, args, years))(args)
         return
     if public:
-        raise UsageError(f"give either a file or --{public[0]}")
+        raise UsageError(
+            f"give either a file or --{public[0]} as the source of the holidays, not both"
+        )
     found = _read(args)
     for note in found.notes:
         print(f"note: {note}", file=sys.stderr)
@@ -183,9 +188,11 @@ def _read(args: Namespace) -> Found:
         raw = sys.stdin.buffer.read() if args.file == "-" else Path(args.file).read_bytes()
         return read_calendar(raw, wanted, date.today().year)
     except OSError as error:
-        raise UsageError(f"{args.file}: {error.strerror or error}") from None
+        raise UsageError(
+            f"the calendar file {args.file} cannot be read: {error.strerror or error}"
+        ) from None
     except (CalendarRefused, ImportError) as error:
-        raise UsageError(f"{args.file}: {error}") from None
+        raise UsageError(f"the calendar file {args.file} cannot be imported: {error}") from None
 
 
 async def _store(client: Client, args: Namespace, days: dict[date, str]) -> Shown:

@@ -31,7 +31,7 @@ def add(verbs: Commands) -> None:
         send,
         "--ttl",
         scope="events",
-        help="how long the event is kept for steps that wait later (1d)",
+        help="how long the event is kept for steps that wait later (default: 1d)",
     )
     start = ask(verbs, "on", run_on, "create a rule that starts a job for each matching event")
     start.add_argument("event", help="an event name, or a prefix such as payment:*")
@@ -39,7 +39,7 @@ def add(verbs: Commands) -> None:
         "task",
         help="the task to start; it receives the event's name as `event` and its payload as `body`",
     )
-    option(start, "--id", scope="events", help="the id of the rule (the task's name)")
+    option(start, "--id", scope="events", help="the id of the rule (default: the task's name)")
     option(
         start, "--when", scope="events", action="append", metavar="FIELD=JSON",
         help=("only events whose payload has this value, e.g. currency=EUR or /total=5; may be "
@@ -67,7 +67,7 @@ async def run_on(client: Client, args: argparse.Namespace) -> Shown:
     try:
         when = msgspec.convert([_condition(text) for text in args.when or ()], list[WhenRequest])
     except msgspec.ValidationError as error:
-        raise UsageError(f"--when: {error}") from None
+        raise UsageError(f"the value of --when is invalid: {error}") from None
     job = started(args)
     if args.id is None:
         await _require_same(client, args.task, args.event)

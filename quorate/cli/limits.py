@@ -35,7 +35,7 @@ def add(verbs: Commands) -> None:
     put.add_argument(
         "--weight",
         type=int,
-        help="the relative share in queues that are shared fairly by this key (1)",
+        help="the relative share in queues that are shared fairly by this key (default: 1)",
     )
     delete = ask(verbs, "delete", run_delete, "delete a limit")
     pause = ask(

@@ -27,7 +27,12 @@ def add(verbs: Commands) -> None:
         option(
             parser, "--payload", scope=SCOPE, help="the message as JSON, or - to read it from stdin"
         )
-        option(parser, "--topic", scope=SCOPE, help="the topic that the function receives")
+        option(
+            parser,
+            "--topic",
+            scope=SCOPE,
+            help="the message's topic, by which the function selects the messages that it receives",
+        )
         option(
             parser, "--submit", scope=SCOPE, nargs="?", const="", metavar="JSON",
             help="submit the job, with this payload, unless a job has the key",
@@ -38,14 +43,16 @@ def add(verbs: Commands) -> None:
             scope=SCOPE,
             help="repeated calls with the same key send only one message",
         )
-    option(request, "--timeout", scope=SCOPE, help="how long to wait for the reply (no limit)")
+    option(
+        request, "--timeout", scope=SCOPE, help="how long to wait for the reply (default: no limit)"
+    )
     listing = ask(verbs, "list", run_list, "list the messages of a job, with their replies")
     _add_address(listing)
     option(listing, "--unread", scope=SCOPE, action="store_true", help="only unread messages")
     ask(verbs, "undelivered", run_undelivered, "list messages whose jobs ended before reading them")
     state = ask(verbs, "state", run_state, "show the state that a function has published")
     _add_address(state)
-    option(state, "--name", scope=SCOPE, help="print only this value")
+    option(state, "--name", scope=SCOPE, help="print only the published value that has this name")
     option(state, "--wait", scope=SCOPE, help="with --name: how long to wait for a first value")
 
 

@@ -28,7 +28,7 @@ def seconds(text: str) -> float:
     except ValueError as error:
         raise argparse.ArgumentTypeError(str(error)) from None
     if not 0 <= found < float("inf"):
-        raise argparse.ArgumentTypeError(f"{text!r} must be finite and not negative")
+        raise argparse.ArgumentTypeError(f"the duration {text!r} must be finite and not negative")
     return found
 
 
@@ -75,7 +75,7 @@ COMMON: dict[str, dict[str, Any]] = {
     },
     "--retry-seconds": {
         "type": seconds,
-        "help": "how long to retry while no node can answer (10) [QUORATE_RETRY_SECONDS]",
+        "help": "how long to retry while no node can answer (default: 10) [QUORATE_RETRY_SECONDS]",
     },
     "--cell": {"help": argparse.SUPPRESS},  # Only the manual's page on cells mentions it.
 }
@@ -163,14 +163,16 @@ def switch_variable(name: str) -> bool | None:
     try:
         return parse_switch(value) if value else None
     except ValueError as error:
-        raise UsageError(f"{name}: {error}") from None
+        raise UsageError(f"the environment variable {name} is invalid: {error}") from None
 
 
 def _switch(name: str, value: str) -> bool:
     try:
         return parse_switch(value)
     except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{name}: {error}") from None
+        raise argparse.ArgumentTypeError(
+            f"the environment variable {name} is invalid: {error}"
+        ) from None
 
 
 def common_options(parser: argparse.ArgumentParser, heeded: Container[str] = COMMON) -> None:
@@ -240,7 +242,9 @@ def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any
         try:
             retry_s = seconds(bare(os.environ.get("QUORATE_RETRY_SECONDS", "")) or "10")
         except argparse.ArgumentTypeError as error:
-            raise UsageError(f"QUORATE_RETRY_SECONDS: {error}") from None
+            raise UsageError(
+                f"the environment variable QUORATE_RETRY_SECONDS is invalid: {error}"
+            ) from None
 
     level = getattr(args, "consistency", None) or bare(os.environ.get("QUORATE_CONSISTENCY", ""))
     level = level or None
@@ -291,7 +295,7 @@ def _standard_input() -> str:
     try:
         return decode_text(sys.stdin.buffer.read())
     except ValueError as error:
-        raise UsageError(f"standard input: {error}") from error
+        raise UsageError(f"standard input cannot be read: {error}") from error
 
 
 def pairs_of(texts: list[str] | None, flag: str, example: str) -> dict[str, str] | None:

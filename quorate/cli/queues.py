@@ -202,11 +202,11 @@ async def run_order(client: Client, args: Namespace) -> Shown:
         try:
             changes["aging_seconds"] = None if args.aging == "none" else seconds(args.aging)
         except argparse.ArgumentTypeError as error:
-            raise UsageError(f"--aging: {error}, or none") from None
+            raise UsageError(f"the value of --aging must be a duration or none: {error}") from None
     if args.by_deadline is not None:
         changes["by_deadline"] = args.by_deadline == "yes"
     if not changes:
-        raise UsageError("give --aging or --by-deadline")
+        raise UsageError("no order was chosen: give --aging or --by-deadline")
     view = await client.queues.change(args.name, **changes)
     how = [
         f"a waiting job's priority rises by one level every {view.aging_seconds:g} s"
@@ -268,7 +268,7 @@ def breaker_options(parser: argparse.ArgumentParser) -> None:
         "--probe-seconds",
         type=seconds,
         metavar="S",
-        help="while the breaker is open, try one job every S seconds (30)",
+        help="while the breaker is open, try one job every S seconds (default: 30)",
     )
 
 

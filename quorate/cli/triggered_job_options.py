@@ -16,7 +16,8 @@ def add_started(parser: ArgumentParser, scope: str) -> None:
         parser,
         "--queue",
         scope=scope,
-        help="the queue of the started jobs (the task's queue, or default)",
+        help="the queue of the started jobs (default: the task's queue, or the queue named "
+        "`default`)",
     )
     option(
         parser, "--key", scope=scope, metavar="FIELD",
@@ -37,7 +38,7 @@ def started(args: Namespace) -> StartedRequest:
     if not isinstance(args.job, dict):
         raise UsageError('--job takes an object, such as {"max_retries": 9}')
     if args.job.keys() & {"payload", "command"}:
-        raise UsageError(f"--job: {TOLD}")
+        raise UsageError(f"the value of --job is invalid: {TOLD}")
     fields: dict[str, Any] = {**args.job, "name": args.task}
     if args.queue is not None:
         fields.setdefault("queue", args.queue)
@@ -47,4 +48,4 @@ def started(args: Namespace) -> StartedRequest:
         # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
         return msgspec.json.decode(msgspec.json.encode(fields), type=StartedRequest)
     except msgspec.ValidationError as error:
-        raise UsageError(f"--job: {error}") from None
+        raise UsageError(f"the value of --job is invalid: {error}") from None

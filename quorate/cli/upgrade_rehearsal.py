@@ -48,7 +48,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     option(parser, "--data", scope="rehearse", help=text)
     # This flag has no environment variable, because the other release would read it again.
-    text = "the release to check: its virtual environment, executable or checkout (this release)"
+    text = (
+        "the release to check: its virtual environment, executable or checkout (default: this "
+        "release)"
+    )
     parser.add_argument("--release", metavar="PATH", type=Path, help=text)
 
 

@@ -32,7 +32,12 @@ def add(verbs: Commands) -> None:
         help="only workflows with this status, e.g. running, completed, failed",
     )
     option(listing, "--name", scope="workflows", help="only workflows with this name")
-    option(listing, "--search", scope="workflows", help="text in the name, key or arguments")
+    option(
+        listing,
+        "--search",
+        scope="workflows",
+        help="only workflows with this text in the name, key or arguments",
+    )
     option(listing, "--template", scope="workflows", help="only workflows from this template")
     option(
         listing,
@@ -40,7 +45,7 @@ def add(verbs: Commands) -> None:
         scope="workflows",
         type=int,
         default=50,
-        help="the maximum number of rows (50)",
+        help="the maximum number of rows (default: 50)",
     )
     show = leaf(verbs, "show", run_show, "draw a workflow with the state of each step")
     cancel = ask(

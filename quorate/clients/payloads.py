@@ -63,7 +63,7 @@ def encode(value: Any) -> bytes:
         if value is not None and text.find(b"null") >= 0:  # NaN and infinity are encoded as null.
             _refuse_not_finite(value)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise PayloadInvalid(f"the value has no JSON form: {error}") from error
+        raise PayloadInvalid(f"the value cannot be converted to JSON: {error}") from error
     return text
 
 

@@ -182,7 +182,7 @@ def _range_of_text(text: str) -> dict[str, Any]:
 
 def _texts(values: Sequence[str]) -> list[str]:
     if isinstance(values, str):
-        raise TypeError(f"calendars takes several names: write [{values!r}]")
+        raise TypeError(f"calendars takes a list of names, not one string: write [{values!r}]")
     return list(values)
 
 

@@ -59,7 +59,7 @@ async def upload(session: aiohttp.ClientSession, path: Path, address: str) -> No
         raise
     except Exception as error:  # Each storage library has its own exceptions.
         why = without_credentials(f"{address}: {str(error) or type(error).__name__}")
-        raise Unavailable(f"the file did not reach {why}") from error
+        raise Unavailable(f"the file could not be uploaded to {why}") from error
 
 
 def _takes_put(address: str) -> bool:

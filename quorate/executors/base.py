@@ -233,4 +233,6 @@ def read_payload(payload: bytes, decode: msgspec.json.Decoder[Any], name: str) -
     try:
         return decode.decode(payload or b"{}")
     except msgspec.MsgspecError as error:
-        raise PayloadInvalid(f"the payload of {name!r} does not fit: {error}") from error
+        raise PayloadInvalid(
+            f"the payload of {name!r} does not fit what the task expects: {error}"
+        ) from error

@@ -133,7 +133,7 @@ class Http(Executor):
                 follows=asked.expect_status is None,  # else a 3xx may be what is expected
             )
         except NotAllowed as error:
-            raise HttpRefused(masked(f"{method} {asked.url} {error}")) from error
+            raise HttpRefused(masked(f"{method} {asked.url} failed: {error}")) from error
         except NotAnswered as error:
             text = masked(f"{method} {asked.url}: {error}")
             if isinstance(error, NotReadable) and method in ("POST", "PATCH"):

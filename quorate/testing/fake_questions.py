@@ -47,7 +47,7 @@ def _answer(runs: Iterable[Run], found: QuestionView, body: bytes) -> QuestionVi
     request = msgspec.json.decode(body, type=AnswerRequest)
     schema: Any = msgspec.json.decode(msgspec.json.encode(found.schema))
     if (wrong := misfit(schema, msgspec.json.decode(request.value))) is not None:
-        raise ValidationError(f"value{wrong.pointer}: {wrong.text}")
+        raise ValidationError(f"the answer's value{wrong.pointer} is invalid: {wrong.text}")
     run = next(run for run in runs if str(run.assignment.job_id) == found.job_id)
     run.answer(int(found.id.rpartition("-")[2]), request.value)
     return msgspec.structs.replace(found, status="answered", answered_by="test")

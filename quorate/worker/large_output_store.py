@@ -116,7 +116,7 @@ async def require_store(outputs: LargeOutputs) -> None:
             await run_apart(outputs.require_writable)
     except (Unavailable, TimeoutError) as error:
         message = str(error) or "the store of large outputs gives no answer"
-        logger.warning("%s; until then jobs that need it are tried again", message)
+        logger.warning("%s; jobs that need the store are tried again until it answers", message)
 
 
 def bounded(output: bytes) -> bytes:
@@ -178,7 +178,7 @@ class StoreOutage:
             found = await run_apart(work)
         except Unavailable as error:
             if not self.is_on:
-                logger.warning("%s; jobs that need it wait", error.message)
+                logger.warning("%s; jobs that need the store of large outputs wait", error.message)
             self.is_on = True
             raise
         if self.is_on:

@@ -138,7 +138,7 @@ class StreamLink:
             self._learn(error)
             if error.status != NOT_LEADER_STATUS:  # The response did not come from a node.
                 self._finder.missed(way.leader)
-            raise LinkLost(f"{url} is not the leader ({error.status})") from error
+            raise LinkLost(f"{url} is not the leader (HTTP status {error.status})") from error
         except (aiohttp.ClientError, TimeoutError, OSError):
             self._finder.missed(way.leader)
             raise
@@ -170,7 +170,7 @@ class StreamLink:
         async with asyncio.timeout(REGISTER_SECONDS):
             answer = await self._next(socket)
         if not isinstance(answer, from_node.Registered):
-            raise LinkLost(f"{url} did not answer the registration")
+            raise LinkLost(f"{url} did not answer the worker's registration")
         identity.worker_id = parts.runner.worker_id = answer.worker_id
         parts.runner.trace_seed, parts.runner.trace_below = traces.told(answer.speaks)
         self._ttl_seconds = max(0.3, answer.ttl_seconds)
@@ -238,11 +238,11 @@ class StreamLink:
         """Raises LinkLost if a retry can help, and otherwise WorkerRefused."""
         identity = self._parts.identity
         if self._registered or frame.code in TRANSIENT_ERRORS:
-            raise LinkLost(f"{frame.code}: {frame.message}")
+            raise LinkLost(f"the node reported the error {frame.code}: {frame.message}")
         # The cluster may have dropped this id, so register anew.
         if identity.worker_id is not None:
             identity.worker_id = None
-            raise LinkLost(f"{frame.code}: {frame.message}")
+            raise LinkLost(f"the node reported the error {frame.code}: {frame.message}")
         raise WorkerRefused(frame.message or frame.code, code=frame.code)
 
     async def _read(self, socket: aiohttp.ClientWebSocketResponse, url: str) -> None:

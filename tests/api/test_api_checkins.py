@@ -152,7 +152,7 @@ async def test_other_addresses_do_nothing(api: Api, end: str) -> None:
     ("fields", "told"),
     [
         ({}, "exactly one of schedule and every_seconds"),
-        ({"schedule": "99 * * * *"}, "not possible for the minute"),
+        ({"schedule": "99 * * * *"}, "not a valid value for the minute"),
         ({"schedule": "0 0 30 2 *"}, "never"),
         ({"schedule": "@reboot"}, "@reboot"),
         ({"schedule": "0 0 * * *", "timezone": "Mars"}, "Mars"),

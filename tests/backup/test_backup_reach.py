@@ -63,7 +63,7 @@ def test_a_gap_in_the_log_names_the_backup_that_leads_beyond_it(
     keep(backup_folder.folder, NODE_B, 7, 9)
     assert restored(old, "--log", backup_folder.folder, data=tmp_path / "data") == 1
     assert "does not go on from index 50" in (told := capsys.readouterr().err)
-    assert f"begin with {new}" in told
+    assert f"from a newer backup, {new}" in told
 
 
 def test_a_backup_that_knows_no_more_than_the_log_is_no_reason_to_refuse(

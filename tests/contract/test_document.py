@@ -48,7 +48,7 @@ BEYOND_TEXTS = (
     *("printable characters", "nested too", "is not a JWT"),
     *("the URL has the id", "the job has no such key", "steps only"),
     *("has to look like smtp://", "secret is not base64", "belongs to a task"),
-    *("there is no word in this", "the same name is given with two values"),
+    *("there is no word in this", "gives the same name with two values"),
     "has no step",
 )
 TAKEN = {200, 201, 202, 204, 207, 404, 409, 412, 429}

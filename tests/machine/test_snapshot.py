@@ -218,7 +218,7 @@ def test_a_worker_that_holds_a_stranger_is_refused() -> None:
     state = State()
     apply(state, c.Batch(1, 1_000, [c.RegisterWorker(WorkerSpec("host", 1, ("*",), ()))]))
     state.tables.workers[1].running[9] = 1
-    with pytest.raises(ValueError, match="holds no such job: 9"):
+    with pytest.raises(ValueError, match="holds job 9, which is not running"):
         snapshot.load([dump(state)])
 
 

@@ -287,7 +287,7 @@ async def test_the_log_of_a_node_at_work_is_read(
     [
         (["--until", "paused(mail)", "nowhere"], 1, "nowhere has neither a node's data nor"),
         (["--until", "mail is late", "."], 2, "is not a valid condition"),
-        (["--until", "paused(mail)", "--from", "25:00", "."], 2, "or 14:02 for a time"),
+        (["--until", "paused(mail)", "--from", "25:00", "."], 2, "such as 14:02"),
     ],
 )
 def test_bad_input(
@@ -301,7 +301,7 @@ def test_bad_input(
     ("arguments", "code", "why"),
     [
         (["bisect", "--until", "pausd(mail)"], 2, "'pausd' is not known"),
-        (["bisect", "--until", "paused(mail)", "--to", "25:00"], 2, "or 14:02 for a time"),
+        (["bisect", "--until", "paused(mail)", "--to", "25:00"], 2, "such as 14:02"),
         (
             ["incident", "export", "x.incident", "--until", "mail is late"],
             2,

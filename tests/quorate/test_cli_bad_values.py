@@ -107,7 +107,7 @@ def test_no_flag_answers_a_bad_value_with_a_traceback(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize("verb", ["cancel", "retry"])
 def test_a_bad_age_is_a_usage_error(verb: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["jobs", verb, "--older-than", "soon"]) == 2
-    assert "--older-than: cannot read 'soon' as a duration" in capsys.readouterr().err
+    assert "--older-than is invalid: cannot read 'soon' as a duration" in capsys.readouterr().err
 
 
 class Key(msgspec.Struct):

@@ -181,7 +181,10 @@ def test_a_refusal_is_told_rather_than_the_silence_after_it() -> None:
     async def ask() -> None:
         with pytest.raises(Unavailable, match="no quorum"):
             await Silence(15, first=refused).request("GET", "/v1/stats")
-        with pytest.raises(OutcomeUnknown, match=r"^no quorum; may have been applied: no answer$"):
+        with pytest.raises(
+            OutcomeUnknown,
+            match=r"^no quorum; an earlier try of the request may have been applied: no answer$",
+        ):
             await Silence(15, first=refused).request("POST", "/v1/jobs")
 
     run_virtual(ask())

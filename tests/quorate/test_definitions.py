@@ -29,9 +29,9 @@ class Parcel:
     [
         ({"priority": 99}, "priority: .*<= 10"),
         ({"priority": "urgent"}, "priority"),
-        ({"timeout": "5 parsecs"}, "timeout: cannot read '5 parsecs'"),
+        ({"timeout": "5 parsecs"}, "the option timeout is invalid: cannot read '5 parsecs'"),
         ({"timeout": 1e12}, "timeout_seconds"),
-        ({"total_timeout": -1}, "total_timeout: "),
+        ({"total_timeout": -1}, "the option total_timeout is invalid: "),
         ({"max_retries": -1}, "max_retries"),
         ({"retry": "randomly"}, "retry.strategy"),
         ({"retry": Retry(base_seconds=9, max_seconds=3)}, "retry: max_seconds"),
@@ -53,7 +53,7 @@ def test_options_that_no_submission_could_have_are_refused(
 ) -> None:
     app = Scheduler()
     for more in ({}, {"batch": Batch(size=2, wait=0)}):
-        with pytest.raises(TaskDefinitionError, match=f"task charge: {says}"):
+        with pytest.raises(TaskDefinitionError, match=f"task charge cannot be declared: {says}"):
             app.task("charge", **options, **more)(lambda orders: None)
     assert not app.tasks
 
@@ -67,7 +67,7 @@ def test_steps_of_workflows_are_looked_at_as_well() -> None:
 @pytest.mark.parametrize(
     ("line", "options", "says"),
     [
-        ("0 25 * * *", {}, "'25' is not possible for the hour"),
+        ("0 25 * * *", {}, "'25' is not a valid value for the hour"),
         ("0 0 30 2 *", {}, "never fires"),
         ("@often", {}, "not a known name"),
         ("@daily", {"timezone": "Europe/Berln"}, "like Europe/Berlin"),
@@ -85,7 +85,7 @@ def test_steps_of_workflows_are_looked_at_as_well() -> None:
             "except/0: give exactly one of",
         ),
         ("@daily", {"start_at": "2030-01-02T00:00Z", "end_at": "2030-01-01T00:00Z"}, "end_at"),
-        ("@daily", {"id": "a b"}, "its id must have 1 to 128 letters"),
+        ("@daily", {"id": "a b"}, "a schedule's id must have 1 to 128 letters"),
         ("@daily", {"payload": "seven"}, "payload="),
     ],
 )
@@ -125,7 +125,7 @@ def test_the_line_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     source = 'from quorate import Scheduler\napp = Scheduler()\n\n@app.cron("0 25 * * *")\n'
     (tmp_path / "bad_crons.py").write_text(f"{source}@app.task()\ndef clean(): ...\n")
     monkeypatch.syspath_prepend(tmp_path)
-    with pytest.raises(UsageError, match=r"'25' is not possible.*bad_crons\.py, line 4\)"):
+    with pytest.raises(UsageError, match=r"'25' is not a valid value.*bad_crons\.py, line 4\)"):
         load_app("bad_crons:app")
     sys.modules.pop("bad_crons", None)
 

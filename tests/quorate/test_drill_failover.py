@@ -267,5 +267,5 @@ def test_a_command_that_cannot_run_is_refused_before_the_cluster_is_asked(
     nobody = ["--nodes", "http://127.0.0.1:1", "--retry-seconds", "0.1"]
     assert main(["drill", "failover", *flags, *nobody]) == 2
     told = capsys.readouterr().err
-    assert f"{flag}: " in told
+    assert f"{flag} is invalid: " in told
     assert said in told

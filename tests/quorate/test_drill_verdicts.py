@@ -296,9 +296,12 @@ def test_a_drill_takes_only_what_it_restores_and_copies_only_what_grows(
     ("flags", "said"),
     [
         (["failover", "--rto-seconds", "0"], "--rto-seconds must be more than 0"),
-        (["dr", "--rpo-seconds", "-1"], "--rpo-seconds: '-1' must be finite and not negative"),
+        (
+            ["dr", "--rpo-seconds", "-1"],
+            "--rpo-seconds: the duration '-1' must be finite and not negative",
+        ),
         (["backup", "--jobs", "0"], "--jobs must be more than 0"),
-        (["dr", "--kept-log", "no/such/folder"], "--kept-log: "),
+        (["dr", "--kept-log", "no/such/folder"], "--kept-log cannot be used: "),
         (["dr", "--kept-log", "."], "has no full-*.tar"),
     ],
 )

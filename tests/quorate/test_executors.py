@@ -374,7 +374,8 @@ async def test_http_follows_a_redirect_only_if_the_request_stays_what_it_is(
 
 async def test_http_gives_up_on_redirects_without_end(tools: Tools, site: str) -> None:
     with pytest.raises(
-        HttpRefused, match=f"GET {site}/circle was redirected too often .10 redirects"
+        HttpRefused,
+        match=f"GET {site}/circle failed: the request was redirected too often .10 redirects",
     ):
         await started(tools, "http", {"url": f"{site}/circle"})
 

@@ -103,7 +103,7 @@ def test_a_value_of_a_subclass_is_written_as_the_plain_one(value: object, text: 
 
 def test_what_has_no_json_form_is_refused() -> None:
     for value in (object(), {1: [object()]}, Ratio("nan"), [None, Ratio("inf")]):
-        with pytest.raises(PayloadInvalid, match="no JSON form"):
+        with pytest.raises(PayloadInvalid, match="cannot be converted to JSON"):
             payloads.encode(value)
     with pytest.raises(PayloadInvalid, match="a generator cannot be written as JSON"):
         payloads.encode(n for n in "ab")

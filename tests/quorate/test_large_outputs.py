@@ -316,7 +316,7 @@ async def test_many_jobs_wait_for_a_store_of_which_one_asks_whether_it_is_back(
     assert sorted(ran) == [*range(20)]
     told = [record.getMessage() for record in caplog.records if "large outputs" in record.message]
     assert len(told) == 2, told
-    assert "no route; jobs that need it wait" in told[0]
+    assert "no route; jobs that need the store of large outputs wait" in told[0]
     assert "answers again" in told[1]
 
 
@@ -479,7 +479,7 @@ async def test_a_worker_tries_its_store_when_it_starts(
     flaky.fail(1, ConnectionError("no route"))
     async with Worker(nodes=url, large_outputs="flaky://outputs") as worker:
         await worker.registered.wait()
-    assert "flaky://outputs: no route; until then jobs that need it are tried again" in caplog.text
+    assert "flaky://outputs: no route; jobs that need the store are tried again" in caplog.text
     async with Worker(nodes=url, large_outputs=f"file://{tmp_path}/outputs") as worker:
         await worker.registered.wait()
     assert [*(tmp_path / "outputs").iterdir()] == []

@@ -198,7 +198,8 @@ async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
         app = Scheduler(url, key=lead)
         tasks(app)
         async with Worker(app, queues=["default"]):
-            while "of queue red.default wait: this node lacks the key" not in caplog.text:  # noqa: ASYNC110
+            logged = "red.default wait, because their payloads cannot be decrypted: this node lacks"
+            while logged not in caplog.text:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         await app.close()
 

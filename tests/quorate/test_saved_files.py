@@ -74,7 +74,7 @@ async def test_texts_in_a_file_have_the_spellings_of_flags(
     assert stored["retry"] == {"base_seconds": 2}
     path.write_text('id = "a"\nname = "t"\nevery_seconds = "1M"\n')
     code, out = await cli("schedules", "apply", "--file", str(path))
-    assert (code, f"{path}: '1M' may be minutes or months" in out) == (2, True)
+    assert (code, f"{path} are invalid: '1M' may be minutes or months" in out) == (2, True)
 
 
 async def test_json_is_known_by_its_beginning(fake: FakeCluster, cli: Cli, tmp_path: Path) -> None:
@@ -169,11 +169,14 @@ async def test_a_word_that_is_no_switch_is_refused_where_it_matters(
 ) -> None:
     monkeypatch.setenv("QUORATE_SCHEDULE_PAUSED", "maybe")
     code, out = await cli("schedules", "create", "t", "--cron", "@daily")
-    assert (code, "QUORATE_SCHEDULE_PAUSED: 'maybe' is neither yes nor no" in out) == (2, True)
+    assert (code, "QUORATE_SCHEDULE_PAUSED is invalid: 'maybe' is neither yes nor no" in out) == (
+        2,
+        True,
+    )
     assert (await cli("schedules", "list"))[0] == 0
     monkeypatch.setenv("QUORATE_JSON", "pretty")
     code, out = await cli("submit", "t")
-    assert (code, "QUORATE_JSON: 'pretty'" in out) == (2, True)
+    assert (code, "QUORATE_JSON is invalid: 'pretty'" in out) == (2, True)
     assert bodies(fake) == []
 
 

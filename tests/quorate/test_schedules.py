@@ -108,7 +108,7 @@ async def test_what_makes_no_sense_is_refused_before_it_is_sent(app: Scheduler) 
         await schedules.put("x", "t", "@daily", every=5)
     with pytest.raises(TypeError, match="unknown job option 'timezome'"):
         await schedules.create("t", "@daily", timezome="UTC")  # type: ignore[call-arg]
-    with pytest.raises(TypeError, match="several names"):
+    with pytest.raises(TypeError, match="a list of names"):
         await schedules.create("t", "@daily", calendars="de")
     with pytest.raises(TypeError, match="several triggers"):
         await schedules.create("t", any_of="@daily")

@@ -72,7 +72,7 @@ async def test_what_is_long_is_sent_apart(rig: Rig) -> None:
         ),
     ):
         body = b'%b%b,"payloads":[%b]}' % (SENT_ALIKE, like, payload)
-        with pytest.raises(ValidationError, match="cannot be sent in the compact batch format"):
+        with pytest.raises(ValidationError, match="too much for the compact batch format"):
             await rig.app.client.transport.request("POST", "/v1/jobs/batch", body)
 
 

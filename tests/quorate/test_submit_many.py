@@ -123,7 +123,7 @@ async def test_they_are_what_each_would_be_alone(
         (text, ["a", 5], "Expected `str`, got `int`"),
         (anything, [1.0, math.nan], "JSON cannot represent the number nan"),
         (anything, [[None], [math.inf]], "JSON cannot represent the number inf"),
-        (anything, ["a", "\ud800"], "no JSON form"),
+        (anything, ["a", "\ud800"], "cannot be converted to JSON"),
         (anything, [1, msgspec.Raw(b"2, 3")], "does not fit"),
         (shrink, [Photo("a"), {"size": 2}], "missing required field `path`"),
     ],

@@ -105,7 +105,11 @@ def test_a_submission_is_written_like_a_call(
 @pytest.mark.parametrize(
     ("submission", "kind", "text"),
     [
-        (lambda: one.job("seven"), PayloadInvalid, "task one: .*Expected `object`, got `str`"),
+        (
+            lambda: one.job("seven"),
+            PayloadInvalid,
+            "task one are invalid: .*Expected `object`, got `str`",
+        ),
         (one.job, PayloadInvalid, "task one"),
         (lambda: one.job(Order(7), kee="a"), TypeError, "kee"),
         (lambda: resize.job("a.jpg", "wide"), PayloadInvalid, "Expected `int`, got `str`"),

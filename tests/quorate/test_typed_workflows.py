@@ -74,7 +74,7 @@ async def test_a_payload_that_the_first_step_cannot_take_begins_nothing() -> Non
     async def charge(order: int, currency: str = "EUR") -> None: ...
 
     for wrong in ((), ("seven",), ({"order": "seven"},)):
-        with pytest.raises(PayloadInvalid, match=r"task order\.charge: "):
+        with pytest.raises(PayloadInvalid, match=r"task order\.charge are invalid: "):
             await flow.submit(*wrong)
     for right in (7, {"order": 7}):
         with pytest.raises(Unavailable):

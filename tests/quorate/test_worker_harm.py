@@ -172,7 +172,7 @@ async def test_a_worker_that_a_task_has_killed_is_started_again(
     await fake.dispatch()
     assert (await finished(fake, after))["worker_id"] != first
     process.terminate()
-    assert "unexpectedly with exit code 0; it is started again" in await ended(process)
+    assert "unexpectedly with exit code 0; the worker is started again" in await ended(process)
     assert process.returncode == 0
 
 

@@ -224,7 +224,7 @@ def test_a_mistake_in_the_file_names_the_file(tmp_path: Path, text: str, parts: 
 
 def test_a_misspelt_variable_is_refused_and_a_clients_variable_is_not() -> None:
     line = refusal(QUORATE_HEARTBEAT_MSS="5")
-    assert "unknown variable QUORATE_HEARTBEAT_MSS: did you mean QUORATE_HEARTBEAT_MS?" in line
+    assert "variable QUORATE_HEARTBEAT_MSS: did you mean QUORATE_HEARTBEAT_MS?" in line
     assert load(QUORATE_NODES="http://127.0.0.1:8001", QUORATE_TOKEN="x") == Settings()
 
 

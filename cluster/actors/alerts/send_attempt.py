@@ -111,7 +111,7 @@ class Sender:
                 seconds=SECONDS, bytes_max=ANSWER_BYTES_MAX,
             )  # fmt: skip
         except NotAllowed as error:
-            raise NotSent(f"the request {error}") from None
+            raise NotSent(str(error)) from None
         except NotAnswered as error:
             raise NotSent(f"the request got no response: {error}") from None
         if 200 <= answer.status < 300:

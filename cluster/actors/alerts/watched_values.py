@@ -219,8 +219,8 @@ class Measures:
         count = force.takers(queue, subject if alert.scope == "task" else "")
         if not alert.scope:
             count -= force.takers("", NOTIFY)
-        are_there = "1 worker is there" if count == 1 else f"{count} workers are there"
-        return Reading(count, f"{are_there}, {alert.limit:g} should be")
+        are_there = "1 worker is connected" if count == 1 else f"{count} workers are connected"
+        return Reading(count, f"{are_there}, but at least {alert.limit:g} should be")
 
     def _utilisation(self, alert: Alert, subject: str) -> Reading:
         slots = views.slots(self._state) - self._own_slots

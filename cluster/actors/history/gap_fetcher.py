@@ -119,7 +119,7 @@ class Fetcher(Actor):
     async def held_by(self, peer: PeerStatus) -> MemberHistory:
         """Ask a member which history it holds. Raises AskError. The caller sets the timeout."""
         if not (peer.connected and "http" in peer.meta):
-            raise AskError("it cannot be reached")
+            raise AskError("the member is not connected, so it cannot be reached")
         held = await self._source.held(api_url(peer.meta))
         if held.cluster_id != self.cluster_id:
             raise AskError("the node at that address is not a member of this cluster")

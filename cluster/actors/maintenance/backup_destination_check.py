@@ -40,13 +40,13 @@ async def require_places(settings: Settings) -> None:
             "mount that it is on"
         ) from None
     except BackupError as error:
-        raise BackupError(f"backup_folder: {error}") from error
+        raise BackupError(f"the setting backup_folder cannot be used: {error}") from error
     if not store:
         return
     try:
         async with asyncio.timeout(ANSWER_S):
             await apart(lambda: require_place(store))
     except BackupError as error:
-        raise BackupError(f"backup_store: {error}") from error
+        raise BackupError(f"the setting backup_store cannot be used: {error}") from error
     except Exception as error:  # Each storage library raises its own exceptions.
         log.warning("backup_store does not answer yet: %s", reason(error))

@@ -123,7 +123,7 @@ class Upgrader(Actor):
 
     async def _raise(self, to: int) -> None:
         await self._proposer.propose(RaiseLevel(to))
-        log.info("raised to feature level %d: %s", to, LEVELS[to])
+        log.info("the cluster was raised to feature level %d: %s", to, LEVELS[to])
 
     # -- by hand ---------------------------------------------------------------------------------
 

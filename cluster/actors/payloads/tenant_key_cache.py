@@ -100,7 +100,9 @@ class DataKeys:
         try:
             self.find(tenant_of(name))
         except KeyMissing as error:
-            log.error("jobs of queue %s wait: %s", name, error)
+            log.error(
+                "jobs of queue %s wait, because their payloads cannot be decrypted: %s", name, error
+            )
             return True
         return False
 

@@ -294,7 +294,13 @@ class Detector(Actor):
 
     def _overdue_error(self, job: Job) -> AttemptError:
         if job.state == lifecycle.CANCELLED:
-            return AttemptError(job.id, job.attempt, "cancelled", "no answer", retryable=False)
+            return AttemptError(
+                job.id,
+                job.attempt,
+                "cancelled",
+                "the worker did not confirm the cancellation in time",
+                retryable=False,
+            )
         if job.extra is not None and 0 < job.extra.deadline_ms <= self._now_ms():
             return AttemptError(
                 job.id, job.attempt, "timeout", "total_timeout_seconds passed", retryable=False

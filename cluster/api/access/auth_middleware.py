@@ -68,7 +68,10 @@ class Guesses:
             self._failures.popitem(last=False)
         if count == FREE_GUESSES + 1:
             log.warning(
-                "%s from %s: further attempts are slowed down and counted", self._what, address
+                "many requests were refused (%s from %s): further attempts are slowed down and "
+                "counted",
+                self._what,
+                address,
             )
         if count <= FREE_GUESSES or self._waiting >= WAITING_MAX:
             return

@@ -125,7 +125,8 @@ class Issuers:
             told = _read(await self._ask("GET", url), IssuerMetadata, issuer)
             if told.issuer != issuer:
                 raise unavailable(
-                    issuer, f"it calls itself {told.issuer:.200}: use that URL as the issuer"
+                    issuer,
+                    f"the issuer calls itself {told.issuer:.200}: use that URL as the issuer",
                 )
             for place in filter(None, (told.jwks_uri, told.token_endpoint)):
                 require_private(place)
@@ -232,7 +233,7 @@ def _key_set(issuer: str, told: Mapping[str, Any]) -> Any:
         except (errors.JoseError, AttributeError, KeyError, TypeError, ValueError) as error:
             why = str(error)
     if not keys:
-        raise unavailable(issuer, f"its keys cannot be read: {why}")
+        raise unavailable(issuer, f"the issuer's signing keys cannot be read: {why}")
     return KeySet(keys)
 
 

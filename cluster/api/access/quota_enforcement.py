@@ -38,7 +38,8 @@ def scheduled(services: Services, tenant: str) -> int:
 def _exceeded(quota: str, maximum: int, has: str, who: Principal | None = None) -> ProblemError:
     tenant = (who or WHO.get()).tenant or NO_TENANT
     return ProblemError(
-        "quota_exceeded", f"quota {quota} of {tenant} is {maximum}, and {has}: nothing was stored"
+        "quota_exceeded",
+        f"the quota {quota} of {tenant} is {maximum}, and {has}: nothing was stored",
     )
 
 
@@ -49,7 +50,7 @@ def jobs_quota(services: Services, who: Principal, count: int) -> Quota | None:
 
     def room() -> int:
         if (has := pending(services, who.tenant)) + count > maximum:
-            raise _exceeded("jobs", maximum, f"{has} are pending", who)
+            raise _exceeded("jobs", maximum, f"{has} jobs are pending", who)
         return maximum - has
 
     return Quota(f"jobs {who.tenant}", count, room) if maximum else None
@@ -63,7 +64,7 @@ async def room_for_schedule(services: Services) -> AsyncIterator[None]:
 
     def room() -> int:
         if (has := scheduled(services, tenant)) >= maximum:
-            raise _exceeded("schedules", maximum, f"it has {has}")
+            raise _exceeded("schedules", maximum, f"the tenant already has {has}")
         return maximum - has
 
     if not maximum:
@@ -81,7 +82,7 @@ def require_below_count_limit(
     who = WHO.get()
     own = {each for each in names if each.startswith(who.prefix)} if who.tenant else set()
     if len(own) >= most and name not in own:
-        raise _exceeded(what, most, f"it has {len(own)}")
+        raise _exceeded(what, most, f"the tenant already has {len(own)}")
 
 
 def submissions_max(row: Tenant) -> int:

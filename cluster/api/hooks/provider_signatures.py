@@ -180,7 +180,7 @@ def _shopify(secrets: list[str], received: Received) -> Delivery:
 def _token(secrets: list[str], received: Received) -> Delivery:
     given = received.header("X-Gitlab-Token") or received.header("Authorization")
     if not given:
-        raise Refused("it has no token: send the secret as `Authorization: Bearer ...`")
+        raise Refused("the request has no token: send the secret as `Authorization: Bearer ...`")
     scheme, _, token = given.partition(" ")
     offered = [given, token] if scheme.lower() == "bearer" else [given]
     _require(secrets, offered, "its token does not match the hook's secret")
@@ -207,8 +207,8 @@ def _header(received: Received, name: str) -> str:
     value = received.header(name)
     if not value:
         raise Refused(
-            f"it has no header {name}: check the hook's sender type, and that the sender has "
-            "a secret"
+            f"the request has no header {name}: check the hook's sender type, and that the sender "
+            "has a secret"
         )
     return value
 
@@ -230,11 +230,11 @@ def _require(
 def _require_recent(sent: str, now_s: float) -> None:
     """Raises Refused if the signed timestamp is too far from now, to prevent replay attacks."""
     if not (sent.isascii() and sent.isdecimal() and len(sent) < 12):
-        raise Refused("its timestamp is not a number of seconds")
+        raise Refused("the signature's timestamp is not a number of seconds")
     late_s = now_s - int(sent)
     if abs(late_s) > OLD_SECONDS:
         when = "ago" if late_s > 0 else "from now"
         raise Refused(
-            f"it was signed {abs(late_s):.0f} s {when}: check the clocks of the sender and "
-            "the nodes"
+            f"the request was signed {abs(late_s):.0f} s {when}: check the clocks of the sender "
+            "and the nodes"
         )

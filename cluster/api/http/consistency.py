@@ -38,7 +38,9 @@ async def confirm(services: Services) -> None:
         await services.raft.read_index(CONFIRM_MS)
     except ReadError as error:
         advice = "try again, or read with consistency=stale"
-        raise _problem(error, f"no linearizable read: {error}; {advice}") from None
+        raise _problem(
+            error, f"a linearizable read is not possible at the moment: {error}; {advice}"
+        ) from None
 
 
 def _problem(error: ReadError, detail: str) -> ProblemError:

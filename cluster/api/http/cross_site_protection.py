@@ -46,7 +46,10 @@ class Origins:
         origin = request.headers.get("Origin")
         if _is_foreign(request, origin):
             source = f"pages of {origin:.200}" if origin is not None else "other pages"
-            raise ProblemError("cross_origin", f"this API does not serve {source}")
+            raise ProblemError(
+                "cross_origin",
+                f"cross-origin requests are refused: this API does not serve {source}",
+            )
 
 
 def _is_foreign(request: web.Request, origin: str | None) -> bool:

@@ -134,7 +134,12 @@ class Acceptor:
 
     def _connections_full(self) -> bytes:
         reason = self._services.vitals.files.sentence()
-        return self._problem(ProblemError("connections_full", f"{reason}: try another node"))
+        return self._problem(
+            ProblemError(
+                "connections_full",
+                f"this node accepts no more connections, because {reason}: try another node",
+            )
+        )
 
     async def close(self, timeout_s: float) -> None:
         """Stops accepting connections, and waits up to `timeout_s` for fast connections to
@@ -316,7 +321,7 @@ class Acceptor:
     def _failed(self, error: BaseException, path: str = LONE) -> bytes:
         problem = problem_of(error)
         if problem is None:
-            log.error("POST %s failed", path, exc_info=error)
+            log.error("the request POST %s failed with an internal error", path, exc_info=error)
             problem = ProblemError(
                 "internal", "an internal error kept the node from answering; see the node's log"
             )

@@ -36,8 +36,8 @@ def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
         for name, value in query.items():
             if name not in lists and value != values[name]:
                 raise _wrong(
-                    "this is given with two values, and takes one: give this query parameter "
-                    "only once",
+                    "this query parameter is given with two values, and takes one: give it only "
+                    "once",
                     f"/{name}",
                 )
     for name in values.keys() & readers:
@@ -59,7 +59,9 @@ def check_places(found: Mapping[str, str], kinds: Mapping[str, Any]) -> None:
             msgspec.convert(found[name], kind)
         except msgspec.ValidationError as error:
             _, text = pointer_of(error, kind)
-            raise ProblemError("validation", f"{name} in the address: {text}") from None
+            raise ProblemError(
+                "validation", f"the {name} in the URL's path is invalid: {text}"
+            ) from None
 
 
 def _wrong(text: str, pointer: str) -> ProblemError:

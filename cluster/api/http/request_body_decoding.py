@@ -206,7 +206,7 @@ def unreadable(error: msgspec.DecodeError, raw: bytes) -> ProblemError:
         return ProblemError("invalid_json", "the body is empty")
     if start[0] not in "{[":  # a form, YAML, CSV ...
         return ProblemError(
-            "invalid_json", f"this is not JSON, it begins with {start!r}: send JSON"
+            "invalid_json", f"the body is not JSON, because it begins with {start!r}: send JSON"
         )
     steps = find_half(raw)
     if steps is None:

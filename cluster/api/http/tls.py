@@ -82,7 +82,10 @@ class ServerCertificate:
 
 
 def _refuse_password() -> str:
-    raise ValueError("is protected by a password, which nobody can type at a restart; remove it")
+    raise ValueError(
+        "the private key is protected by a password, which nobody can type at a restart; remove "
+        "the password"
+    )
 
 
 def peer_context(settings: Settings) -> ssl.SSLContext | bool:

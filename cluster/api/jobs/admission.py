@@ -105,7 +105,9 @@ def problem_with(services: Services, queue: str, count: int) -> ProblemError | N
         raise ProblemError("too_busy", text, retry_after_s=overload.retry_after_s)
     pending, maximum = views.pending_in_queue(services.raft.state, queue), _maximum(services, queue)
     if services.vitals.memory.is_warned and (reason := _shortage(services, queue, pending + count)):
-        return ProblemError("memory_full", f"{reason}; nothing was applied")
+        return ProblemError(
+            "memory_full", f"the jobs were refused, because {reason}; nothing was applied"
+        )
     return None if pending + count <= maximum else _full(queue, pending, count, maximum)
 
 

@@ -104,7 +104,10 @@ def pairs_of(texts: Iterable[str]) -> list[tuple[str, str]]:
     """Parses metadata filters such as `order:42` from a query string. Raises ProblemError."""
     pairs = [*dict.fromkeys(map(_pair_of, texts))]
     if len({name for name, _ in pairs}) < len(pairs):
-        raise refuse("/metadata", "the same name is given with two values, so no job can match")
+        raise refuse(
+            "/metadata",
+            "the metadata filter gives the same name with two values, so no job can match",
+        )
     return pairs
 
 

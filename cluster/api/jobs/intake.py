@@ -128,7 +128,9 @@ def check_payload(text: bytes, settings: Settings, advice: str = BY_ADDRESS) -> 
         message = f"the payload has {size} bytes; {bytes_max} are allowed: {advice}"
         raise ProblemError("payload_too_large", message, pointer="/payload")
     if is_too_deep(text):
-        raise refuse("/payload", f"this is nested too deeply: {NESTED_MAX} levels are allowed")
+        raise refuse(
+            "/payload", f"the payload is nested too deeply: {NESTED_MAX} levels are allowed"
+        )
 
 
 def name_of(request: Definition) -> str:
@@ -170,7 +172,7 @@ def retry_of(request: RetryRequest) -> RetrySpec:
     if request.max_seconds < request.base_seconds:
         raise refuse(
             "/retry/max_seconds",
-            "max_seconds is too small: this must not be less than base_seconds",
+            "max_seconds must not be less than base_seconds",
         )
     return RetrySpec(
         request.strategy, ms(request.base_seconds), ms(request.max_seconds), request.jitter
@@ -201,7 +203,8 @@ def due_ms(request: JobRequest, now_ms: int) -> int:
     run_at_ms = instant_ms(request.run_at, "/run_at")
     if run_at_ms < now_ms - PAST_SLACK_MS:
         raise refuse(
-            "/run_at", "this moment has passed; give a future time, or omit run_at to start now"
+            "/run_at",
+            "the time in run_at has passed; give a future time, or omit run_at to start now",
         )
     return run_at_ms if run_at_ms > now_ms else 0
 
@@ -280,7 +283,7 @@ def logical_time_of(request: LogicalTimeRequest | None) -> LogicalTime | None:
     if not 0 <= start_ms <= nominal_ms:
         raise refuse(
             "/logical_time/interval_start",
-            "interval_start is out of range: this must be between 1970 and nominal_at",
+            "interval_start must be between 1970 and nominal_at",
         )
     if request.schedule_id:
         check_label(request.schedule_id, "/logical_time/schedule_id")
@@ -319,8 +322,8 @@ def opening_of(payload: bytes) -> bytes:
     except msgspec.DecodeError:
         raise refuse(
             "/payload",
-            "the payload is not a JSON object: this must be an object, because the field `job` "
-            "with the other job's outcome is added to it",
+            "the payload must be an object, because the field `job` with the other job's outcome "
+            "is added to it",
         ) from None
     if "job" in fields:
         raise refuse(
@@ -358,7 +361,7 @@ def _expires_ms(request: JobRequest, starts_ms: int) -> int:
         return unnamed(ends_ms) if ON_CONFLICT[request.on_conflict] in FOLLOWING else ends_ms
     expires_ms = instant_ms(request.expires_at, "/expires_at")
     if expires_ms <= starts_ms:
-        raise refuse("/expires_at", "this time must be later than the job's start time")
+        raise refuse("/expires_at", "expires_at must be later than the job's start time")
     return expires_ms
 
 

@@ -79,7 +79,9 @@ def _read(text: bytes, pointer: str) -> Any:
     try:
         return msgspec.json.decode(text)
     except msgspec.DecodeError as error:
-        raise ProblemError("validation", f"this cannot be read: {error}", pointer=pointer) from None
+        raise ProblemError(
+            "validation", f"this JSON value cannot be read: {error}", pointer=pointer
+        ) from None
 
 
 def question_of(asked: wire.Asked | None) -> Question | None:
@@ -170,7 +172,7 @@ async def _give(call: Call[wire.AnswerRequest, Any], row: Question, by: str) -> 
         message = f"an answer has at most {wire.ANSWER_BYTES_MAX} bytes, not {len(value)}"
         raise ProblemError("payload_too_large", message)
     if is_too_deep(value):
-        raise ProblemError("validation", "this is nested too deeply", pointer="/value")
+        raise ProblemError("validation", "the answer is nested too deeply", pointer="/value")
     if found := misfit(msgspec.json.decode(plain(services, row.schema)), _read(value, "/value")):
         raise ProblemError("validation", found.text, pointer=f"/value{found.pointer}")
     result = await services.proposer.propose(AnswerQuestion(row.id, value, by))

@@ -34,7 +34,10 @@ class PeerClockClient:
         try:
             async with self._session.get(base_url + READING_PATH, allow_redirects=False) as answer:
                 if answer.status != 200 or (answer.content_length or 0) > ANSWER_BYTES_MAX:
-                    raise AskError(f"status {answer.status}")
+                    raise AskError(
+                        "the other node answered the request for its clock with status "
+                        f"{answer.status}"
+                    )
                 body = await answer.read()
         except (aiohttp.ClientError, OSError) as error:
             raise AskError(str(error)) from error

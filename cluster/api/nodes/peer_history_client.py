@@ -99,7 +99,10 @@ class PeerHistoryClient:
         if answer.status == 200:
             return body
         kind = AskLaterError if "Retry-After" in answer.headers else AskError
-        raise kind(f"status {answer.status}: {_detail(body)}")
+        raise kind(
+            f"the other node answered the request for its history with status {answer.status}: "
+            f"{_detail(body)}"
+        )
 
     async def close(self) -> None:
         if self._session is not None:

@@ -107,7 +107,7 @@ def _bounds(request: wire.ScheduleRequest) -> tuple[int, int]:
     start_ms = moment_ms(request.start_at, "/start_at") if request.start_at is not None else 0
     end_ms = moment_ms(request.end_at, "/end_at") if request.end_at is not None else 0
     if request.end_at is not None and end_ms <= start_ms:
-        raise refuse("/end_at", "this time must come after start_at")
+        raise refuse("/end_at", "end_at must come after start_at")
     return start_ms, end_ms
 
 
@@ -123,7 +123,9 @@ def _window(request: WindowRequest | BlackoutRequest, place: str) -> Window:
     start_s = _time_of_day_s(request.from_, f"{place}/from")
     end_s = _time_of_day_s(request.to, f"{place}/to")
     if start_s == DAY_S:
-        raise refuse(f"{place}/from", "a day starts at 00:00; 24:00 can only be an end")
+        raise refuse(
+            f"{place}/from", "a period cannot start at 24:00: write 00:00 for the start of a day"
+        )
     if start_s == end_s:
         raise refuse(
             f"{place}/to",
@@ -158,7 +160,11 @@ def _blackouts(
 
 def _span(request: BlackoutRequest, place: str) -> Span:
     if request.weekdays is not None:
-        raise refuse(f"{place}/weekdays", "only a blackout by time of day has weekdays")
+        raise refuse(
+            f"{place}/weekdays",
+            "only a blackout by time of day can have weekdays: leave them out, or give times "
+            "such as 12:00",
+        )
     from_ms = _parsed_ms(request.from_, f"{place}/from")
     until_ms = _parsed_ms(request.to, f"{place}/to")
     if until_ms <= from_ms:
@@ -189,13 +195,13 @@ def refuse_past_times(plan: Plan, request: wire.ScheduleRequest, now_ms: int) ->
                 if _epoch_ms(time) <= now_ms:
                     raise refuse(
                         f"{place}/at/{number}",
-                        "this time has passed, so the schedule would never fire: give a future "
-                        "end_at",
+                        "this time has passed, so the schedule would never fire at it: give a "
+                        "future time",
                     )
     if plan.end_ms and plan.end_ms <= now_ms:
         raise refuse(
             "/end_at",
-            "this time has passed, so the schedule would never fire at it: give a future time",
+            "end_at has passed, so the schedule would never fire: give a future end_at",
         )
 
 

@@ -224,7 +224,9 @@ async def _filled_template(services: Services, request: ScheduleRequest) -> Any:
     except ProblemError as problem:
         pointer = "/template_version" if problem.pointer else "/template"
         code = "validation" if problem.code == "unknown_template" else problem.code
-        raise ProblemError(code, f"template {name}: {problem.detail}", pointer=pointer) from None
+        raise ProblemError(
+            code, f"the schedule cannot use the template {name}: {problem.detail}", pointer=pointer
+        ) from None
     if wanted is None and not row.active:
         detail = f"template {name} has drafts only: activate one, or give `template_version`"
         raise refuse("/template", detail)
@@ -256,6 +258,10 @@ def _accepting_placeholders(content: TemplateContent, values: dict[str, Any]) ->
         text = encode_json(values[name])
         if (sample := SAMPLE_TIME.filled(text)) != text:
             if refusal := parameters[name].refusal(msgspec.json.decode(sample)):
-                raise Unfit(name, f"{refusal}, but a run would get {sample.decode():.80}")
+                raise Unfit(
+                    name,
+                    f"{refusal}, but with its placeholders filled in, a run would get "
+                    f"{sample.decode():.80}",
+                )
             parameters[name] = Parameter("any")
     return replace(content, parameters=parameters)

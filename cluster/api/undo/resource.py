@@ -92,7 +92,8 @@ def _find(call: Call[Any, Any]) -> UndoEntry:
         raise refusal(Rejected.UNKNOWN, about=_log(call.services))
     if not WHO.get().may(NEEDS.get(entry.action, SUBMIT_QUEUE)):
         raise ProblemError(
-            "forbidden", f"this key may not {entry.action}, so it may not undo that either"
+            "forbidden",
+            f"this key may not {entry.action}, so it may not undo that operation either",
         )
     return entry
 

@@ -74,7 +74,7 @@ async def _only(scaling: Scaling, name: str, target_s: float = 0) -> SlotDemand:
         f"no workers of a pool {name!r:.250} have ever registered, and no queue of that name "
         "has jobs"
     )
-    raise ProblemError("unknown_pool", f"{message}; known: {known}")
+    raise ProblemError("unknown_pool", f"{message}; the known pools are: {known}")
 
 
 @routes.add(

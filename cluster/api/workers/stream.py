@@ -261,7 +261,7 @@ class Connection:
             return False
         frame = frame_codec.decode(message.data) if message.type is WSMsgType.BINARY else None
         if not isinstance(frame, from_worker.Register):
-            raise BadFrame("the first frame must be register")
+            raise BadFrame("the first frame that a worker sends must be register")
         offer = frame.offer
         if len(message.data) > frame_codec.LARGE_BYTES:
             await asyncio.sleep(0)

@@ -152,7 +152,8 @@ def _edges(
     if isinstance(request.join, int) and request.join > len(after):
         raise refuse(
             f"/steps/{place}/join",
-            f"`join` is too large: this step waits for {len(after)} steps only",
+            f"`join` is too large: this step waits for {len(after)} steps only, so it cannot "
+            "require more",
         )
     return after
 

@@ -88,7 +88,9 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             try:
                 roster.appended(index, decode_members(command[1:]))
             except ValueError as error:
-                raise ConsensusStartError(f"journal entry {index}: {error}") from error
+                raise ConsensusStartError(
+                    f"the member list in journal entry {index} cannot be read: {error}"
+                ) from error
         roster.recovered()
 
     # What the engine reads -----------------------------------------------------------------

@@ -95,10 +95,17 @@ def read_journal(
     durable = read_mark(storage, folder)
     if durable >= found.next_batch:
         path, offset = found.cut or (paths[-1] if paths else folder, 0)
-        raise corrupt(path, offset, f"batch {found.next_batch}, once durable, is missing")
+        raise corrupt(
+            path,
+            offset,
+            f"the journal's batch {found.next_batch} is missing, although it had been written to "
+            "disk",
+        )
     found.committed = min(read_mark(storage, folder, COMMITTED), found.last_index)
     if found.term < found.last_term:
-        raise corrupt(paths[-1], 0, "the stored term is older than the last entry's")
+        raise corrupt(
+            paths[-1], 0, "the stored Raft term is older than the term of the last log entry"
+        )
     return found
 
 
@@ -131,15 +138,15 @@ def read_segment(
     if header.cluster != cluster:
         raise corrupt(path, 0, "the segment belongs to another cluster")
     if header.sequence != int(path.stem.partition("-")[0]):
-        raise corrupt(path, 0, f"this is segment {header.sequence} under another name")
+        raise corrupt(path, 0, f"the file is journal segment {header.sequence} under another name")
     if found.segments and header.sequence != found.next_segment:
-        raise corrupt(path, 0, f"segment {found.next_segment} before it is missing")
+        raise corrupt(path, 0, f"the preceding journal segment {found.next_segment} is missing")
     segment = Segment(path, header.sequence, found.last_index, 0)
     offset = segment.size = _read_batches(found, segment, data, header.nonce, checked=checked)
     if records.any_batch_after(data, offset, header.nonce) is not None:
         raise corrupt(path, offset, "damaged data is followed by intact data")
     if offset == records.SEGMENT_HEADER.size:
-        raise corrupt(path, offset, "the first batch is damaged")
+        raise corrupt(path, offset, "the first batch of the journal segment is damaged")
     # Unreadable bytes at the end may have been a batch. The next segment's first batch number
     # detects that, and for the last segment the durability mark does.
     if is_last and offset < len(data):
@@ -157,7 +164,9 @@ def _read_batches(
     while (batch := records.batch_at(view, offset, nonce, checked=checked)) is not None:
         sequence, body = batch
         if (found.segments or not is_first) and sequence != found.next_batch:
-            raise corrupt(segment.path, offset, f"batch {found.next_batch} is missing")
+            raise corrupt(
+                segment.path, offset, f"the journal's batch {found.next_batch} is missing"
+            )
         try:
             for kind, a, b, payload in records.records_in(body):
                 if is_first and kind == records.BASE:
@@ -175,11 +184,13 @@ def _read_batches(
 def _replay(found: Recovered, kind: int, a: int, b: int, payload: bytes) -> None:
     if kind == records.ENTRY:
         if a != found.last_index + 1 or b < found.last_term:
-            raise ValueError(f"entry {a} of term {b} does not follow {found.last_index}")
+            raise ValueError(
+                f"the journal's entry {a} of term {b} does not follow entry {found.last_index}"
+            )
         found.entries.append((payload, a, b))
     elif kind == records.HARD_STATE:
         if a < found.term:
-            raise ValueError(f"the term goes back from {found.term} to {a}")
+            raise ValueError(f"the Raft term goes back from {found.term} to {a}")
         found.term, found.vote = a, (payload.decode() if b else None)
     elif kind == records.TRUNCATE:
         _truncate(found, a, b)
@@ -206,5 +217,8 @@ def _begin_segment(found: Recovered, segment: Segment, index: int, term: int) ->
     if not found.segments:
         found.base_index, found.base_term = index, term
     elif (index, term) != (found.last_index, found.last_term):
-        raise ValueError(f"the segment begins after {index}, the log ends at {found.last_index}")
+        raise ValueError(
+            f"the journal segment begins after entry {index}, but the log ends at "
+            f"{found.last_index}"
+        )
     segment.base_index = index

@@ -79,7 +79,7 @@ class Membership(Side):
         after = removing(self._roster.current, node_id)
         if node_id == self._config.node_id:
             raise MembershipError(
-                "is_leader", f"{node_id} leads; hand leadership over before it is removed"
+                "is_leader", f"{node_id} is the leader; hand leadership over before it is removed"
             )
         self._check_quorum(after)
         self._enter(after, callback)
@@ -169,7 +169,9 @@ class Membership(Side):
 
     def check_ready(self) -> None:
         if not self._engine.is_leader:
-            raise MembershipError("not_leader", "only the leader changes the members")
+            raise MembershipError(
+                "not_leader", "only the leader changes the members, and this node is not the leader"
+            )
         if not self._may_change():
             raise MembershipError(
                 "change_pending",

@@ -72,7 +72,11 @@ def report(counters: Counters, reason: str, whom: str) -> None:
         return
     if reason in WORDS and times & (times - 1) == 0:
         logger.warning(
-            "connection with %s refused: %s (%s, %d)", whom, WORDS[reason], reason, times
+            "connection with %s refused: %s (reason %s, seen %d times)",
+            whom,
+            WORDS[reason],
+            reason,
+            times,
         )
 
 
@@ -82,9 +86,9 @@ def report_known_otherwise(counters: Counters, peer: str) -> None:
     times = counters.dropped["known_otherwise"]
     if times & (times - 1) == 0:
         logger.warning(
-            "%s knows this node with another data folder: either that peer is behind, or "
-            "you must remove this node from the cluster before adding it with its new "
-            "folder (%d)",
+            "%s knows this node with another data folder: either that peer is behind, or you "
+            "must remove this node from the cluster before adding it with its new folder (seen "
+            "%d times)",
             peer,
             times,
         )

@@ -143,7 +143,7 @@ class Listener:
         times = self._counters.errors[name]
         if times & (times - 1) == 0:
             logger.error(
-                "cannot accept connections: %s (%d); raise the limit of open files",
+                "cannot accept connections: %s (seen %d times); raise the limit of open files",
                 error.strerror,
                 times,
             )

@@ -238,8 +238,8 @@ class Certificates:
 
 def _refuse_password() -> str:
     raise ValueError(
-        "is protected by a password, which cannot be entered at a restart; remove the "
-        "password from the key"
+        "the private key is protected by a password, which cannot be entered at a restart; "
+        "remove the password from the key"
     )
 
 

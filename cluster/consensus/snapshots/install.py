@@ -181,7 +181,7 @@ def choose_snapshot(
     if not guards.on("b5_refuse_damage"):
         return None  # what the library does: start with nothing, and vote
     if complaints:
-        raise ConsensusStartError(f"{complaints[0]}; {FIX}")
+        raise ConsensusStartError(f"this node cannot start, because {complaints[0]}; {FIX}")
     _check_reach(store, found, 1)
     return None
 

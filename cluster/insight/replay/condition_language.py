@@ -87,18 +87,23 @@ def parse_condition(text: str) -> Condition:
     if word in ("paused", "schedule"):
         return _switch(text, word, name, comparison, value)
     if word not in (*COUNTS, "oldest", "failed"):
-        raise ConditionError(f"{text!r}: {word!r} is not known; write one like {EXAMPLES}")
+        raise ConditionError(
+            f"in the condition {text!r}, {word!r} is not known; write one like {EXAMPLES}"
+        )
     if comparison not in COMPARED:
-        raise ConditionError(f"{text!r} needs a limit; write one like {EXAMPLES}")
+        raise ConditionError(f"the condition {text!r} needs a limit; write one like {EXAMPLES}")
     limit = _limit(text, value, is_time=word == "oldest")
     about = _thing(name, KNOWN_OF.get(word, "queue"))
     if about.kind != KNOWN_OF.get(word, about.kind):
-        raise ConditionError(f"{text!r}: {word} applies only to a {KNOWN_OF[word]}")
+        raise ConditionError(
+            f"in the condition {text!r}, {word} applies only to a {KNOWN_OF[word]}"
+        )
     if word in COUNTS:
         return CountCondition(about, COUNTS[word], COMPARED[comparison], limit)
     if comparison not in (">", ">="):
         raise ConditionError(
-            f"{text!r}: {word} supports only > and >=, e.g. {word}({name}) > {value}"
+            f"in the condition {text!r}, {word} supports only > and >=, e.g. {word}({name}) > "
+            f"{value}"
         )
     if word == "oldest":
         return OldestJobCondition(about, round(limit * 1000))
@@ -113,7 +118,7 @@ def _limit(text: str, value: str, *, is_time: bool) -> float:
     except ValueError:
         pass
     wanted = "a duration such as 5m" if is_time else "a number"
-    raise ConditionError(f"{text!r}: {value!r} is not {wanted}")
+    raise ConditionError(f"in the condition {text!r}, {value!r} is not {wanted}")
 
 
 def _thing(name: str, kind: str) -> Thing:
@@ -130,7 +135,8 @@ def _switch(
     if word == "schedule" and comparison == "is" and value in SCHEDULE_STATES:
         return BooleanCondition(Thing("schedule", name), SCHEDULE_STATES[value])
     raise ConditionError(
-        f"{text!r}: write paused({name}), schedule({name}) is deleted or schedule({name}) is paused"
+        f"the condition {text!r} is not valid: write paused({name}), schedule({name}) is deleted "
+        f"or schedule({name}) is paused"
     )
 
 

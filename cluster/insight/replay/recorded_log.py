@@ -175,7 +175,7 @@ def _read(file: SnapshotFile, how: Callable[[Iterator[bytes]], T]) -> T:
             f"{file.path} has just been replaced by a newer one: try again"
         ) from error
     except (SnapshotFileError, ValueError, OSError) as error:
-        raise BackupError(f"{file.path} cannot be loaded: {error}") from error
+        raise BackupError(f"the snapshot {file.path} cannot be loaded: {error}") from error
 
 
 def _of_backups(text: str, scratch: Path) -> RecordedLog:

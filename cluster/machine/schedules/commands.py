@@ -189,7 +189,7 @@ class StartBackfill(Struct, array_like=True, frozen=True, gc=False, tag=19):
                 f"{len(self.nominals)}"
             )
         if not is_increasing(self.nominals):
-            raise ValueError("nominal times must increase")
+            raise ValueError("the nominal times of a backfill must increase")
 
 
 class StartDatedBackfill(StartBackfill, array_like=True, frozen=True, gc=False, tag=263):

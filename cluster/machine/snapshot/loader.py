@@ -64,9 +64,9 @@ class Loader:
         position = SECTIONS.index(section)
         once = section in {"header", "end"}
         if position < self._section or (once and position == self._section):
-            raise ValueError("it is out of order")
+            raise ValueError("the section is out of order")
         if self._section < 0 and section != "header":
-            raise ValueError("the header must come first")
+            raise ValueError("the snapshot's header must come first")
         self._section = position
         self._take[section](body)
 
@@ -94,11 +94,13 @@ class Loader:
 
     def _header(self, header: Header) -> None:
         if header.format != FORMAT:
-            raise ValueError(f"format {header.format} is not {FORMAT}")
+            raise ValueError(
+                f"the snapshot has format {header.format}, but this release reads format {FORMAT}"
+            )
         if too_new := refusal(header.level, self._highest_level):
             raise ValueError(too_new)
         if header.now_ms < 0:
-            raise ValueError(f"its time is {header.now_ms}")
+            raise ValueError(f"the snapshot's time is {header.now_ms}, but it must not be negative")
         state = self._state
         state.now_ms, state.epoch, state.digest = header.now_ms, header.epoch, header.digest
         state.next_job_id = header.next_job_id
@@ -166,7 +168,10 @@ class Loader:
             for job_id in worker.running:
                 job = tables.jobs.row(job_id)
                 if job is None or job.state != lifecycle.RUNNING or job.worker_id != worker.id:
-                    raise ValueError(f"snapshot: worker {worker.id} holds no such job: {job_id}")
+                    raise ValueError(
+                        f"in the snapshot, worker {worker.id} holds job {job_id}, which is not "
+                        "running on that worker"
+                    )
                 worker.running[job_id] = job.attempt
                 held += 1
         if held != sum(queue.running for queue in tables.queues.values()):

@@ -314,7 +314,7 @@ def _search(
         if from_ms > hit.at_ms:
             hits = _bounded(plan, engine, from_ms)
         yield
-    raise GaveUp(f"none of the next {steps_max} instants runs")
+    raise GaveUp(f"none of the schedule's next {steps_max} planned times leads to a run")
 
 
 def _bounded(plan: Plan, hits: Hits, after_ms: int) -> Iterator[Hit]:

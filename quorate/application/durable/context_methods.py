@@ -156,7 +156,10 @@ class Calls:
             The event, or None after the timeout.
         """
         if not events and not isinstance(name, str):
-            raise TypeError('name the events: ctx.event(("paid", 7), "paid:7", timeout="1d")')
+            raise TypeError(
+                "ctx.event needs the events to wait for when its first argument is not a string, "
+                'as in ctx.event(("paid", 7), "paid:7", timeout="1d")'
+            )
         return await self.function().event(name, events or (str(name),), timeout)
 
     @overload

@@ -94,13 +94,13 @@ class Saver:
             self.room = room
             if isinstance(error, Unsavable):
                 raise
-            raise Unsavable(f"saving it raised {type(error).__name__}") from error
+            raise Unsavable(f"saving the value raised {type(error).__name__}") from error
 
     def save(self, value: Any) -> Any:
         self.work -= 1
         self.use(VALUE_BYTES)
         if id(value) in self._path or len(self._path) > DEPTH_MAX:
-            raise Unsavable("it contains itself or is nested too deeply")
+            raise Unsavable("the value contains itself or is nested too deeply")
         self._path.append(id(value))
         try:
             return self._save(value)
@@ -242,7 +242,9 @@ _BUILT_IN: dict[str, Callable[[Any], Any]] = {
 def _instance(place: str, value: Any, *, is_enum: bool) -> Any:
     kind: Any = class_at(place)
     if kind is None:
-        raise Unsavable(f"its class {place} is not imported here, or is defined inside a function")
+        raise Unsavable(
+            f"the value's class {place} is not imported here, or is defined inside a function"
+        )
     if is_enum and issubclass(kind, Enum):
         return kind(value)
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):
@@ -258,4 +260,4 @@ def _instance(place: str, value: Any, *, is_enum: bool) -> Any:
             if name in value or not hasattr(kind, name):  # A new field may have a default.
                 object.__setattr__(instance, name, value[name])
         return instance
-    raise Unsavable(f"its class {place} has changed")
+    raise Unsavable(f"the value's class {place} has changed since it was saved")

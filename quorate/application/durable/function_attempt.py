@@ -1023,7 +1023,9 @@ class Function:
                 # The worker will learn that it has lost the job.
                 await self._context.wait_cancelled()
                 raise asyncio.CancelledError(answer.detail)
-            raise StepRefused(f"{names.shown(move.name)!r}: {answer.detail}")
+            raise StepRefused(
+                f"the cluster refused the step {names.shown(move.name)!r}: {answer.detail}"
+            )
 
     async def _pause_after_refusal(self, move: StepMove) -> None:
         """Pauses before a retry. The function frees its slot, as the jobs that fill the cluster may

@@ -60,7 +60,7 @@ async def ask(
                 "or Literal, or for a dataclass of them"
             )
         reason = str(error).replace("`$.text`", "the question").replace("`$.note`", "`text`")
-        raise StepRefused(f"{question!r:.100} cannot be asked: {reason}") from error
+        raise StepRefused(f"the question {question!r:.100} cannot be asked: {reason}") from error
     wanted = StepMove("wait", seconds=end_of(timeout), question=asked)
     found = await function.wait(wait_name, wanted)
     if found is None:

@@ -22,9 +22,12 @@ COLUMNS = ("number", "at", "by", "action", "target", "after")
 def add(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
     listing = ask(verbs, "list", run_list, "list the latest changes, newest first")
-    listing.add_argument("--limit", type=int, default=50, help="the maximum number of rows (50)")
     listing.add_argument(
-        "--tenant", help="list changes by this tenant's users (users without a tenant)"
+        "--limit", type=int, default=50, help="the maximum number of rows (default: 50)"
+    )
+    listing.add_argument(
+        "--tenant",
+        help="list only the changes made by this tenant's users (default: users without a tenant)",
     )
     export = leaf(verbs, "export", run_export, "append new entries to a file, oldest first")
     deleted = ask(
@@ -34,7 +37,7 @@ def add(verbs: Commands) -> None:
         "show the former definitions of deleted schedules and calendars",
     )
     deleted.add_argument(
-        "--limit", type=int, default=500, help="how many recent changes to search (500)"
+        "--limit", type=int, default=500, help="how many recent changes to search (default: 500)"
     )
     verify = leaf(verbs, "verify", run_verify, "check that no entry is missing or was altered")
     for parser in (export, verify):
@@ -42,7 +45,7 @@ def add(verbs: Commands) -> None:
             "file",
             type=Path,
             nargs="?" if parser is verify else None,
-            help="JSON lines, as `quorate audit export` writes them",
+            help="a file of JSON lines, as `quorate audit export` writes them",
         )
 
 

@@ -62,8 +62,8 @@ def add(verbs: Commands) -> None:
     init.add_argument(
         "--grace",
         type=seconds,
-        help="how long requests without a key may still submit and run jobs (1h if workers are "
-        "registered, else 0)",
+        help="how long requests without a key may still submit and run jobs (default: 1h if "
+        "workers are registered, else 0)",
     )
     ask(verbs, "status", run_status, "show whether keys are required, and which key you are using")
     ask(verbs, "close", run_close, "end the grace period, so that every request needs a key")
@@ -80,12 +80,15 @@ def add(verbs: Commands) -> None:
     )
     create.add_argument("--queues", help="restrict the key to these queues, separated by commas")
     create.add_argument(
-        "--expires", type=seconds, help="how long the key is valid, e.g. 90d (no expiry)"
+        "--expires", type=seconds, help="how long the key is valid, e.g. 90d (default: no expiry)"
     )
     create.add_argument(
         "--payloads",
         choices=("yes", "no"),
-        help=("whether the key may see payloads, outputs and logs (no for viewers and operators)"),
+        help=(
+            "whether the key may see payloads, outputs and logs (default: no for viewers and "
+            "operators)"
+        ),
     )
     ask(verbs, "tenants", run_tenants, "list the tenants with their quotas and usage")
     quotas = ask(verbs, "quotas", run_quotas, "show a tenant's quotas, or change the given ones")
@@ -101,10 +104,10 @@ def add(verbs: Commands) -> None:
         (
             "submissions",
             _number,
-            "submission requests per key and minute; a batch counts as one (1000)",
+            "submission requests per key and minute; a batch counts as one (default: 1000)",
         ),
         ("bytes", size, "submitted bytes per minute, such as 50MB"),
-        ("weight", _number, "the tenant's relative share of shared workers (1)"),
+        ("weight", _number, "the tenant's relative share of shared workers (default: 1)"),
     ):
         quotas.add_argument(
             f"--{name}", type=_or_none(kind), default=argparse.SUPPRESS, help=message
@@ -120,7 +123,10 @@ def add(verbs: Commands) -> None:
         parser.add_argument("tenant")
     rotate = leaf(verbs, "rotate", run_rotate, "replace a key's secret, and print the new one")
     rotate.add_argument(
-        "--overlap", type=seconds, default=86_400.0, help="how long the old secret stays valid (1d)"
+        "--overlap",
+        type=seconds,
+        default=86_400.0,
+        help="how long the old secret stays valid (default: 1d)",
     )
     login.add(verbs)
     revoke = ask(verbs, "revoke", run_revoke, "revoke a key immediately")

@@ -41,7 +41,7 @@ def add(verbs: Commands) -> None:
         help=f"read a token (JWT) from {TOKEN_VARIABLE} or standard input, as in CI",
     )
     sign_on = ask(verbs, "sign-on", run_sign_on, "list or configure single sign-on providers")
-    sign_on.add_argument("name", nargs="?", help="the provider to change")
+    sign_on.add_argument("name", nargs="?", help="the name of the sign-on provider to change")
     sign_on.add_argument("--issuer", help="the issuer URL, as it appears in the provider's tokens")
     sign_on.add_argument(
         "--client-id", help="the client id, which must be the audience of the tokens"
@@ -61,9 +61,12 @@ def add(verbs: Commands) -> None:
         ),
     )
     sign_on.add_argument(
-        "--session", type=seconds, default=43_200.0, help="how long an issued key is valid (12h)"
+        "--session",
+        type=seconds,
+        default=43_200.0,
+        help="how long an issued key is valid (default: 12h)",
     )
-    sign_on.add_argument("--delete", action="store_true", help="delete the provider")
+    sign_on.add_argument("--delete", action="store_true", help="delete the sign-on provider")
 
 
 def run_login(args: argparse.Namespace) -> int:

@@ -25,7 +25,9 @@ def add(verbs: Commands) -> None:
     add_list(verbs, "secrets", COLUMNS, "list the secrets; nobody can read their values")
     store = leaf(verbs, "set", run_set, "store a secret, which is read from standard input")
     store.add_argument("name")
-    store.add_argument("--file", type=Path, help="read it from a file instead")
+    store.add_argument(
+        "--file", type=Path, help="read the secret from this file instead of standard input"
+    )
     store.add_argument("--for", dest="tasks", type=_tasks, action="extend", help=FOR)
     bind = leaf(verbs, "bind", run_bind, "change which tasks may use a secret; its value stays")
     bind.add_argument("name")

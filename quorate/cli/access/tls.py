@@ -38,11 +38,20 @@ def add(verbs: Commands) -> None:
     )
     _out(ca)
     option(
-        ca, "--days", scope="tls", type=_days, default=CA_DAYS, help=f"validity in days ({CA_DAYS})"
+        ca,
+        "--days",
+        scope="tls",
+        type=_days,
+        default=CA_DAYS,
+        help=f"how many days the authority is valid (default: {CA_DAYS})",
     )
     cert = leaf(verbs, "cert", run_cert, "issue the certificate of a node", ["--json"])
     option(
-        cert, "--ca", scope="tls", default=".", help="folder with ca.crt and ca.key (this folder)"
+        cert,
+        "--ca",
+        scope="tls",
+        default=".",
+        help="folder with ca.crt and ca.key (default: this folder)",
     )
     cert.add_argument(
         "--node",
@@ -65,14 +74,20 @@ def add(verbs: Commands) -> None:
         scope="tls",
         type=_days,
         default=NODE_DAYS,
-        help=f"validity in days ({NODE_DAYS})",
+        help=f"how many days the certificate is valid (default: {NODE_DAYS})",
     )
     show = leaf(verbs, "show", run_show, "print the details of a certificate", ["--json"])
     show.add_argument("file", type=Path)
 
 
 def _out(parser: argparse.ArgumentParser) -> None:
-    option(parser, "--out", scope="tls", default=".", help="folder for the new files (this folder)")
+    option(
+        parser,
+        "--out",
+        scope="tls",
+        default=".",
+        help="folder for the new files (default: this folder)",
+    )
 
 
 def _days(text: str) -> int:
@@ -176,7 +191,7 @@ def _read(path: Path) -> bytes:
         return path.read_bytes()
     except FileNotFoundError:
         hint = ": make the authority first with quorate tls ca" if path.name == CA_CRT else ""
-        raise UsageError(f"{path} does not exist{hint}") from None
+        raise UsageError(f"the file {path} does not exist{hint}") from None
 
 
 def _write(made: Pair, crt: Path, key: Path) -> tuple[Path, Path]:

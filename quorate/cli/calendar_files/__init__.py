@@ -68,7 +68,7 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
         raise CalendarRefused("the file is empty")
     for mark, what in NO_CALENDARS:
         if raw.startswith(mark):
-            raise CalendarRefused(f"this is {what}")
+            raise CalendarRefused(f"the file is not a calendar, but {what}")
     from . import email_attachments
 
     notes: list[str] = []

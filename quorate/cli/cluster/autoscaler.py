@@ -130,7 +130,9 @@ class Command:
         try:
             self._words = shlex.split(text)
         except ValueError as error:
-            raise UsageError(f"--command {text!r}: {error}") from None
+            raise UsageError(
+                f"the value of --command, {text!r}, cannot be split into words: {error}"
+            ) from None
         if not self._words:
             raise UsageError("--command is empty: give the program that resizes a pool")
         for name in _PLACE.findall(text):

@@ -38,13 +38,13 @@ def add(verbs: Commands) -> None:
         transfer,
         "--to",
         scope="transfer",
-        help="the new leader (the most up-to-date follower)",
+        help="the new leader (default: the most up-to-date follower)",
     )
     ask(verbs, "members", run_members, "list the members, and whether each is a voter or a learner")
     add = ask(
         verbs, "add", run_add, "add a node or promote a learner, and wait until it is a voter"
     )
-    add.add_argument("id", help="host:port under which the other nodes reach it")
+    add.add_argument("id", help="host:port at which the other nodes reach the new node")
     option(add, "--learner", scope="add", action="store_true", help="add a non-voting replica")
     remove = ask(verbs, "remove", run_remove, "remove a node permanently")
     remove.add_argument("id")
@@ -68,7 +68,7 @@ def add(verbs: Commands) -> None:
             scope="members",
             type=seconds,
             default=60.0,
-            help=f"{what}, e.g. 90 or 5m (60)",
+            help=f"{what}, e.g. 90 or 5m (default: 60)",
         )
     for parser in (remove, replace):
         option(

@@ -13,7 +13,7 @@ def add(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
     bundle = leaf(verbs, "bundle", run_bundle, "save the diagnostics of every node in one archive")
     bundle.add_argument(
-        "file", nargs="?", help="the archive to create (quorate-debug-<time>.tar.gz)"
+        "file", nargs="?", help="the archive to create (default: quorate-debug-<time>.tar.gz)"
     )
 
 

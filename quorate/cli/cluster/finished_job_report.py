@@ -27,9 +27,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Adds the options of the command to its parser."""
     command(parser, run)
     for flag, kind, default, text in (
-        ("--by", By, "task", "what to group the rows by (task)"),
+        ("--by", By, "task", "what to group the rows by (default: task)"),
         ("--span", Span, "day", "the period: the last 24 hours, 7 days or 30 days"),
-        ("--order", Order, None, "the sort order (jobs; with --cost: cost)"),
+        ("--order", Order, None, "the sort order (default: jobs; with --cost: cost)"),
     ):
         choices = get_args(kind)
         option(parser, flag, scope="report", choices=choices, default=default, help=text)
@@ -49,7 +49,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         scope="report",
         type=int,
         default=100,
-        help="the maximum number of rows (100)",
+        help="the maximum number of rows (default: 100)",
     )
     option(
         parser, "--csv", scope="report", action="store_true", help="print CSV, for a spreadsheet"

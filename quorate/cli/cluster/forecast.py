@@ -17,7 +17,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Adds the options of the command to its parser."""
     command(parser, run)
     for flag, text, more in (
-        ("--hours", "how many hours to look ahead (12)", {"type": float, "default": 12.0}),
+        ("--hours", "how many hours to look ahead (default: 12)", {"type": float, "default": 12.0}),
         ("--workers", "assume this number of workers", {"type": int}),
         (
             "--pool",
@@ -29,7 +29,11 @@ def add(parser: argparse.ArgumentParser) -> None:
             "leave out the jobs of queue:NAME, task:NAME or schedule:ID",
             {"action": "append"},
         ),
-        ("--limit", "the maximum number of queues and runs (100)", {"type": int, "default": 100}),
+        (
+            "--limit",
+            "the maximum number of queues and runs (default: 100)",
+            {"type": int, "default": 100},
+        ),
     ):
         option(parser, flag, scope="forecast", help=text, **more)
 

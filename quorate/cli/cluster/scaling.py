@@ -47,31 +47,31 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="scale only this pool; may be repeated",
     )
     for flag, kind, default, text in (
-        ("--min", int, 0, "the minimum number of workers per pool (0)"),
-        ("--max", int, 100, "the maximum number of workers per pool (100)"),
-        ("--step", int, 0, "the largest change in workers at a time; 0 for no limit (0)"),
+        ("--min", int, 0, "the minimum number of workers per pool (default: 0)"),
+        ("--max", int, 100, "the maximum number of workers per pool (default: 100)"),
+        ("--step", int, 0, "the largest change in workers at a time; 0 for no limit (default: 0)"),
         (
             "--calm",
             seconds,
             600.0,
-            "cooldown: scale down only after demand has been lower for this long (10min)",
+            "cooldown: scale down only after demand has been lower for this long (default: 10min)",
         ),
-        ("--every", seconds, EVERY_SECONDS, "the polling interval (5s)"),
+        ("--every", seconds, EVERY_SECONDS, "the polling interval (default: 5s)"),
     ):
         option(work, flag, scope="scaling", type=kind, default=default, help=text)
 
 
 def _add_target(parser: argparse.ArgumentParser) -> None:
-    description = "the longest time that a job should wait (the cluster's setting, 60s)"
+    description = "the longest time that a job should wait (default: the cluster's setting, 60s)"
     option(parser, "--target", scope="scaling", type=seconds, help=description)
-    description = "the slots per worker to assume for pools that never had a worker (16)"
+    description = "the slots per worker to assume for pools that never had a worker (default: 16)"
     option(parser, "--worker-slots", scope="scaling", type=int, help=description)
     description = (
         "the minimum number of workers per pool by time of day, e.g. 'mon-fri 08:00-18:00=5'; "
         "may be repeated"
     )
     option(parser, "--min-at", scope="scaling", action="append", help=description)
-    option(parser, "--timezone", scope="scaling", help="the time zone of --min-at (UTC)")
+    option(parser, "--timezone", scope="scaling", help="the time zone of --min-at (default: UTC)")
 
 
 def run(args: argparse.Namespace) -> int:

@@ -26,7 +26,7 @@ def add(verbs: Commands) -> None:
         "--to",
         scope="upgrade",
         type=int,
-        help="the feature level (the highest that any node supports)",
+        help="the feature level (default: the highest that any node supports)",
     )
     option(
         parser,

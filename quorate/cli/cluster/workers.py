@@ -35,7 +35,7 @@ def add(verbs: Commands) -> None:
     many.add_argument(
         "--count",
         type=int,
-        help="how many workers to drain, starting with those that lose the least work (1)",
+        help="how many workers to drain, starting with those that lose the least work (default: 1)",
     )
     many.add_argument(
         "--keep",

@@ -43,11 +43,11 @@ if TYPE_CHECKING:
     from ...clients.views import JobView
 
 CHANGES = {
-    "--payload": "JSON, or - to read it from stdin",
+    "--payload": "the new payload as JSON, or - to read it from stdin",
     "--queue": "move the job to this queue",
-    "--priority": "1..10, or critical, high, normal, low",
+    "--priority": "the new priority: 1 (most urgent) to 10, or critical, high, normal, low",
     "--delay": "start after this delay from now, e.g. 30 or 5m",
-    "--run-at": "RFC 3339 time to run at",
+    "--run-at": "start the job at this RFC 3339 time",
     "--max-retries": "the maximum number of retries after the first attempt",
     "--timeout": "the time limit of each attempt, e.g. 30 or 5m",
 }
@@ -78,7 +78,7 @@ def add(verbs: Commands) -> None:
         scope="list",
         type=int,
         default=50,
-        help="the maximum number of rows (50)",
+        help="the maximum number of rows (default: 50)",
     )
     show = ask(verbs, "show", run_show, "show the details of a job")
     cancel = leaf(verbs, "cancel", run_cancel, "cancel jobs, and stop them if they are running")
@@ -105,7 +105,9 @@ def add(verbs: Commands) -> None:
         "rerun from this step, and keep the steps that ended before it began; see `jobs steps`"
     )
     retry.add_argument("--from", dest="from_step", metavar="STEP", help=from_step)
-    retry.add_argument("--release", help="with ids: run on workers of this release (any release)")
+    retry.add_argument(
+        "--release", help="with ids: run on workers of this release (default: any release)"
+    )
     steps.failed_steps_option(retry)
     steps.add(verbs)
     clones.add(verbs)
@@ -139,7 +141,10 @@ def run_change(args: argparse.Namespace) -> int:
     }
     flags: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     if not flags:
-        raise UsageError(f"say what to change: {', '.join(CHANGES)}, --keys, --resource ...")
+        raise UsageError(
+            f"no change was given: pass at least one of {', '.join(CHANGES)}, --keys, --resource "
+            "..."
+        )
 
     async def change(client: Client) -> JobView:
         try:
@@ -303,7 +308,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
         try:
             wanted["older_than_seconds"] = seconds(wanted.pop("older-than"))
         except argparse.ArgumentTypeError as error:
-            raise UsageError(f"--older-than: {error}") from None
+            raise UsageError(f"the value of --older-than is invalid: {error}") from None
     if args.dry_run or (verb == "cancel" and wanted and is_watched(args)):
         body: dict[str, Any] = {"filter": wanted} if wanted else {"ids": args.ids}
         body |= {"dry_run": True, **steps.failed_steps_of(args)}

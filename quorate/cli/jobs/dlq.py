@@ -44,11 +44,16 @@ def add(verbs: Commands) -> None:
         scope="dlq",
         type=int,
         default=50,
-        help="the maximum number of rows (50)",
+        help="the maximum number of rows (default: 50)",
     )
     groups = ask(verbs, "groups", run_groups, "group dead jobs by their error, most frequent first")
     option(
-        groups, "--limit", scope="dlq", type=int, default=50, help="the maximum number of rows (50)"
+        groups,
+        "--limit",
+        scope="dlq",
+        type=int,
+        default=50,
+        help="the maximum number of rows (default: 50)",
     )
     show = ask(verbs, "show", run_show, "show the details of a dead job")
     show.add_argument("id")
@@ -58,7 +63,7 @@ def add(verbs: Commands) -> None:
     ):
         parser = leaf(verbs, verb, run, text)
         parser.add_argument("ids", nargs="*")
-        option(parser, "--all", scope="dlq", action="store_true", help="every dead job")
+        option(parser, "--all", scope="dlq", action="store_true", help="select every dead job")
         option(
             parser, "--group", scope="dlq", help="all jobs of this error group; see `dlq groups`"
         )
@@ -107,7 +112,7 @@ def _post(
 ) -> int:
     """Sends the replay or purge request, prints the count, and reports the ids that failed."""
     if bool(args.ids) + args.all + (args.group is not None) != 1:
-        raise UsageError("give ids, --group or --all")
+        raise UsageError("no dead jobs were selected: give ids, --group or --all")
     body: dict[str, Any] = {"all": True} if args.all else {"ids": args.ids}
     if args.group is not None:
         body = {"filter": {"group": args.group}}

@@ -28,12 +28,27 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "name", help="the task: simulate, command, http, or one that your workers define"
     )
-    option(parser, "--payload", scope="submit", help="JSON, or - to read it from stdin")
+    option(
+        parser,
+        "--payload",
+        scope="submit",
+        help="the job's payload as JSON, or - to read it from stdin",
+    )
     option(parser, "--secret", scope="submit", action="append", help=secret_option.HELP)
-    option(parser, "--queue", scope="submit", help="the job's queue (default)")
-    option(parser, "--priority", scope="submit", help="1..10, or critical, high, normal, low")
+    option(
+        parser,
+        "--queue",
+        scope="submit",
+        help="the job's queue (default: the queue named `default`)",
+    )
+    option(
+        parser,
+        "--priority",
+        scope="submit",
+        help="the priority: 1 (most urgent) to 10, or critical, high, normal, low",
+    )
     option(parser, "--delay", scope="submit", help="start after this delay, e.g. 30 or 5m")
-    option(parser, "--run-at", scope="submit", help="RFC 3339 time to run at")
+    option(parser, "--run-at", scope="submit", help="start the job at this RFC 3339 time")
     option(
         parser,
         "--max-retries",
@@ -81,7 +96,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         scope="submit",
         type=int,
         default=1,
-        help="the number of identical jobs to submit (1)",
+        help="the number of identical jobs to submit (default: 1)",
     )
     option(
         parser,

@@ -27,7 +27,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--container-volumes",
         help="folders and volumes that containers may mount, such as /data:ro,models",
     )
-    option(parser, "--container-network", help="network of containers, as for `docker run`")
+    option(
+        parser, "--container-network", help="the network that containers join, as for `docker run`"
+    )
 
 
 def rules_of(args: argparse.Namespace) -> ContainerRules:

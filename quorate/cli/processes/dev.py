@@ -27,21 +27,22 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=int,
         dest="node_count",
         default=os.environ.get("QUORATE_DEV_NODES", "3"),
-        help="how many nodes (3) [QUORATE_DEV_NODES]",
+        help="how many nodes to start (default: 3) [QUORATE_DEV_NODES]",
     )
     option(
         parser, "--cells", scope="dev", type=int, default=1,
-        help="how many such clusters to start as cells, which share API keys and one address (1)",
+        help="how many such clusters to start as cells, which share API keys and one address "
+        "(default: 1)",
     )  # fmt: skip
-    option(parser, "--workers", type=int, default=2, help="how many workers (2)")
-    option(parser, "--slots", type=int, help="slots of each worker (16)")
+    option(parser, "--workers", type=int, default=2, help="how many workers to start (default: 2)")
+    option(parser, "--slots", type=int, help="how many jobs each worker runs at once (default: 16)")
     option(parser, "--queues", help="queues of the workers, separated by commas")
     option(parser, "--data", help="folder for the nodes' data; without it a temporary one")
     option(
         parser,
         "--http-base",
         type=int,
-        help="first HTTP port (8001, or the next range that is free)",
+        help="first HTTP port (default: 8001, or the next range that is free)",
     )
     option(
         parser,
@@ -53,7 +54,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--raft-base",
         type=int,
-        help="first Raft port (7001, or the next range that is free)",
+        help="first Raft port (default: 7001, or the next range that is free)",
     )
     option(
         parser,

@@ -19,12 +19,13 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--log-format",
         choices=("text", "json"),
         default="text",
-        help="lines of text, or JSON with times in UTC (text)",
+        help="the format of the worker's log: lines of text, or JSON with times in UTC (default: "
+        "text)",
     )
     option(
         parser,
         "--log-level",
         choices=("debug", "info", "warning", "error"),
         default="info",
-        help="the level of the worker's own log on stderr (info)",
+        help="the level of the worker's own log on stderr (default: info)",
     )

@@ -33,4 +33,4 @@ def serve(address: str | None, worker: Worker) -> None:
     try:
         serve_metrics(address, worker)
     except (ValueError, OSError) as error:
-        raise UsageError(f"--metrics {address}: {error}") from None
+        raise UsageError(f"metrics cannot be served at --metrics {address}: {error}") from None

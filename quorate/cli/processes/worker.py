@@ -84,7 +84,7 @@ def run_worker(app: str, options: Mapping[str, Any]) -> int:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Adds the options of every command that runs a worker."""
-    option(parser, "--slots", type=int, help="how many jobs to run at once (16)")
+    option(parser, "--slots", type=int, help="how many jobs to run at once (default: 16)")
     option(
         parser,
         "--processes",
@@ -99,15 +99,15 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         parser,
         "--process-jobs-max",
         type=int,
-        help="replace a process after this many jobs; 0: never (1000)",
+        help="replace a process after this many jobs; 0: never (default: 1000)",
     )
     option(
         parser,
         "--process-memory-max",
         type=size,
         help=(
-            "replace a process that uses more than this much memory after a job, such as "
-            "500MB; 0: never (0)"
+            "replace a process that uses more than this much memory after a job, such as 500MB; "
+            "0: never (default: 0)"
         ),
     )
     option(parser, "--no-command", action="store_true", help="do not run the task `command`")
@@ -121,8 +121,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--http-to",
         default="any",
         help=(
-            "where the task `http` may connect: any (except cloud metadata services), "
-            "public, or networks like 10.2.0.0/16, separated by commas (any)"
+            "where the task `http` may connect: any (except cloud metadata services), public, or "
+            "networks like 10.2.0.0/16, separated by commas (default: any)"
         ),
     )
     option(
@@ -152,7 +152,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--sandbox-processes-max",
         type=int,
         default=0,
-        help="the most processes and threads of one job; needs --sandbox-cgroup (1024)",
+        help="the most processes and threads of one job; needs --sandbox-cgroup (default: 1024)",
     )
     what = "for each command and each function that runs in a process"
     option(
@@ -183,7 +183,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     metrics.add_option(parser)
     option(parser, "--queues", help="queues to serve, separated by commas")
-    option(parser, "--name", scope="worker", help="the worker's display name (host-pid)")
+    option(parser, "--name", scope="worker", help="the worker's display name (default: host-pid)")
     option(
         parser,
         "--label",
@@ -219,13 +219,13 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "--protocol",
         choices=("stream", "poll"),
         default="stream",
-        help="WebSocket stream or HTTP long-poll (stream)",
+        help="how the worker gets its jobs: WebSocket stream or HTTP long-poll (default: stream)",
     )
     option(
         parser,
         "--grace-seconds",
         type=seconds,
-        help="how long running jobs may continue after a stop signal (5)",
+        help="how long running jobs may continue after a stop signal (default: 5)",
     )
     log_options.add(parser)
 
@@ -407,7 +407,7 @@ async def _relays(
             try:
                 await relays.enter_async_context(make_relay(database, app, nodes=nodes))
             except ValueError as error:
-                raise UsageError(f"--outbox: {error}") from None
+                raise UsageError(f"the value of --outbox is invalid: {error}") from None
         yield
 
 

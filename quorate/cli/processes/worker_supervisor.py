@@ -78,7 +78,7 @@ class _Supervisor:
                 continue
             if time.monotonic() - began_s > STEADY_SECONDS:
                 pause_s = PAUSE_FIRST_SECONDS
-            logger.error("%s; it is started again in %.1f s", _describe_exit(code), pause_s)
+            logger.error("%s; the worker is started again in %.1f s", _describe_exit(code), pause_s)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, PAUSE_MAX_SECONDS)
 

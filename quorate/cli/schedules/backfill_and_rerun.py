@@ -48,14 +48,17 @@ def add(verbs: Commands) -> None:
     of_backfill(
         "--max-parallel",
         type=int,
-        help="the maximum number of runs at a time (10; 1 for jobs between two timestamps)",
+        help="the maximum number of runs at a time (default: 10; 1 for jobs between two "
+        "timestamps)",
     )
     of_backfill("--newest-first", action="store_true", help="begin with the last date")
     of_backfill(
         "--skip-succeeded", action="store_true", help="leave out dates whose latest run completed"
     )
     of_backfill(
-        "--overlap", choices=flags.OVERLAPS, help="an overlap policy, instead of --max-parallel"
+        "--overlap",
+        choices=flags.OVERLAPS,
+        help="use this overlap policy for the backfill's runs, instead of --max-parallel",
     )
     of_backfill("--per-minute", type=int, help="the maximum number of starts per minute")
     of_backfill("--note", help="the reason for the backfill")
@@ -70,7 +73,9 @@ def add(verbs: Commands) -> None:
     rerun.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST)
     rerun.add_argument("end", metavar="TO", type=date_or_time, help=LAST)
     add_rerun_options(rerun)
-    rerun.add_argument("--max-parallel", type=int, help="the maximum number of runs at a time (10)")
+    rerun.add_argument(
+        "--max-parallel", type=int, help="the maximum number of runs at a time (default: 10)"
+    )
     listing = ask(verbs, "backfills", run_backfills, "show the progress of a schedule's backfills")
     listing.add_argument("id")
     stop = ask(verbs, "stop-backfill", run_stop_backfill, "stop starting the runs of a backfill")
@@ -87,7 +92,7 @@ def add(verbs: Commands) -> None:
     option(dates, "--status", scope="dates", choices=STATUSES, help="only runs with this status")
     option(
         dates, "--limit", scope="dates", type=int,
-        help="the maximum number of rows (50; with FROM, all)",
+        help="the maximum number of rows (default: 50; with FROM, all)",
     )  # fmt: skip
 
 

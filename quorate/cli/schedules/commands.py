@@ -67,7 +67,7 @@ def add(verbs: Commands) -> None:
             scope="list",
             type=int,
             default=50,
-            help="the maximum number of rows (50)",
+            help="the maximum number of rows (default: 50)",
         )
     pruning = leaf(
         verbs,

@@ -33,7 +33,7 @@ def read_schedules(path: str) -> list[dict[str, Any]]:
     try:
         return [_converted(_definition(each)) for each in content]
     except ValueError as error:
-        raise UsageError(f"{path}: {error}") from error
+        raise UsageError(f"the schedules in {path} are invalid: {error}") from error
 
 
 def read_workflow(path: str) -> dict[str, Any]:

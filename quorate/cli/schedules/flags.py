@@ -33,7 +33,10 @@ _TIMING: tuple[tuple[str, dict[str, Any]], ...] = (
         "--except",
         {"action": "append", "dest": "except_", "help": "a cron expression for runs to leave out"},
     ),
-    ("--timezone", {"help": "IANA name, e.g. Europe/Berlin (UTC)"}),
+    (
+        "--timezone",
+        {"help": "the schedule's time zone as an IANA name, e.g. Europe/Berlin (default: UTC)"},
+    ),
     (
         "--dst-gap",
         {
@@ -65,7 +68,10 @@ _TIMING: tuple[tuple[str, dict[str, Any]], ...] = (
     ),
     (
         "--outside-window",
-        {"choices": ("defer", "skip"), "help": "what to do with a run outside all windows (defer)"},
+        {
+            "choices": ("defer", "skip"),
+            "help": "what to do with a run outside all windows (default: defer)",
+        },
     ),
     (
         "--blackout",
@@ -77,20 +83,29 @@ _TIMING: tuple[tuple[str, dict[str, Any]], ...] = (
     ("--jitter", {"help": "delay each run by up to this time, e.g. 30 or 5m"}),
     (
         "--overlap",
-        {"choices": OVERLAPS, "help": "what to do if the previous run has not ended (skip)"},
+        {
+            "choices": OVERLAPS,
+            "help": "what to do if the previous run has not ended (default: skip)",
+        },
     ),
     (
         "--catchup",
-        {"choices": ("skip", "one", "all"), "help": "which runs to make up after an outage (one)"},
+        {
+            "choices": ("skip", "one", "all"),
+            "help": "which runs to make up after an outage (default: one)",
+        },
     ),
     ("--catchup-window", {"help": "do not make up runs that are older than this, e.g. 30 or 5m"}),
-    ("--catchup-max-runs", {"type": int, "help": "the maximum number of runs to make up (100)"}),
+    (
+        "--catchup-max-runs",
+        {"type": int, "help": "the maximum number of runs to make up (default: 100)"},
+    ),
 )
 _JOB: tuple[tuple[str, dict[str, Any]], ...] = (
-    ("--payload", {"help": "JSON, or - to read it from stdin"}),
+    ("--payload", {"help": "the jobs' payload as JSON, or - to read it from stdin"}),
     ("--secret", {"action": "append", "help": secret_option.HELP}),
-    ("--queue", {"help": "the queue of the jobs (default)"}),
-    ("--priority", {"help": "1..10, or critical, high, normal, low"}),
+    ("--queue", {"help": "the queue of the jobs (default: the queue named `default`)"}),
+    ("--priority", {"help": "the priority: 1 (most urgent) to 10, or critical, high, normal, low"}),
     (
         "--max-retries",
         {"type": int, "help": "the maximum number of retries after the first attempt"},
@@ -101,7 +116,7 @@ _JOB: tuple[tuple[str, dict[str, Any]], ...] = (
 _WORKFLOW: tuple[tuple[str, dict[str, Any]], ...] = (
     ("--workflow", {"help": "a JSON, TOML or YAML file with the workflow that each run starts"}),
     ("--template", {"help": "the workflow template that each run starts"}),
-    ("--template-version", {"help": "a version number or tag (the active version)"}),
+    ("--template-version", {"help": "a version number or tag (default: the active version)"}),
     (
         "--param",
         {
@@ -111,7 +126,10 @@ _WORKFLOW: tuple[tuple[str, dict[str, Any]], ...] = (
     ),
     (
         "--keep-runs",
-        {"type": int, "help": "for how many dates the status is kept (1000 for workflows)"},
+        {
+            "type": int,
+            "help": "for how many dates the status is kept (default: 1000 for workflows)",
+        },
     ),
 )
 # Options of `schedule_fields` that have the same name as their flag.

@@ -58,10 +58,14 @@ def add(verbs: Commands) -> None:
             scope="preview",
             type=int,
             default=10,
-            help="the number of runs to show (10)",
+            help="the number of runs to show (default: 10)",
         )
         option(
-            parser, "--after", scope="preview", type=moment, help="RFC 3339 time to start at (now)"
+            parser,
+            "--after",
+            scope="preview",
+            type=moment,
+            help="list the runs after this RFC 3339 time (default: now)",
         )
 
 

@@ -99,7 +99,7 @@ def _require_familiar(steps: Sequence[Step], gone: Sequence[str]) -> None:
             f"none of the {len(gone)} stored templates is in this folder, so it may be the "
             "wrong one"
         )
-        raise UsageError(f"--prune: {details}: nothing was changed")
+        raise UsageError(f"--prune was refused, because {details}: nothing was changed")
 
 
 def show(args: argparse.Namespace, steps: Sequence[Step]) -> None:

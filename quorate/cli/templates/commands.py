@@ -35,13 +35,22 @@ def add(verbs: Commands) -> None:
     history.add_argument("name")
     diff = ask(verbs, "diff", run_diff, "compare two versions")
     diff.add_argument("name")
-    diff.add_argument("before", nargs="?", help="number or tag (the one before the active one)")
-    diff.add_argument("after", nargs="?", help="number or tag (the active one)")
+    diff.add_argument(
+        "before",
+        nargs="?",
+        help="the version to compare from: a number or tag (default: the one before the active "
+        "one)",
+    )
+    diff.add_argument(
+        "after",
+        nargs="?",
+        help="the version to compare to: a number or tag (default: the active one)",
+    )
     file_sync.add(verbs)
     restores = "restore the parameters and options of another version (never code)"
     rollback = ask(verbs, "rollback", run_rollback, restores)
     rollback.add_argument("name")
-    before = "number or tag (the one used before)"
+    before = "the version to restore: a number or tag (default: the one used before)"
     rollback.add_argument("to", nargs="?", metavar="VERSION", help=before)
     option(
         rollback,
@@ -50,7 +59,9 @@ def add(verbs: Commands) -> None:
         default="",
         help="the reason, which is recorded in the history",
     )
-    rollback.add_argument("--if-version", type=int, help="only if this version is the active one")
+    rollback.add_argument(
+        "--if-version", type=int, help="change the template only if this version is the active one"
+    )
     rollback.add_argument(
         "--pending", action="store_true", help="also roll back waiting jobs and schedules"
     )
@@ -62,7 +73,12 @@ def add(verbs: Commands) -> None:
     for parser in (tag, untag):
         parser.add_argument("name")
         parser.add_argument("tag")
-    tag.add_argument("of", nargs="?", metavar="VERSION", help="number or tag (the active one)")
+    tag.add_argument(
+        "of",
+        nargs="?",
+        metavar="VERSION",
+        help="the version to tag: a number or tag (default: the active one)",
+    )
     instantiate.add(verbs)
     share = ask(verbs, "share", run_share, "set which tenants may use a template")
     share.add_argument("name")
@@ -76,7 +92,9 @@ def add(verbs: Commands) -> None:
         verbs, "delete", run_delete, "delete a template; jobs and schedules created from it stay"
     )
     delete.add_argument("name")
-    delete.add_argument("--if-version", type=int, help="only if this version is the active one")
+    delete.add_argument(
+        "--if-version", type=int, help="delete the template only if this version is the active one"
+    )
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:

@@ -28,7 +28,10 @@ def add(verbs: Commands) -> None:
     load = leaf(verbs, "import", run_apply, "like `apply`, for files that `export` has written")
     for parser in (plan, apply, load):
         parser.add_argument(
-            "files", nargs="+", metavar="FILE", help="JSON, TOML, YAML, or a folder of such files"
+            "files",
+            nargs="+",
+            metavar="FILE",
+            help="the template files: JSON, TOML, YAML, or a folder of such files",
         )
         parser.add_argument(
             "--prune",
@@ -52,7 +55,10 @@ def add(verbs: Commands) -> None:
             help="the reason, which is recorded in the history",
         )
         parser.add_argument(
-            "--if-version", type=int, help="only if this version is the active one (one template)"
+            "--if-version",
+            type=int,
+            help="store the template only if this version is the active one; for a single "
+            "template only",
         )
         parser.add_argument(
             "--planned",
@@ -60,7 +66,9 @@ def add(verbs: Commands) -> None:
             help="apply only the changes that `plan --json > FILE` recorded",
         )
     export = leaf(verbs, "export", run_export, "write templates into a folder, one file each")
-    export.add_argument("names", nargs="*", metavar="NAME", help="the templates to export (all)")
+    export.add_argument(
+        "names", nargs="*", metavar="NAME", help="the templates to export (default: all)"
+    )
     export.add_argument("folder", metavar="DIR")
 
 

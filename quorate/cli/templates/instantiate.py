@@ -29,7 +29,13 @@ def add(verbs: Commands) -> None:
         metavar="NAME=VALUE",
         help="the parameters, e.g. day=2026-12-24 pages=3",
     )
-    option(run, "--version", scope=SCOPE, help="number or tag (the active one)", dest="of_version")
+    option(
+        run,
+        "--version",
+        scope=SCOPE,
+        help="the template's version: a number or tag (default: the active one)",
+        dest="of_version",
+    )
     run.add_argument("--key", help="unique key, which prevents a duplicate; for a schedule, its id")
     run.add_argument("--delay", type=seconds, help="start after this delay, e.g. 30 or 5m")
     run.add_argument(
@@ -44,7 +50,13 @@ def add(verbs: Commands) -> None:
         verbs, "curl", run_curl, "print a curl command that runs the template with example values"
     )
     curl.add_argument("name")
-    option(curl, "--version", scope=SCOPE, help="number or tag (the active one)", dest="of_version")
+    option(
+        curl,
+        "--version",
+        scope=SCOPE,
+        help="the template's version: a number or tag (default: the active one)",
+        dest="of_version",
+    )
 
 
 def run_run(args: argparse.Namespace) -> int:

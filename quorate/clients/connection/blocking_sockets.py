@@ -80,13 +80,13 @@ class Connection:
         while (answer := self.parser.feed(data := self.socket.recv(RECEIVE_BYTES))) is None:
             bytes_max -= len(data)
             if bytes_max < 0:
-                raise ValueError("the response is too long")
+                raise ValueError("the node's response is too long")
             self._allow(deadline - monotonic())
         return answer
 
     def _allow(self, seconds: float) -> None:
         if seconds <= 0:
-            raise TimeoutError("timed out")
+            raise TimeoutError("the request timed out")
         self._seconds = seconds
         self.socket.settimeout(seconds)
 

@@ -135,7 +135,7 @@ class ResponseParser:
         if not data:
             self.is_reusable = False
             if not self._status or self._length is not None or self._chunks is not None:
-                raise ValueError("the connection was closed")
+                raise ValueError("the connection was closed before the response was complete")
             return self._finish(len(buffer), bytes(buffer))
         buffer += data
         while not self._status:

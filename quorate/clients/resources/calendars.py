@@ -32,7 +32,7 @@ def _texts(days: Iterable[Day]) -> list[Any]:
 
 def _days(days: Days) -> list[Any]:
     if isinstance(days, str):
-        raise TypeError(f"days takes several dates: write [{days!r}]")
+        raise TypeError(f"days takes a list of dates, not one string: write [{days!r}]")
     if isinstance(days, Mapping):
         labels = list(days.values())
         return [

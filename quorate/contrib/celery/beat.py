@@ -89,7 +89,9 @@ def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
             f"beat_schedule {name!r} has no {error}, which is a required field"
         ) from error
     except Exception as error:
-        raise ImproperlyConfigured(f"beat_schedule {name!r}: {error}") from error
+        raise ImproperlyConfigured(
+            f"the beat_schedule entry {name!r} is invalid: {error}"
+        ) from error
     return spec
 
 

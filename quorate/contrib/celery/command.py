@@ -48,7 +48,10 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m quorate.celery", description=__doc__)
     parser.add_argument("-A", "--app", help="module of the application, or module:name")
     parser.add_argument(
-        "-b", "--broker", help="only orders priorities: QUORATE_NODES names the cluster"
+        "-b",
+        "--broker",
+        help="the broker's URL, which only decides the order of priorities: QUORATE_NODES "
+        "names the cluster",
     )
     parser.add_argument("--workdir", help="the working directory")
     commands = parser.add_subparsers(dest="command", required=True, metavar="worker|beat")
@@ -73,7 +76,7 @@ def _parser() -> argparse.ArgumentParser:
         type=int,
         help="number of tasks that run at a time (default: one for each core)",
     )
-    add("-P", "--pool", help="prefork, threads or solo")
+    add("-P", "--pool", help="how the worker runs tasks: prefork, threads or solo")
     add("-n", "--hostname", help="the name of the worker")
     add(
         "-B",

@@ -274,7 +274,7 @@ def _check(name: str, value: Any) -> None:
         if value in ("msgpack", "yaml"):
             logger.info("%s=%r: tasks are sent as JSON, so this setting is ignored", name, value)
     if name in ACKS and value is False:
-        raise ImproperlyConfigured(f"{name}=False: {ACKED}")
+        raise ImproperlyConfigured(f"the setting {name}=False cannot be used: {ACKED}")
     if name == "beat_scheduler" and value not in BEATS:
         raise ImproperlyConfigured(
             f"beat_scheduler={value!r} is not supported, because the cluster runs the "

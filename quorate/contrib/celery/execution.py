@@ -261,7 +261,7 @@ def _run(task: Task, sender: WorkerSender, request: Request, kept: RetryCheckpoi
     if isinstance(value, Retry):
         _retry(sender, request, value, kept)
     elif outcome.state == states.REJECTED and value.requeue:
-        raise RetryLater(REQUEUE_SECONDS, f"rejected: {value.reason}")
+        raise RetryLater(REQUEUE_SECONDS, f"the task raised Reject and is requeued: {value.reason}")
     if request.is_replaced:
         return records.as_output({"state": records.MOVED})
     if outcome.state == states.IGNORED:

@@ -121,7 +121,7 @@ class JobAdmin(admin.ModelAdmin):
         return thread.call(ask(client))
 
     def _show_error(self, request: HttpRequest, error: Exception) -> None:
-        messages.error(request, f"Quorate: {error}")
+        messages.error(request, f"The request to Quorate failed: {error}")
 
     def _act(self, request: HttpRequest, ids: list[str]) -> None:
         """Cancels or retries jobs, and reports the outcome as admin messages."""
@@ -144,9 +144,11 @@ class JobAdmin(admin.ModelAdmin):
             messages.success(request, f"{len(changed)} {done}.")
         refused = [each for each in results if not each.ok]
         for each in refused[:REFUSALS_SHOWN_MAX]:
-            messages.warning(request, f"Job {each.id}: {each.detail or each.code}")
+            messages.warning(request, f"Job {each.id} was not changed: {each.detail or each.code}")
         if len(refused) > REFUSALS_SHOWN_MAX:
-            messages.warning(request, f"{len(refused) - REFUSALS_SHOWN_MAX} more were refused.")
+            messages.warning(
+                request, f"{len(refused) - REFUSALS_SHOWN_MAX} more jobs were refused."
+            )
 
     def _answer(
         self, request: HttpRequest, name: str, *contexts: Mapping[str, Any] | None

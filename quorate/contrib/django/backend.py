@@ -50,7 +50,9 @@ class TaskBackend(BaseTaskBackend):
         try:
             self.settings = read_options(self.options)
         except (QuorateError, TypeError, ValueError) as error:
-            raise InvalidTaskBackend(f"TASKS[{alias!r}]['OPTIONS']: {error}") from None
+            raise InvalidTaskBackend(
+                f"the setting TASKS[{alias!r}]['OPTIONS'] is invalid: {error}"
+            ) from None
         self.scheduler = scheduler_for(self.settings)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
@@ -169,13 +171,19 @@ class TaskBackend(BaseTaskBackend):
             return [
                 checks.Error(
                     f"{where}: no database {alias!r} is defined in DATABASES",
-                    f"Use {known}.",
+                    f"Use one of the defined databases: {known}.",
                     id="quorate.E001",
                 )
             ]
         if not apps.is_installed("quorate.django"):
             hint = "Add 'quorate.django' to INSTALLED_APPS; its migration creates the table."
-            return [checks.Error(f"{where} needs a table in {alias!r}.", hint, id="quorate.E002")]
+            return [
+                checks.Error(
+                    f"{where} needs an outbox table in the database {alias!r}.",
+                    hint,
+                    id="quorate.E002",
+                )
+            ]
         return []
 
 

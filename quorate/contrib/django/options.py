@@ -88,7 +88,9 @@ def job_options(**options: Unpack[TaskOptions]) -> Callable[[F], F]:
 
     def mark(function: F) -> F:
         if not callable(function) or hasattr(function, "func"):
-            raise TaskDefinitionError("put @job_options(...) below @task")
+            raise TaskDefinitionError(
+                "the decorators are in the wrong order: put @job_options(...) below @task"
+            )
         check_task(function.__name__, {k: v for k, v in options.items() if k not in FOR_WORKERS})
         setattr(function, OF_FUNCTION, options)
         return function

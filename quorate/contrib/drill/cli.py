@@ -59,7 +59,12 @@ def add(verbs: Commands) -> None:
 def _common(parser: argparse.ArgumentParser) -> None:
     option(parser, "--report", scope="drill", help="folder for the report (.md and .json)")
     option(
-        parser, "--jobs", scope="drill", type=int, default=1_000, help="how many test jobs (1000)"
+        parser,
+        "--jobs",
+        scope="drill",
+        type=int,
+        default=1_000,
+        help="how many test jobs to run (default: 1000)",
     )
     option(
         parser,
@@ -67,7 +72,7 @@ def _common(parser: argparse.ArgumentParser) -> None:
         scope="drill",
         type=int,
         default=100,
-        help="how many random jobs are compared field by field (100)",
+        help="how many random jobs are compared field by field (default: 100)",
     )
     option(
         parser,
@@ -75,14 +80,15 @@ def _common(parser: argparse.ArgumentParser) -> None:
         scope="drill",
         type=float,
         default=60.0,
-        help="abort the drill after this many minutes (60)",
+        help="abort the drill after this many minutes (default: 60)",
     )
     option(
         parser,
         "--rto-seconds",
         scope="drill",
         type=seconds,
-        help="the recovery time objective (120; switchover: 3; region-failover: 30; dr: 900)",
+        help="the recovery time objective (default: 120; switchover: 3; region-failover: 30; dr: "
+        "900)",
     )
 
 
@@ -120,7 +126,7 @@ def _region_failover(parser: argparse.ArgumentParser) -> None:
         help="a command that moves such a node's data folder away and starts the node with --join; "
         "the drill then adds the nodes and switches back. Without it, the standby stays primary",
     )
-    text = "the recovery point objective: how much work may be lost (300)"
+    text = "the recovery point objective: how much work may be lost (default: 300)"
     option(parser, "--rpo-seconds", scope="drill", type=seconds, help=text)
 
 
@@ -148,8 +154,8 @@ def _restoring(parser: argparse.ArgumentParser, name: str) -> None:
             scope="drill",
             type=seconds,
             help=(
-                "the recovery point objective: how much work may be lost (5 with --kept-log, "
-                "else the backup's age)"
+                "the recovery point objective: how much work may be lost (default: 5 with "
+                "--kept-log, else the backup's age)"
             ),
         )
 
@@ -228,7 +234,7 @@ def _program(name: str, line: str) -> Sequence[str]:
     try:
         return parse(line)
     except DrillError as error:
-        raise UsageError(f"--{name.replace('_', '-')}: {error}") from None
+        raise UsageError(f"the value of --{name.replace('_', '-')} is invalid: {error}") from None
 
 
 def _kept_log(folder: str) -> Path:
@@ -239,7 +245,7 @@ def _kept_log(folder: str) -> Path:
     try:
         newest_backup(Path(folder))
     except (OSError, DrillError) as error:
-        raise UsageError(f"--kept-log: {error}") from None
+        raise UsageError(f"the folder in --kept-log cannot be used: {error}") from None
     return Path(folder)
 
 

@@ -224,8 +224,8 @@ def _any_of(triggers: Sequence[Any], is_new: bool) -> dict[str, Any]:
         shared |= {name: part.pop(name) for name in ("timezone", "dst") if name in part}
         if len(zones) > 1 or part.keys() & {"start_at", "end_at", "jitter_seconds", "any_of"}:
             raise CannotCarry(
-                "its triggers are nested, or have their own time zones, start, end or jitter: make "
-                "a separate job for each trigger"
+                "the job's triggers are nested, or have their own time zones, start, end or "
+                "jitter: make a separate job for each trigger"
             )
     return {"any_of": parts, **shared}
 

@@ -148,7 +148,8 @@ def _model_of(row: Mapping[str, Any], tables: Tables) -> dict[str, Any]:
             found = tables.get(f"{name}schedule", tables.get(name, {})).get(key)
             if found is None:
                 raise CannotCarry(
-                    f"its {name} schedule {key} is missing: export all of django_celery_beat"
+                    f"the entry's {name} schedule {key} is missing: export all of "
+                    "django_celery_beat"
                 )
             return {"kind": name, **found}
     return {"kind": "none"}

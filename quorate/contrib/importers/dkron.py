@@ -56,9 +56,13 @@ def read(documents: Iterable[Document], *, timezone: str) -> list[Entry]:
         name, parent = str(job["name"]), str(job.get("parent_job") or "")
         try:
             if parent and parent not in parents:
-                raise CannotCarry(f"its parent {parent} is not in this file: export both together")
+                raise CannotCarry(
+                    f"the job's parent {parent} is not in this file: export both together"
+                )
             if _is_in_cycle(name, parents):
-                raise CannotCarry("it is its own ancestor, so it never runs: correct `parent_job`")
+                raise CannotCarry(
+                    "the job is its own ancestor, so it never runs: correct `parent_job`"
+                )
             if not parent:
                 entries.append(_planned(job, children, timezone))
         except (AttributeError, KeyError, TypeError, ValueError) as error:
@@ -152,7 +156,7 @@ def _following(
         if _overlap(found[0]) == "skip":
             told.append(f"runs of {names[0]} may overlap: `forbid` applies only to a schedule")
     except CannotCarry as error:
-        raise CannotCarry(f"its child {names[0]}: {error}") from None
+        raise CannotCarry(f"the child job {names[0]} cannot be imported: {error}") from None
     following = _following(names[0], children, told, {*above, names[0]})
     return {**body, "on_success": following} if following else body
 
@@ -199,7 +203,9 @@ def _work(job: Mapping[str, Any], told: list[str]) -> dict[str, Any]:
 def _timing(job: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str, Any]:
     text = str(job.get("schedule") or "").strip()
     if not text or text == "@manually":
-        raise CannotCarry("it only runs manually, which needs no schedule: use `quorate submit`")
+        raise CannotCarry(
+            "the job only runs manually, which needs no schedule: use `quorate submit`"
+        )
     if text.startswith("@at "):
         return {"at": [to_rfc3339(text[4:].strip())]}
     zone = job.get("timezone") or timezone

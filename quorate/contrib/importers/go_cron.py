@@ -27,7 +27,7 @@ def timing(text: str, timezone: str, *, fired_at: datetime | None = None) -> dic
         try:
             seconds = max(1.0, parse_duration(rest.strip()) // 1)  # The library drops fractions.
         except ValueError as error:
-            raise CannotCarry(f"@every: {error}") from None
+            raise CannotCarry(f"the interval after @every is invalid: {error}") from None
         return {**interval(seconds, fired_at), "timezone": timezone}
     line = "* * * * *" if text == "@minutely" else text if text in NAMES else _line(text)
     # The library skips a local time that does not exist, and fires twice for one that repeats.

@@ -76,7 +76,7 @@ class Values:
         found = self._by_object.get((kind, namespace, reference["name"]))
         if found is None and not reference.get("optional"):
             raise CannotCarry(
-                f"it uses the {kind} {reference['name']}, which is not in this file: "
+                f"the CronJob uses the {kind} {reference['name']}, which is not in this file: "
                 f"export it too, with `kubectl get cronjobs,{kind.lower()}s -o yaml`"
             )
         return found or {}

@@ -23,7 +23,9 @@ def add(verbs: Commands) -> None:
     create = leaf(verbs, "create", run_create, "create the outbox table in a database", ["--json"])
     sql = leaf(verbs, "sql", run_sql, "print the SQL that creates the table, for a migration", [])
     sql.add_argument(
-        "dialect", choices=("postgresql", "mysql", "sqlite"), help="use mysql for MariaDB"
+        "dialect",
+        choices=("postgresql", "mysql", "sqlite"),
+        help="the database's SQL dialect; use mysql for MariaDB",
     )
     relay = leaf(
         verbs, "relay", run_relay, "run a relay, which submits committed jobs to the cluster",
@@ -39,7 +41,7 @@ def add(verbs: Commands) -> None:
         scope="outbox",
         type=int,
         default=100,
-        help="the maximum number of rows (100)",
+        help="the maximum number of rows (default: 100)",
     )
     retry = leaf(verbs, "retry", run_retry, "retry jobs that the cluster refused", ["--json"])
     for parser in (create, relay, listing, retry):
@@ -52,7 +54,7 @@ def add(verbs: Commands) -> None:
             ),
         )
     retry.add_argument(
-        "ids", nargs="*", help="the row ids, as `list` shows them (all refused jobs)"
+        "ids", nargs="*", help="the row ids, as `list` shows them (default: all refused jobs)"
     )
 
 

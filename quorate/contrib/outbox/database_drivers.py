@@ -69,7 +69,9 @@ def _sqlite(address: str, creates: bool) -> Database:
         try:
             return of_sqlite(sqlite3.connect(place, uri=True))
         except sqlite3.OperationalError as error:
-            raise QuorateError(f"{path[1:]}: {error}") from error
+            raise QuorateError(
+                f"the SQLite database {path[1:]} cannot be opened: {error}"
+            ) from error
 
     return Database(SQLITE, connect, address)
 

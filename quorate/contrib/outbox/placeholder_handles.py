@@ -46,9 +46,7 @@ class _Nothing:
     """A stand-in for the event loop thread of a `SyncHandle`, which is never needed here."""
 
     def run(self, work: Any) -> NoReturn:
-        raise AssertionError(
-            "a job in the outbox has no id yet, so nothing of a written job can be waited for"
-        )
+        raise AssertionError("a job in the outbox has no id yet, so it cannot be waited for")
 
     call = run
 

@@ -167,4 +167,4 @@ def convert_error(error: Exception) -> QuorateError:
         return error
     if lacks_table(error):
         return OutboxMissing()
-    return DatabaseError(f"{type(error).__name__}: {error}")
+    return DatabaseError(f"the outbox's database reported {type(error).__name__}: {error}")

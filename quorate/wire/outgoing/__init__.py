@@ -99,13 +99,13 @@ class Outgoing:
                 )
         except aiohttp.TooManyRedirects as error:
             raise NotAllowed(
-                f"was redirected too often ({len(error.history)} redirects)"
+                f"the request was redirected too often ({len(error.history)} redirects)"
             ) from error
         except (aiohttp.InvalidURL, aiohttp.NonHttpUrlClientError) as error:
             # These errors contain the URL, or part of a password.
-            raise NotAllowed("has an invalid URL") from error
+            raise NotAllowed("the request has an invalid URL") from error
         except ValueError as error:
-            raise NotAllowed(f"is not a valid request: {error}") from error
+            raise NotAllowed(f"the request is not valid: {error}") from error
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             kind = NotReadable if _has_answered(error) else NotAnswered
             raise kind(_describe(error)) from error
@@ -154,8 +154,8 @@ class Outgoing:
 
     def _not_allowed(self, request: aiohttp.ClientRequest) -> NotAllowed:
         return NotAllowed(
-            f"goes to {request.url.host}, which does not resolve to an allowed address; "
-            f"the allowed addresses are: {self._rules}"
+            f"the request goes to {request.url.host}, which does not resolve to an allowed "
+            f"address; the allowed addresses are: {self._rules}"
         )
 
     def _socket(self, found: aiohttp.AddrInfoType) -> socket.socket:
@@ -206,8 +206,8 @@ def _redirects() -> aiohttp.TraceConfig:
         if answer.status in (301, 302) and method not in ("GET", "HEAD"):
             place = answer.headers.get("Location", "nowhere")
             raise NotAllowed(
-                f"was redirected with status {answer.status}, which is followed only for GET "
-                f"and HEAD: send it to {place}"
+                f"the request was redirected with status {answer.status}, which is followed only "
+                f"for GET and HEAD: send it to {place}"
             )
 
     trace = aiohttp.TraceConfig()

@@ -229,7 +229,7 @@ class _Server(smtplib.SMTP):
         if user:
             if not self._is_safe and not self._is_here:
                 raise ValueError(
-                    "it offers no encryption, so the password would be sent in plain text"
+                    "the server offers no encryption, so the password would be sent in plain text"
                 )
             self.login(user, _Utf8(password))
 

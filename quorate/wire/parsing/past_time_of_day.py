@@ -25,4 +25,6 @@ def past_moment(text: str, now: datetime | None = None) -> datetime:
     try:
         return parse_moment(text)
     except ValueError as error:
-        raise MomentError(f"{error}, or 14:02 for a time of the last 24 hours, UTC") from None
+        raise MomentError(
+            f"{error}, or write a UTC time of the last 24 hours, such as 14:02"
+        ) from None

@@ -44,7 +44,9 @@ def _in_zone(moment: datetime, name: str, text: str) -> datetime:
     try:
         zone = ZoneInfo(name)
     except (KeyError, ValueError, OSError):  # not found is a KeyError, a folder is an OSError
-        raise ValueError(f"{text!r}: there is no time zone {name!r}") from None
+        raise ValueError(
+            f"the timestamp {text!r} is invalid: there is no time zone {name!r}"
+        ) from None
     if moment.tzinfo is None:
         first, second = (moment.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
         if first.utcoffset() != second.utcoffset():

@@ -176,7 +176,9 @@ async def test_a_new_folder_that_cannot_be_written_refuses_the_start(tmp_path: P
     data, place = tmp_path / "data", tmp_path / "file"
     place.touch()
     for folder in (place, place / "below"):
-        with pytest.raises(NodeStartError, match=r"backup_folder: .*a file is in its place"):
+        with pytest.raises(
+            NodeStartError, match=r"backup_folder cannot be used: .*a file is in its place"
+        ):
             await node_with(data, folder).start()
         assert not data.exists()
     async with node_with(data, None) as node:

@@ -222,7 +222,7 @@ async def test_a_key_that_nobody_here_can_read_takes_nothing_from_the_others(
     assert (await api("POST", "/v1/access/login", asked)).status == 201
     issuer.keys.clear()
     answer = await api("POST", "/v1/access/login", asked)
-    assert (answer.status, "its keys cannot be read" in answer.json["detail"]) == (502, True)
+    assert (answer.status, "signing keys cannot be read" in answer.json["detail"]) == (502, True)
 
 
 @pytest.mark.parametrize("methods", [None, ["private_key_jwt", "client_secret_post"]])

@@ -72,7 +72,7 @@ def test_a_documented_delivery_is_taken_and_a_forged_one_is_not(
     with pytest.raises(Refused, match="another secret"):
         read(sender, ["another secret"], said)
     if sent_s:
-        with pytest.raises(Refused, match="it was signed 301 s ago"):
+        with pytest.raises(Refused, match="the request was signed 301 s ago"):
             read(sender, [secret], received(headers, body, sent_s + 301))
 
 

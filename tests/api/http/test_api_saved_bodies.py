@@ -161,7 +161,7 @@ async def test_another_format_is_shown_to_its_sender(api, path, text):
     """Python's requests make a form of `data=`."""
     answer = await api("POST", path, text.encode(), type=CURL)
     assert (answer.status, answer.code) == (400, "invalid_json")
-    assert f"this is not JSON, it begins with {text[:24]!r}: send JSON" in answer.json["detail"]
+    assert f"not JSON, because it begins with {text[:24]!r}: send JSON" in answer.json["detail"]
 
 
 async def test_a_body_of_blanks_is_called_empty(api):

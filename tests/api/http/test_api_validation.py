@@ -487,7 +487,7 @@ async def test_thousands_of_unknown_ids_let_others_run(api, path):
 def test_who_asks_too_early_is_told_no_name_of_a_command() -> None:
     problem = problem_of(LevelTooLow("SetChannel", 6, 4))
     assert problem is not None
-    assert "this needs feature level 6, the cluster is at 4: install" in str(problem)
+    assert "this request needs feature level 6, the cluster is at 4: install" in str(problem)
 
 
 def test_a_refusal_speaks_of_what_the_command_is_about():

@@ -73,7 +73,7 @@ def test_on_the_first_day_it_tells_when_what_waits_is_done() -> None:
 @pytest.mark.parametrize(
     ("query", "told"),
     [
-        ("pool=gpu", "a pool is given as gpu=3"),
+        ("pool=gpu", "a number of workers, such as gpu=3"),
         ("without=mail", "`without` must start with one of queue, task, schedule"),
         ("hours=1000", "<= 72"),
     ],

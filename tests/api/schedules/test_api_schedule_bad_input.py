@@ -44,7 +44,7 @@ BAD = [
     ({"name": "t", "every_seconds": -5}, "/every_seconds", ">= 0.1"),
     ({"name": "t", "every_seconds": 1e300}, "/every_seconds", "<="),
     ({"name": "t", "every_seconds": "5m"}, "/every_seconds", "float"),
-    ({"name": "t", "at": [PAST]}, "/at/0", "has passed"),
+    ({"name": "t", "at": [PAST]}, "/at/0", "give a future time"),
     ({"name": "t", "at": [NEW_YEAR, PAST]}, "/at/1", "has passed"),
     ({"name": "t", "at": []}, "/at", "length >= 1"),
     ({"name": "t", "at": ["2027-02-29T00:00:00Z"]}, "/at/0", "datetime"),
@@ -90,7 +90,7 @@ BAD = [
     ({**CRON, "blackouts": [window("noon", "12:00")]}, "/blackouts/0/from", "neither"),
     ({**CRON, "blackouts": [window(PAST, LATER, weekdays=["mon"])]}, "/blackouts/0/weekdays", "by"),
     ({**CRON, "start_at": LATER, "end_at": NEW_YEAR}, "/end_at", "come after start_at"),
-    ({**CRON, "end_at": PAST}, "/end_at", "has passed"),
+    ({**CRON, "end_at": PAST}, "/end_at", "give a future end_at"),
     ({"name": "t", "schedule": "0 0 25 12 *", "start_at": NEW_YEAR, "end_at": LATER},
      "/end_at", "never"),
     # the job

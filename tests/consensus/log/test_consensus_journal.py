@@ -172,10 +172,10 @@ def test_a_missing_or_shortened_last_segment_refuses_to_start(tmp_path: Path) ->
     disk.close()
     last = max(tmp_path.glob("*.seg"))
     last.write_bytes(last.read_bytes()[: disk.files._size - 3])
-    with pytest.raises(ConsensusStartError, match="once durable, is missing"):
+    with pytest.raises(ConsensusStartError, match="had been written to disk"):
         read_journal(FILES, tmp_path, CLUSTER)
     last.unlink()
-    with pytest.raises(ConsensusStartError, match="once durable, is missing"):
+    with pytest.raises(ConsensusStartError, match="had been written to disk"):
         read_journal(FILES, tmp_path, CLUSTER)
 
 

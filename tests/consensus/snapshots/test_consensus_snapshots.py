@@ -230,7 +230,7 @@ async def test_a_lost_journal_beside_a_snapshot_is_refused(tmp_path: Path) -> No
         for segment in (node.config.data_dir / "journal").glob("*.seg"):
             segment.unlink()
         with pytest.raises(
-            ConsensusStartError, match=r"journal .*(was in use|once durable, is missing)"
+            ConsensusStartError, match=r"journal .*(was in use|had been written to disk)"
         ):
             await node.again().consensus.start()
 

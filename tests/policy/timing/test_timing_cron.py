@@ -87,9 +87,9 @@ def test_the_next_run(expression: str, after: str, expected: str) -> None:
         ("0 0 0 1 1 * 2030 5", ["has 8 fields", "seven with the year"]),
         ("0 9 * * MON,", ["remove the trailing or doubled comma", "day of week"]),
         ("0 9 1,,2 * *", ["remove the trailing or doubled comma", "day of month"]),
-        ("60 * * * *", ["'60' is not possible for the minute (0-59)"]),
-        ("61 * * * * *", ["'61' is not possible for the second (0-59)"]),
-        ("* 24 * * *", ["'24' is not possible for the hour (0-23)"]),
+        ("60 * * * *", ["'60' is not a valid value for the minute (0-59)"]),
+        ("61 * * * * *", ["'61' is not a valid value for the second (0-59)"]),
+        ("* 24 * * *", ["'24' is not a valid value for the hour (0-23)"]),
         ("* * 0 * *", ["'0'", "day of month (1-31)"]),
         ("* * 0W * *", ["'0w'", "day of month (1-31)"]),
         ("* * 32W * *", ["'32w'", "day of month (1-31)"]),
@@ -230,7 +230,7 @@ def test_a_step_keeps_counting_when_its_range_wraps_around(
 
 @pytest.mark.parametrize("field", ["24-7/2", "23-7/0", "sat-tue/2"])
 def test_an_invalid_wrapping_range_is_refused(field: str) -> None:
-    with pytest.raises(TimingError, match="not possible for the hour"):
+    with pytest.raises(TimingError, match="not a valid value for the hour"):
         fields.values(fields.HOUR, field, "")
 
 

@@ -158,7 +158,7 @@ def test_giving_up_is_not_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Plan((every, Trigger(at_ms=(at("2030-01-01"),))), unless=(every,))
     with pytest.raises(GaveUp):
         next_occurrence(plan, "s", at("2026-01-01"), {})
-    with pytest.raises(TimingError, match="none of the next 10000 instants") as refused:
+    with pytest.raises(TimingError, match="next 10000 planned times") as refused:
         check(plan, "s", at("2026-01-01"), {})
     assert refused.value.field == "/except"
 

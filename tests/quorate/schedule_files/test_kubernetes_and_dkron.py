@@ -368,7 +368,7 @@ def test_dkron_jobs_that_cannot_be_imported_are_named_with_their_lines() -> None
         job("d", "@daily"), job("e", parent_job="d", executor="kafka"),
     )  # fmt: skip
     assert [(each.line, each.why[:11]) for each in entries] == [
-        (2, "it is its o"), (3, "it is its o"), (4, "concurrency"), (5, "its child e"),
+        (2, "the job is "), (3, "the job is "), (4, "concurrency"), (5, "the child j"),
     ]  # fmt: skip
 
 

@@ -156,9 +156,12 @@ def decode_batch(
 
 
 def _decode_homogeneous(raw: bytes) -> CompactBatch:
-    message = "these jobs cannot be sent in the compact batch format, so send them as a plain list"
     if len(raw) > ALIKE_BYTES_MAX:
-        raise ProblemError("validation", f"{message}: they have {len(raw)} bytes")
+        raise ProblemError(
+            "validation",
+            f"these jobs have {len(raw)} bytes, which is too much for the compact batch format: "
+            "send them as a plain list",
+        )
     try:
         found = _decode_alike(raw)
         common = bytes(found.like)
@@ -166,8 +169,16 @@ def _decode_homogeneous(raw: bytes) -> CompactBatch:
             (head,) = _decode_list(b"[%b]" % common)
             return CompactBatch(head, found.payloads)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise ProblemError("validation", f"{message}: {error}") from None
-    raise ProblemError("validation", f"{message}: their shared options have {len(common)} bytes")
+        raise ProblemError(
+            "validation",
+            f"these jobs cannot be read in the compact batch format ({error}): send them as a "
+            "plain list",
+        ) from None
+    raise ProblemError(
+        "validation",
+        f"the shared options of these jobs have {len(common)} bytes, which is too much for the "
+        "compact batch format: send them as a plain list",
+    )
 
 
 def _check_packed(raw: bytes) -> None:

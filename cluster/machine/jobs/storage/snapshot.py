@@ -83,27 +83,29 @@ def _ends_of(entry: BlockEntry) -> Ends:
     data, size = entry.ends, len(entry.payloads)
     if isinstance(data, int):
         if data <= 0:
-            raise ValueError("it has a block whose payloads do not fit their offsets")
+            raise ValueError("a block of jobs has payloads that do not fit their offsets")
         return range(0, size + 1, data)
     if len(data) % 4:
-        raise ValueError("it has a block whose payloads do not fit their offsets")
+        raise ValueError("a block of jobs has payloads that do not fit their offsets")
     return array("I", data if IS_NATIVE else struct.unpack(f"<{len(data) // 4}I", data))
 
 
 def block_of(entry: BlockEntry, kind: SpecRow, next_id: int) -> Block:
     """Rebuild a block from its snapshot entry. Raises ValueError if the entry is inconsistent."""
     if entry.state not in (lifecycle.READY, lifecycle.SCHEDULED):
-        raise ValueError(f"it has a block in state {entry.state}")
+        raise ValueError(
+            f"a block of jobs is in state {entry.state}, but only waiting jobs are stored in blocks"
+        )
     ends = _ends_of(entry)
     count, live = len(ends) - 1, len(ends) - 1
     if entry.gone:
         live = entry.gone.count(0)
         if len(entry.gone) != count or live + entry.gone.count(1) != count:
-            raise ValueError("it has a block with an invalid map of removed jobs")
+            raise ValueError("a block of jobs has an invalid map of removed jobs")
     if live <= 0 or ends[0] or ends[-1] != len(entry.payloads) or not _grows(ends):
-        raise ValueError("it has a block whose payloads do not fit their offsets")
+        raise ValueError("a block of jobs has payloads that do not fit their offsets")
     if entry.id <= 0 or entry.id + count > next_id:
-        raise ValueError("it has a block of jobs that were never created")
+        raise ValueError("the snapshot has a block of jobs that were never created")
     gone = bytearray(entry.gone) if entry.gone else None
     return Block(
         entry.id, kind, entry.payloads, ends, entry.state, entry.created_ms, entry.run_at_ms,
@@ -150,7 +152,7 @@ class JobLoader:
         for entry in entries:
             block = block_of(entry, at(self._specs, entry.spec), state.next_job_id)
             if entry.id <= self._last_id:
-                raise ValueError("it has blocks that overlap")
+                raise ValueError("the snapshot has blocks of jobs that overlap")
             self._last_id = block.end - 1
             table.add_block(block)
             block.kind.jobs += block.live
@@ -166,7 +168,7 @@ class JobLoader:
         rows = job_rows(columns, kinds)
         self._put(columns, rows)
         if len(table) != expected or max(columns.ids, default=0) >= self._state.next_job_id:
-            raise ValueError("it has a job twice or one that was never created")
+            raise ValueError("the snapshot has a job twice or one that was never created")
         self._count(columns)
         self._wait_columns(columns)
         self._add_extras(columns, rows)
@@ -175,7 +177,7 @@ class JobLoader:
         if isinstance(specs, int):
             return [at(self._specs, specs)] * count
         if min(specs, default=0) < 0:
-            raise ValueError("it has a job without a spec")
+            raise ValueError("the snapshot has a job without a spec (its task, queue and options)")
         return list(map(self._specs.__getitem__, specs))
 
     def _put(self, columns: JobColumns, rows: list[Job]) -> None:
@@ -188,7 +190,7 @@ class JobLoader:
             self._last_row_id = ids[-1]
             table.rows.put_all(ids, rows)
         else:
-            raise ValueError("it has jobs out of order")
+            raise ValueError("the snapshot has jobs out of order")
 
     def _count(self, columns: JobColumns) -> None:
         """Add the rows to the counts of their specs and queues."""
@@ -201,7 +203,9 @@ class JobLoader:
             moments = Counter(pairs).items()
         for (spec, state), jobs in moments:
             if state not in LIVE_STATES:
-                raise ValueError(f"it has live jobs in state {state}")
+                raise ValueError(
+                    f"the snapshot has live jobs in state {state}, which live jobs cannot have"
+                )
             kind = self._specs[spec]
             kind.jobs += jobs
             self._state.tables.count_kind(kind, state, jobs)
@@ -250,7 +254,7 @@ class JobLoader:
             for block in jobs.blocks.values():
                 inside = ids[bisect_left(ids, block.id) : bisect_left(ids, block.end)]
                 if any(map(block.holds, inside)):
-                    raise ValueError("snapshot has a row of a job in a block")
+                    raise ValueError("the snapshot stores a job both as a row and in a block")
 
     def arm_timers(self) -> None:
         jobs, add = self._state.tables.jobs, self._state.timers.add

@@ -138,7 +138,9 @@ def job_rows(columns: JobColumns, kinds: Iterable[SpecRow]) -> list[Job]:
         columns.attempts, columns.failures, columns.workers, columns.started_ms, columns.timers,
     ):  # fmt: skip
         if not isinstance(column, int) and len(column) != count:
-            raise ValueError(f"it has columns of {count} and {len(column)} rows")
+            raise ValueError(
+                f"the snapshot has columns of different lengths: {count} and {len(column)} rows"
+            )
     seen: dict[int, int] = {}
     return list(
         map(

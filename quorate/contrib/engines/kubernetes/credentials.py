@@ -200,8 +200,8 @@ def _of_config(config: Mapping[str, Any]) -> Access:
     refused = IMPERSONATION if has_login else IMPERSONATION + OTHER_LOGINS
     if unsupported := [name for name in refused if user.get(name)]:
         raise ValueError(
-            f"its user has `{unsupported[0]}`, which Quorate does not support. Use a token, a "
-            "client certificate or an exec plug-in."
+            f"the context's user has `{unsupported[0]}`, which Quorate does not support. Use a "
+            "token, a client certificate or an exec plug-in."
         )
     proxy = cluster.get("proxy-url") or None
     if proxy and not proxy.startswith(("http://", "https://")):
@@ -220,7 +220,7 @@ def _of_config(config: Mapping[str, Any]) -> Access:
 
 def _named(config: Mapping[str, Any], section: str, name: str) -> Mapping[str, Any]:
     if name not in config[section]:
-        raise ValueError(f"it has no {SECTIONS[section]} named {name!r}.")
+        raise ValueError(f"the file has no {SECTIONS[section]} named {name!r}.")
     entry: Mapping[str, Any] = config[section][name]
     return entry
 

@@ -68,7 +68,7 @@ def of_text(args: Namespace, place: str, text: str) -> Read:
             tables = celery_beat.tables_of_fixture(value)
             return Read(celery_beat.read_models(tables, zone), told)
     except (KeyError, RecursionError, TypeError, ValueError) as error:
-        raise UsageError(f"{place}: {error}") from error
+        raise UsageError(f"the schedules in {place} cannot be read: {error}") from error
     raise UsageError(
         f"{place} is JSON, but not an export of Kubernetes, Dkron, APScheduler or "
         "django-celery-beat. For Quorate's own schedules, use `quorate schedules apply --file`"
@@ -96,7 +96,7 @@ def _has_users(args: Namespace, place: str, text: str) -> bool:
     try:
         return crontab.has_user_column(text, frozenset(_users_here()))
     except ValueError as error:
-        raise UsageError(f"{place}, {error}") from error
+        raise UsageError(f"the format of the crontab is unclear in {place}, {error}") from error
 
 
 def _users_here() -> Iterator[str]:
@@ -182,7 +182,7 @@ def _of_tables(args: Namespace, place: str, connection: Any) -> Read:
             states = [bytes(row["job_state"]) for row in jobs]
             return Read(apscheduler.read_rows(states), f"table {JOBS}")
         except (KeyError, TypeError, ValueError) as error:
-            raise UsageError(f"{place}, table {JOBS}: {error}") from error
+            raise UsageError(f"the table {JOBS} in {place} cannot be read: {error}") from error
     found = {name: _rows(connection, f"django_celery_beat_{name}") for name in MODELS}
     if found["periodictask"] is None:
         raise UsageError(f"{place} has neither the table {JOBS} nor those of django-celery-beat")

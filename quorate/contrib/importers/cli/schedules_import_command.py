@@ -39,7 +39,7 @@ def add(
         parser,
         "--timezone",
         scope=scope,
-        help="for entries without one (default: UTC; crontabs: local)",
+        help="the time zone of entries that name none (default: UTC; crontabs: local)",
     )
     option(
         parser, "--source", scope=scope,
@@ -63,7 +63,12 @@ def add(
         parser, "--notify", scope=scope,
         help="alert channel for failures of entries whose source sends mail (MAILTO)",
     )  # fmt: skip
-    option(parser, "--encoding", scope=scope, help="encoding if not Unicode, e.g. windows-1252")
+    option(
+        parser,
+        "--encoding",
+        scope=scope,
+        help="the files' encoding if it is not Unicode, e.g. windows-1252",
+    )
     for flag, more in overrides:
         option(parser, flag, scope=scope, **more)
 

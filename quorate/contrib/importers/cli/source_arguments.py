@@ -44,7 +44,7 @@ def sources(args: Namespace) -> list[Source]:
     try:
         zone(args.timezone or "UTC")
     except ValueError as error:
-        raise UsageError(f"--timezone: {error}") from error
+        raise UsageError(f"the value of --timezone is invalid: {error}") from error
     found = [_source(args, place) for place in args.files]
     if args.source is None:
         return found
@@ -106,7 +106,9 @@ def _text(args: Namespace, place: str, raw: bytes) -> Read:
     try:
         text = decode_text(raw, args.encoding or "")
     except ValueError as error:
-        raise UsageError(f"{place}: {error}, or pass --encoding windows-1252") from error
+        raise UsageError(
+            f"cannot read {place}: {error}, or pass --encoding windows-1252"
+        ) from error
     if not text.strip():
         raise UsageError(f"{place} is empty, so nothing was changed: is it the right file?")
     return formats.of_text(args, place, text if "\n" in text else text.replace("\r", "\n"))

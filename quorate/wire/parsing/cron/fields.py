@@ -158,7 +158,7 @@ def values(place: int, field: str, hash_id: str) -> tuple[int, ...]:
 
 
 def impossible(place: int, field: str) -> TimingError:
-    return TimingError(f"cron: {field!r} is not possible for the {FIELDS[place]}")
+    return TimingError(f"cron: {field!r} is not a valid value for the {FIELDS[place]}")
 
 
 def _plain(place: int, term: str) -> str:

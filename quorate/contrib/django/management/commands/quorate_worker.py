@@ -21,13 +21,14 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
-            "--backend", help="the entry of TASKS whose cluster to use (default, or the only one)"
+            "--backend",
+            help="the entry of TASKS whose cluster to use (default: `default`, or the only entry)",
         )
         parser.add_argument(
             "--reload",
             action=argparse.BooleanOptionalAction,
             default=settings.DEBUG,
-            help="restart when a Python file changes (on if DEBUG is)",
+            help="restart when a Python file changes (default: on if DEBUG is)",
         )
         add_worker_options(parser)
 

@@ -220,7 +220,9 @@ class Admin(TestCase):
         self.allow("change_job")
         self.assertContains(self.client.post(*cancel, follow=True), "1 cancelled.")
         self.assertEqual(job.status(), "cancelled")
-        self.assertContains(self.client.post(*cancel, follow=True), f"Job {job.id}: ")
+        self.assertContains(
+            self.client.post(*cancel, follow=True), f"Job {job.id} was not changed: "
+        )
 
     def test_a_cluster_that_is_away_gives_a_message(self):
         self.allow("view_job")
