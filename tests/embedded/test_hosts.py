@@ -22,7 +22,9 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 PATIENCE_SECONDS = 60.0
 GUNICORN = ["gunicorn", "--chdir", str(ROOT / "examples"), "--workers", "2", "--bind"]
 UVICORN = ["uvicorn", "--app-dir", str(ROOT / "examples"), "--workers", "2"]
-UVICORN += ["--timeout-worker-healthcheck", "60", "--port"]  # a slow machine is no dead process
+# If a process dies during a health check, uvicorn replaces it only after this timeout. So the
+# timeout must be well below PATIENCE_SECONDS, but long enough for a process that starts slowly.
+UVICORN += ["--timeout-worker-healthcheck", "20", "--port"]
 FASTAPI, DJANGO = "fastapi_sidecar:service", "django_sidecar:application"
 HOSTS: dict[str, tuple[list[str], Callable[[int], list[str]]]] = {
     "uvicorn": (["fastapi", "uvicorn"], lambda port: [*UVICORN, str(port), FASTAPI]),
