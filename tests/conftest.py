@@ -69,14 +69,10 @@ def quick_starts() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True, scope="session")
-def own_ports(worker_id: str) -> None:
-    """Gives this process its own share of ports, so that no other test takes the port of a node
-    that is down for a moment. `quorate.testing.free_port` uses the ports from 16,000 on."""
+def own_ports() -> None:
+    """Leaves the ports from 16,000 on to `quorate.testing.free_port`, which does not know the
+    reservations of `chaos.live.processes`."""
     processes.taken.update(range(16_000, 65_536))
-    if worker_id != "master":
-        shares = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
-        own = int(worker_id.removeprefix("gw")) % shares
-        processes.taken.update(port for port in range(16_000) if port % shares != own)
 
 
 @cache

@@ -140,6 +140,7 @@ async def play(count: int, words: int, kill_every_s: float, seed: int, folder: P
         if killer.done():
             killer.result()
         killer.cancel()
+        await asyncio.wait([killer])
         for client in programs:
             await client.close()
     silences = sorted(reader.silent_s for reader in readers)

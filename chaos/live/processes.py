@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,23 +33,48 @@ WORKER = (sys.executable, "-m", "quorate", "worker")
 
 PORTS_FROM = 10_000
 EPHEMERAL = Path("/proc/sys/net/ipv4/ip_local_port_range")
-taken: set[int] = set()  # given away, or for others who choose ports at the same time
+RESERVED_MAX = 128  # Each reservation is an open file.
+taken: set[int] = set()  # This process has handed out these ports, or must not use them.
+_reservations: deque[socket.socket] = deque()
+
+
+def _reserve(port: int) -> bool:
+    """Returns whether the TCP port is free, and reserves it if so.
+
+    A port is unused until its server starts, and while that server is down. The reservation is a
+    UDP socket with the same number, which keeps other processes that call this function away."""
+    if port in taken:
+        return False
+    reservation = socket.socket(type=socket.SOCK_DGRAM)
+    try:
+        reservation.bind(("127.0.0.1", port))
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", port))
+    except OSError:
+        reservation.close()
+        return False
+    taken.add(port)
+    _reservations.append(reservation)
+    if len(_reservations) > RESERVED_MAX:
+        _reservations.popleft().close()
+    return True
+
+
+def free_range(count: int) -> int:
+    """Reserves `count` consecutive free ports, and returns the first.
+
+    The ports are below the ephemeral range. Otherwise an outgoing connection could take the port of
+    a node that is down, or a peer of that node could connect to itself."""
+    below = int(EPHEMERAL.read_text().split()[0]) if EPHEMERAL.exists() else 32_768
+    while True:
+        first = random.randrange(PORTS_FROM, below - count + 1)
+        if all(map(_reserve, range(first, first + count))):
+            return first
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody uses at the moment, and none that was given away before. The system gives
-    none of these to an outgoing connection: a node that is down would find its port taken, or its
-    peers would be connected with themselves."""
-    below = int(EPHEMERAL.read_text().split()[0]) if EPHEMERAL.exists() else 32_768
-    found: list[int] = []
-    while len(found) < count:
-        port = random.randrange(PORTS_FROM, below)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            if port not in taken:
-                probe.bind(("127.0.0.1", port))
-                taken.add(port)
-                found.append(port)
-    return found
+    """Reserves `count` free ports, as `free_range` does, but not consecutive ones."""
+    return [free_range(1) for _ in range(count)]
 
 
 def shown_key() -> dict[str, str]:

@@ -1,7 +1,7 @@
 """A cluster of real processes per test, and a client that follows its leader.
 
-Tests run on machines that stand still for a second now and then. A leader that does is replaced, so
-a single request may be refused with 503; the tests ask again, as every client does.
+A test must pass if any process stalls for two seconds at any point. The section "Tests with real
+processes" of docs/understand/contribute.md lists the rules.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from asyncio.subprocess import PIPE
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Generator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -20,12 +20,33 @@ import pytest
 from chaos.live.processes import ROOT, LocalCluster, NodeChild
 from quorate import Client
 
-# A leader that is late is given more time than by default; one that died is noticed as fast.
+# A stalled leader keeps its office for five seconds. A killed leader is replaced at once, because
+# its connections close.
 FLAGS = ["--worker-reconnect-grace-seconds", "0.5"]
-FLAGS += ["--election-min-ms", "700", "--election-max-ms", "1000"]
-# For tests that need one leader from their begin to their end.
-STEADY = [*FLAGS, "--election-min-ms", "2000", "--election-max-ms", "3000"]
+FLAGS += ["--election-min-ms", "5000", "--election-max-ms", "6000"]
+# For tests that wait until a silent leader is replaced. They must expect other elections, too.
+QUICK_FAILOVER = [*FLAGS, "--election-min-ms", "700", "--election-max-ms", "1000"]
+# For tests that wait until a silent worker is lost. A worker may stall for two seconds.
+SHORT_TTL = [*FLAGS, "--worker-ttl-seconds", "4"]
+REPORTED_LINES = 5  # of each process's log
 TASKS = "tests.e2e.tasks:app"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Adds the processes' last warnings and elections to a failure, because CI keeps no files."""
+    report = yield
+    folder = getattr(item, "funcargs", {}).get("tmp_path")
+    if report.failed and folder is not None:
+        for log in sorted(folder.rglob("*.log")):
+            lines = log.read_text(errors="replace").splitlines()
+            notable = [line[:300] for line in lines if " INFO " not in line or "leading" in line]
+            if notable:
+                name = str(log.relative_to(folder))
+                report.sections.append((name, "\n".join(notable[-REPORTED_LINES:])))
+    return report
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -81,6 +102,18 @@ async def go_into(cluster: LocalCluster, folder: Path, part: int, steps: int) ->
     await cluster.until(has_begun, f"{goal} steps")
 
 
+async def make_leader(cluster: LocalCluster, node: NodeChild) -> None:
+    """Transfers leadership until this node leads. A transfer fails if its target stalls."""
+
+    async def leads() -> bool:
+        if (await cluster.get("/v1/cluster", node))["is_leader"]:
+            return True
+        await cluster.request("POST", "/v1/cluster/transfer", node, json={"to": node.raft})
+        return False
+
+    await cluster.until(leads, f"{node.name} to lead")
+
+
 async def output_of(*command: str) -> str:
     """What a program prints, which must end well."""
     process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=PIPE, cwd=ROOT)
@@ -100,7 +133,8 @@ async def quorate(*argv: str) -> str:
 async def insist(
     cluster: LocalCluster, method: str, path: str, node: NodeChild | None = None, **options: Any
 ) -> tuple[int, Any]:
-    """The first answer that is not 503, which always means: not applied."""
+    """Repeats a request until the status is not 503, which means that nothing was applied. A leader
+    responds with 503 for a moment after it has stalled."""
     answer: tuple[int, Any] = (503, None)
 
     async def given() -> bool:

@@ -1,7 +1,8 @@
 """Starts the nodes and workers of tests as forks of a process that has imported everything.
 
 Imports are most of the cost of a short-lived process. Programs that are not listed in `FORKED`, and
-programs behind a prefix such as `ip netns exec`, start as ordinary subprocesses.
+programs behind a prefix such as `ip netns exec`, start as ordinary subprocesses. Forked nodes
+also skip the long wait for their first election; `quick_elections.py` explains how.
 """
 
 from __future__ import annotations
@@ -20,11 +21,12 @@ import pytest
 from chaos.live.power.fork_server import Forked, ForkServer
 from chaos.live.processes import NODE, ROOT, WORKER, Child, Process, execute
 
+PROGRAMS = ROOT / "chaos" / "live" / "programs"
+NODES = (str(NODE), str(PROGRAMS / "faulty_node.py"))
 # The beginnings of the command lines that are started as forks.
 FORKED = (
     WORKER,
-    (sys.executable, str(NODE)),
-    (sys.executable, str(ROOT / "chaos" / "live" / "programs" / "faulty_node.py")),
+    *((sys.executable, node) for node in NODES),
     (sys.executable, "-m", "chaos.live.outbox.faulty_quorate"),
 )
 
@@ -69,6 +71,8 @@ class ForkedPrograms:
         is_known = any(tuple(argv[: len(start)]) == start for start in FORKED)
         if not is_known or "LD_PRELOAD" in env:
             return await execute(argv, log, env)
+        if argv[1] in NODES:
+            argv = [argv[0], str(PROGRAMS / "quick_elections.py"), *argv[1:]]
         start = self._server.start(argv, log, env, whole=False)
         return Program(await self._run(start), self._run)
 

@@ -41,7 +41,11 @@ async def test_a_key_that_is_revoked_under_load_writes_nothing_after_the_answer(
         await admin.access.set_quotas("default", Quotas(submissions_per_minute=None))
         used = await admin.access.create("many", "submitter")
         load = [asyncio.create_task(submit(n, used.key, session)) for n in range(CLIENTS)]
-        await asyncio.sleep(1.0)
+
+        async def is_loaded() -> bool:
+            return sum(status == 201 for _, status in answers) > 4 * CLIENTS
+
+        await cluster.until(is_loaded, "submissions with the key")
         await admin.access.revoke(used.id)
         revoked_s = loop.time()
         await asyncio.gather(*load)

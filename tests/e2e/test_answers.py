@@ -6,12 +6,13 @@ import pytest
 
 from chaos.live.processes import LocalCluster
 from quorate import Client
-from tests.e2e.conftest import TASKS
+from tests.e2e.conftest import SHORT_TTL, TASKS
 from tests.outside.receivers import Hook, receiving
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
 
+@pytest.mark.parametrize("flags", [SHORT_TTL], ids=[""])
 async def test_people_are_asked_once_and_their_answer_arrives(
     cluster: LocalCluster, client: Client
 ) -> None:

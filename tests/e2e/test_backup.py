@@ -15,7 +15,7 @@ from chaos.live.judge.health import equal_digests
 from chaos.live.processes import LocalCluster
 from cluster.backup.log_archive import read_entries
 from quorate import Client, JobRequest
-from tests.e2e.conftest import FLAGS, TASKS, output_of
+from tests.e2e.conftest import FLAGS, TASKS, insist, output_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
@@ -74,7 +74,7 @@ async def began_anew(lost: LocalCluster, places: list[Path]) -> None:
     await lost.start_nodes()
 
     async def refused() -> bool:
-        pages = [(await lost.request("GET", "/metrics", node))[1] for node in lost.nodes]
+        pages = [await lost.get("/metrics", node) for node in lost.nodes]
         return all("quorate_backup_place_refused 1" in page for page in pages)
 
     await lost.until(refused, "the shelf to be refused")
@@ -104,7 +104,7 @@ async def test_a_new_cluster_begins_with_all_that_the_old_one_had(tmp_path: Path
         again = await client.jobs.get(ids["running"])
         assert (again.status, again.attempt, again.failures) == ("pending", 1, 1)
         assert (await client.schedules.get("nightly")).next_run is not None
-        assert (await new.request("GET", f"/v1/jobs/{late.id}"))[0] == 404
+        assert (await insist(new, "GET", f"/v1/jobs/{late.id}"))[0] == 404
         # It is a cluster like any other: it elects, commits, runs, and gives numbers of its own.
         fresh = await client.submit("quick", "fresh")
         assert int(fresh.id) > int(late.id) + 100_000
@@ -154,4 +154,4 @@ async def test_a_restore_goes_on_from_a_backup_to_any_later_moment(tmp_path: Pat
     assert told["replayed_entries"] > 0
     async with new, Client(new.urls) as client:
         assert (await client.jobs.get(wanted.id)).status == "pending"
-        assert (await new.request("GET", f"/v1/jobs/{unwanted.id}"))[0] == 404
+        assert (await insist(new, "GET", f"/v1/jobs/{unwanted.id}"))[0] == 404

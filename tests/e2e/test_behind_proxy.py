@@ -14,6 +14,7 @@ import pytest
 from chaos.live.processes import LocalCluster, NodeChild
 from quorate import Client, Scheduler, Worker
 from quorate.worker import WorkerAborted
+from tests.e2e.conftest import make_leader
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
@@ -89,9 +90,9 @@ async def test_a_worker_behind_a_proxy_works_whoever_leads(
     monkeypatch.setattr(aiohttp.TCPConnector, "connect", only_to_proxy)
     async with proxy.running(), outside(Worker(app, nodes=proxy.url)):
         assert await (await client.submit("double", "a")).result(60) == "aa"
-        await client.transfer_leadership(proxy.node.raft)
+        await make_leader(cluster, proxy.node)
         assert await (await client.submit("double", "b")).result(60) == "bb"
-        await client.transfer_leadership(leader.raft)
+        await make_leader(cluster, leader)
         assert await (await client.submit("double", "c")).result(60) == "cc"
         workers = await client.workers.list()
         assert [each.status for each in workers] == ["active"]

@@ -10,7 +10,7 @@ import pytest
 from chaos.live.processes import Child, LocalCluster
 from quorate import Client
 from tests.e2e.call_tasks import PART
-from tests.e2e.conftest import FLAGS, go_into
+from tests.e2e.conftest import SHORT_TTL, go_into
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
@@ -19,7 +19,7 @@ TRIPS, CALLS = 4, 3 * PART
 
 @pytest.fixture
 def flags() -> list[str]:
-    return [*FLAGS, "--worker-ttl-seconds", "1.5"]
+    return SHORT_TTL
 
 
 async def test_each_call_is_one_job_and_is_undone_once(
@@ -40,6 +40,12 @@ async def test_each_call_is_one_job_and_is_undone_once(
         for n in range(TRIPS)
     ]
     await go_into(cluster, tmp_path, 0, TRIPS * PART)
+
+    async def have_all_called() -> bool:
+        """A trip has no retries, so it survives its worker only once it has saved a step."""
+        return len({trip for trip, *_ in runs("book")}) == TRIPS
+
+    await cluster.until(have_all_called, "the first call of every trip")
     await workers[0].kill()
     await worker("c")
     await go_into(cluster, tmp_path, 1, TRIPS * PART)

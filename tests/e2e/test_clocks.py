@@ -13,7 +13,7 @@ import pytest
 
 from chaos.live.processes import ROOT, LocalCluster, NodeChild
 from quorate import Client
-from tests.e2e.conftest import STEADY, quorate
+from tests.e2e.conftest import FLAGS, make_leader, quorate
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
@@ -23,7 +23,7 @@ PROGRAM = ROOT / "chaos" / "live" / "programs" / "faulty_node.py"
 
 @pytest.fixture
 async def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[LocalCluster]:
-    flags = [*STEADY, *getattr(request, "param", ())]
+    flags = [*FLAGS, *getattr(request, "param", ())]
     async with LocalCluster(tmp_path, flags=flags, program=PROGRAM) as running:
         yield running
 
@@ -43,14 +43,14 @@ def shift(node: NodeChild, off_ms: int) -> None:
 
 async def clock_is(cluster: LocalCluster, node: NodeChild, **fields: Any) -> Mapping[str, Any]:
     """The node's own account of its clock, once it has these fields."""
+    found: dict[str, Any] = {}
 
     async def so() -> bool:
-        found = await cluster.get("/v1/cluster/clock", node)
+        found.update(await cluster.get("/v1/cluster/clock", node))
         return all(found[name] == value for name, value in fields.items())
 
     await cluster.until(so, f"the clock of {node.name} to be {fields}")
-    answer: Mapping[str, Any] = await cluster.get("/v1/cluster/clock", node)
-    return answer
+    return found
 
 
 async def metric(cluster: LocalCluster, node: NodeChild, name: str) -> float:
@@ -69,8 +69,8 @@ async def test_a_leader_whose_clock_jumps_is_not_followed(
     shift(leader, jump_ms)
     answer = await clock_is(cluster, leader, standing="refused")
     assert abs(answer["off_seconds"] - jump_ms / 1000) < 5
-    assert "is being ignored" in (await cluster.get("/v1/cluster", leader))["warnings"][0]
-    assert "is being ignored" in (await cluster.get("/readyz?verbose", leader))["warnings"][0]
+    for path in ("/v1/cluster", "/readyz?verbose"):
+        assert "is being ignored" in " ".join((await cluster.get(path, leader))["warnings"])
     assert await metric(cluster, leader, "clock_refused") == 1
     assert abs(await metric(cluster, leader, "clock_jump_seconds") - jump_ms / 1000) < 5
 
@@ -99,11 +99,11 @@ async def test_a_node_that_starts_with_a_wrong_clock_leads_with_the_majoritys_ti
     await wrong.start()
     await cluster.ready()
     await clock_is(cluster, wrong, standing="refused")
-    await client.transfer_leadership(wrong.raft)
-    assert (await cluster.leader()).name == wrong.name
+    await make_leader(cluster, wrong)
     soon = await client.submit("quick", "two", delay=1)
     assert await soon.result(60) == "two"
     assert (await later.job()).status == "pending"
+    assert await cluster.leader() is wrong
 
 
 async def test_an_operator_can_follow_the_leaders_clock(

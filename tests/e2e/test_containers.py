@@ -13,7 +13,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client, attached
 from quorate.contrib.engines.base import EngineAway
 from quorate.contrib.engines.containers.docker_api_client import EngineApi
-from tests.e2e.conftest import FLAGS
+from tests.e2e.conftest import SHORT_TTL
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
@@ -39,7 +39,7 @@ async def engine() -> AsyncIterator[EngineApi]:
 
 @pytest.fixture
 def flags() -> list[str]:
-    return [*FLAGS, "--worker-ttl-seconds", "1.5"]
+    return SHORT_TTL
 
 
 async def test_a_container_outlives_its_workers_and_the_leader(

@@ -16,6 +16,7 @@ import aiohttp
 import pytest
 
 from chaos.live.processes import LocalCluster
+from tests.e2e.conftest import insist
 
 pytestmark = pytest.mark.e2e
 
@@ -46,7 +47,7 @@ async def test_each_starts_its_job_once_while_leaders_die(cluster: LocalCluster)
         ("rules/book", {"event": "paid:*", "job": {"name": "book"}}),
         ("rules/thank", {"event": "paid:*", "job": {"name": "thank"}}),
     ):
-        assert (await cluster.request("PUT", f"/v1/{path}", json=body))[0] == 200
+        assert (await insist(cluster, "PUT", f"/v1/{path}", json=body))[0] == 200
     left = random.sample(range(COUNT), COUNT)
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=3)) as web:
 

@@ -10,6 +10,7 @@ import os
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -21,7 +22,7 @@ from cluster.api.jobs.peer_lookup import ASKED_BY
 from cluster.backup import open_bundle
 from cluster.backup.job_history_backup import read_history
 from quorate import Client, JobRequest, Scheduler, Worker
-from tests.e2e.conftest import FLAGS
+from tests.e2e.conftest import FLAGS, insist
 from tests.e2e.test_behind_proxy import outside, pipe
 from tests.e2e.test_history import is_complete
 from tests.e2e.test_tls import authority, issue
@@ -97,12 +98,15 @@ def jobs(count: int, size: int, **more: Any) -> list[JobRequest]:
     return [JobRequest(name="echo", payload={"value": f"{text}-{n}"}, **more) for n in range(count)]
 
 
-async def ids_on(cluster: LocalCluster, node: NodeChild, ids: set[str]) -> set[str]:
-    """Those of the jobs that a node knows by itself, without asking the others."""
+async def has_all(cluster: LocalCluster, node: NodeChild, ids: set[str]) -> bool:
+    """Whether a node knows that these jobs have completed, without asking the other nodes. A node
+    calls its history complete until it has noticed that the file is damaged."""
+    if not await is_complete(cluster, node):
+        return False
     path, alone = "/v1/jobs/status?consistency=stale", {ASKED_BY: "nobody"}
-    status, answer = await cluster.request("POST", path, node, json={"ids": [*ids]}, headers=alone)
+    status, answer = await insist(cluster, "POST", path, node, json={"ids": [*ids]}, headers=alone)
     assert status == 200, answer
-    return {item["id"] for item in answer["items"] if item["status"] == "completed"}
+    return ids == {item["id"] for item in answer["items"] if item["status"] == "completed"}
 
 
 def check_what_is_left(data: Path, ids: set[str]) -> None:
@@ -162,7 +166,7 @@ async def test_all_is_everywhere_and_nothing_can_be_read(tmp_path: Path) -> None
                 await handle.result(60)
             assert (await red.workflows.get(flow.id, wait=60)).status == "completed"
             path, late = f"/v1/jobs/{handles[0].id}/retry", {"payload": f"{PLANTED}-late"}
-            assert (await cluster.request("POST", path, json=late))[0] == 409
+            assert (await insist(cluster, "POST", path, json=late))[0] == 409
             await dead.start()
             peers = [place.raft for place in places[:3]]
             joined = NodeChild(4, places[3], peers, data, [*flags, "--join"], {})
@@ -174,8 +178,7 @@ async def test_all_is_everywhere_and_nothing_can_be_read(tmp_path: Path) -> None
                 os.truncate(dead.data / f"history.sqlite{part}", 0)
             ids = {handle.id for handle in handles}
             for node in cluster.nodes:
-                await cluster.until(lambda node=node: is_complete(cluster, node), "the history", 60)
-                assert await ids_on(cluster, node, ids) == ids, node.name
+                await cluster.until(partial(has_all, cluster, node, ids), node.name, 60)
             assert (await cluster.get("/v1/cluster/history", dead))["rows_fetched"]
             await admin.backups.save(data / "backup.tar", history=True)
         await app.close()

@@ -43,8 +43,10 @@ async def test_a_service_with_a_node_inside(tmp_path: Path) -> None:
                 if not child.is_running:
                     raise RuntimeError(child.log_text())
                 try:
+                    # The service opens its own port after the node has started.
+                    (await session.get(f"http://127.0.0.1:{service}/health")).release()
                     async with session.get(f"http://127.0.0.1:{http}/v1/workers") as response:
-                        return bool((await response.json())["items"])
+                        return bool((await response.json()).get("items"))
                 except aiohttp.ClientError:
                     return False
 

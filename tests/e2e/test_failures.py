@@ -14,12 +14,11 @@ import pytest
 from chaos.live.judge.health import equal_digests
 from chaos.live.processes import LocalCluster
 from quorate import Client, Handle, JobRequest
-from tests.e2e.conftest import FLAGS, TASKS
+from tests.e2e.conftest import SHORT_TTL, TASKS, insist
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
 BATCH = 500
-BRIEF_TTL = [*FLAGS, "--worker-ttl-seconds", "1.5"]
 
 
 def quick_jobs(count: int) -> list[JobRequest]:
@@ -44,11 +43,14 @@ async def test_jobs_of_a_killed_worker_run_again_elsewhere(
     handles += [await client.submit("slow_at_first", max_retries=3) for _ in range(3)]
 
     async def busy() -> bool:
-        return len(await running_on(client, handles, "victim")) == 3
+        """A job is running from its assignment on, but its log reaches the leader later."""
+        logs = [await client.jobs.logs(handle.id) for handle in handles[1:]]
+        return all(log and log[0].text == "attempt 1" for log in logs)
 
     await cluster.until(busy, "the victim to be busy")
     await cluster.worker("heir", TASKS, slots=4)
     held = await running_on(client, handles, "victim")
+    assert len(held) == 3
     await victim.kill()
     views = [await handle.wait(60) for handle in handles]
     assert [view.status for view in views] == ["completed"] * 4
@@ -62,16 +64,16 @@ async def test_jobs_of_a_killed_worker_run_again_elsewhere(
     assert second.text == "attempt 2"
 
 
-@pytest.mark.parametrize("flags", [BRIEF_TTL], ids=[""])
+@pytest.mark.parametrize("flags", [SHORT_TTL], ids=[""])
 async def test_a_late_answer_of_a_lost_worker_is_refused(
     cluster: LocalCluster, client: Client, tmp_path: Path
 ) -> None:
     """The job ends when the test says so: not before its worker sleeps, and then with another."""
-    sleeper = await cluster.worker("sleeper", TASKS, slots=1)
+    sleeper = await cluster.worker("sleeper", TASKS, slots=1, env={"E2E_FOLDER": str(tmp_path)})
     handle = await client.submit("gated", str(tmp_path / "gate"))
 
     async def running() -> bool:
-        return await handle.status() == "running"
+        return (tmp_path / "executions").exists()
 
     await cluster.until(running, "the job to run")
     sleeper.signal(signal.SIGSTOP)
@@ -86,8 +88,8 @@ async def test_a_late_answer_of_a_lost_worker_is_refused(
     sleeper.signal(signal.SIGCONT)
     assert view.status == "completed"
     assert view.output == view.attempt >= 2
-    status, problem = await cluster.request(
-        "PUT", f"/v1/jobs/{handle.id}/complete", json={"attempt": 1, "output": "late"}
+    status, problem = await insist(
+        cluster, "PUT", f"/v1/jobs/{handle.id}/complete", json={"attempt": 1, "output": "late"}
     )
     assert (status, problem["code"]) == (409, "stale_attempt")
 
@@ -108,13 +110,13 @@ async def test_the_leader_dies_under_load_and_nothing_is_lost_or_doubled(
         for _ in range(batches):
             handles.extend(await client.submit_many(quick_jobs(100)))
 
+    leader = await cluster.leader()
     loading = asyncio.create_task(load(40))
 
     async def half_way() -> bool:
         return len(handles) >= 1_000
 
     await cluster.until(half_way, "load")
-    leader = await cluster.leader()
     await leader.kill()
     await loading
     assert await cluster.leader() is not leader

@@ -12,11 +12,19 @@ from tests.e2e.test_members import newcomer
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
+QUEUES = ("stream", "poll")  # Each has one worker, which uses the protocol of that name.
+
+
+async def run_a_job_on_each_worker(client: Client) -> None:
+    for queue in QUEUES:
+        handle = await client.submit("simulate", {"duration_ms": 1}, queue=queue)
+        assert (await handle.wait(60)).status == "completed"
+
 
 async def replace_all(cluster: LocalCluster, *address_lists: list[str]) -> list[NodeChild]:
     """One after the other, by an operator who knows where the machines are. A client needs about a
     second to discover a member, and a fast machine replaces all three in less. So an old node stops
-    only when each of the clients' `address_lists` has its successor."""
+    only when each of the clients' `address_lists` has its successor, and no worker is stalled."""
     first = list(cluster.nodes)
     for old in first:
         heir = await newcomer(cluster)
@@ -27,6 +35,8 @@ async def replace_all(cluster: LocalCluster, *address_lists: list[str]) -> list[
             return all(url in addresses for addresses in address_lists)
 
         await cluster.until(is_discovered, f"the clients to discover {heir.name}")
+        async with Client(heir.url) as operator:
+            await run_a_job_on_each_worker(operator)
         await old.stop()
     return cluster.nodes[len(first) :]
 
@@ -34,7 +44,7 @@ async def replace_all(cluster: LocalCluster, *address_lists: list[str]) -> list[
 async def test_workers_and_clients_outlive_all_machines_that_they_were_told_of(
     cluster: LocalCluster, client: Client
 ) -> None:
-    for protocol in ("stream", "poll"):
+    for protocol in QUEUES:
         await cluster.worker(protocol, flags=["--protocol", protocol, "--queues", protocol])
     blocking = SyncClient(cluster.urls)
     try:
@@ -44,9 +54,7 @@ async def test_workers_and_clients_outlive_all_machines_that_they_were_told_of(
         leader = await cluster.leader()
         assert leader in new
         await leader.kill()
-        for queue in ("stream", "poll"):
-            handle = await client.submit("simulate", {"duration_ms": 1}, queue=queue)
-            assert (await handle.wait(60)).status == "completed"
-        assert (await asyncio.to_thread(blocking.stats))["jobs_by_status"]["completed"] == 2
+        await run_a_job_on_each_worker(client)
+        assert (await asyncio.to_thread(blocking.stats))["jobs_by_status"]["completed"] == 8
     finally:
         await asyncio.to_thread(blocking.close)

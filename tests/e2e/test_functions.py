@@ -10,7 +10,7 @@ import pytest
 
 from chaos.live.processes import Child, LocalCluster
 from quorate import Client
-from tests.e2e.conftest import FLAGS, go_into
+from tests.e2e.conftest import SHORT_TTL, go_into
 from tests.e2e.function_tasks import PART
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
@@ -22,7 +22,7 @@ STEPS = PARTS * PART
 
 @pytest.fixture
 def flags() -> list[str]:
-    return [*FLAGS, "--worker-ttl-seconds", "1.5"]
+    return SHORT_TTL
 
 
 async def test_only_steps_that_a_lost_worker_was_in_run_twice(
@@ -34,10 +34,15 @@ async def test_only_steps_that_a_lost_worker_was_in_run_twice(
     async def is_given_up() -> bool:
         return len(await client.workers.list()) < len(workers)
 
+    async def have_all_saved() -> bool:
+        """The loss of a worker counts as a failure of a function that has saved nothing yet."""
+        return all([await client.jobs.steps(job.id) for job in jobs])
+
     workers = [await worker("a"), await worker("b")]
     jobs = [await client.submit("long_way", STEPS) for _ in range(JOBS)]
     for part in range(2):
         await go_into(cluster, tmp_path, part, JOBS * PART)
+        await cluster.until(have_all_saved, "the first step of every job")
         victim = workers.pop(0)  # a worker dies
         await victim.kill()
         workers.append(await worker(f"heir-{part}"))

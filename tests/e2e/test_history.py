@@ -28,7 +28,7 @@ async def test_finished_jobs_survive_snapshots_and_the_death_of_all_nodes(tmp_pa
     async with LocalCluster(tmp_path, flags=flags) as cluster, Client(cluster.urls) as client:
         await cluster.worker("w1", TASKS, slots=100)
         ids = await run_half(cluster, client)
-        half_index = (await cluster.get("/v1/cluster"))["commit_index"]
+        half_index = (await cluster.get("/v1/cluster", await cluster.leader()))["commit_index"]
         ids += await run_half(cluster, client)
         assert (await client.stats())["jobs_by_status"]["completed"] == JOBS
 
@@ -41,6 +41,8 @@ async def test_finished_jobs_survive_snapshots_and_the_death_of_all_nodes(tmp_pa
         await cluster.start_nodes()
         assert (await client.stats())["jobs_by_status"]["completed"] == JOBS
         # Every node has the whole history, not only the leader.
+        for node in cluster.nodes:
+            await cluster.until(lambda node=node: is_complete(cluster, node), "the replay", 90)
         digests = {node.raft: await digest_of(cluster, node, ids) for node in cluster.nodes}
         assert len(set(digests.values())) == 1, digests
         for job_id in ids[:: JOBS // 40]:

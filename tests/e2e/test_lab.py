@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 
 from chaos.live.processes import Child, LocalCluster
-from tests.e2e.conftest import FLAGS
+from tests.e2e.conftest import FLAGS, insist
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
@@ -23,7 +24,7 @@ class Lab:
         self.workers = workers
 
     async def submit(self, **job: Any) -> str:
-        status, answer = await self.cluster.request("POST", "/jobs", json=job)
+        status, answer = await insist(self.cluster, "POST", "/jobs", json=job)
         assert status == 201, answer
         return str(answer["job_id"])
 
@@ -102,11 +103,14 @@ async def test_exercise_4_a_failing_job_is_retried_and_then_failed(lab: Lab) -> 
 
 async def test_exercise_5_a_killed_workers_job_moves_to_the_other(lab: Lab) -> None:
     names = {w["worker_id"]: w["name"] for w in await lab.cluster.get("/workers")}
-    # Long enough for the kill to come in its midst.
-    job_id = await lab.submit(job_type="long", execution_time_ms=3000, fail_rate=0)
+    for worker in lab.workers:  # A paused worker cannot finish the job before it is killed.
+        worker.signal(signal.SIGSTOP)
+    job_id = await lab.submit(job_type="long", execution_time_ms=50, fail_rate=0)
     job = await lab.becomes(job_id, "running")
     victim = next(w for w in lab.workers if w.name == names[job["worker_id"]])
     await victim.kill()
+    for worker in lab.workers:
+        worker.signal(signal.SIGCONT)
     moved = await lab.becomes(job_id, "completed")
     assert moved["attempt"] == 2
     assert moved["worker_id"] != job["worker_id"]

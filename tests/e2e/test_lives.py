@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,8 @@ async def begin(cluster: LocalCluster, backup: Path, nodes: list[NodeChild]) -> 
     """A new life, on some of the nodes."""
     for node in nodes:
         shutil.rmtree(node.data)
-        await offline("restore", str(backup), "--", *node.argv[2:])
+    await asyncio.gather(*(offline("restore", str(backup), "--", *n.argv[2:]) for n in nodes))
+    for node in nodes:
         await node.start()
     await cluster.ready()
 

@@ -6,7 +6,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild, free_ports, loopback_places
 from quorate import Client, QuorateError
-from tests.e2e.conftest import FLAGS, submitting
+from tests.e2e.conftest import FLAGS, insist, submitting
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
@@ -85,8 +85,8 @@ async def is_writable(client: Client) -> bool:
 async def test_a_second_change_waits_for_the_first(cluster: LocalCluster, client: Client) -> None:
     absent, other = (f"127.0.0.1:{port}" for port in free_ports(2))
     await client.members.add(absent)  # never started, so it stays joining
-    status, problem = await cluster.request(
-        "POST", "/v1/cluster/members", cluster.nodes[1], json={"id": other}
+    status, problem = await insist(
+        cluster, "POST", "/v1/cluster/members", cluster.nodes[1], json={"id": other}
     )
     assert (status, problem["code"]) == (409, "change_pending")
     assert absent in problem["detail"]

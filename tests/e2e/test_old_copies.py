@@ -13,7 +13,7 @@ from cluster.backup import open_bundle
 from cluster.consensus.log.durable_position_file import COMMITTED, read_mark
 from cluster.consensus.log.file_system_interface import FILES
 from quorate import Client, JobRequest
-from tests.e2e.conftest import STEADY
+from tests.e2e.conftest import FLAGS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
@@ -31,7 +31,7 @@ async def try_record_ack(cluster: LocalCluster, node: NodeChild) -> bool:
 
 
 async def test_who_still_has_what_the_others_lost_keeps_it(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path, flags=STEADY) as cluster:
+    async with LocalCluster(tmp_path, flags=FLAGS) as cluster:
         # It leads all the time. A term that others had begun without the one that is away, they
         # might begin once more, and nobody can tell two leaders of one term apart.
         good = await cluster.leader()

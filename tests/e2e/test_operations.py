@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import tarfile
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster
 from quorate import Client
-from tests.e2e.conftest import FLAGS, TASKS, quorate
+from tests.e2e.conftest import FLAGS, TASKS, insist, quorate
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
@@ -53,17 +54,22 @@ async def test_nodes_end_when_they_are_told_to_and_nothing_is_lost(
     assert codes == [0, 0, 0]
 
 
-@pytest.mark.parametrize("flags", [[*FLAGS, "--unready-seconds", "1.5"]], ids=["unready"])
+@pytest.mark.parametrize("flags", [[*FLAGS, "--unready-seconds", "600"]], ids=["unready"])
 async def test_a_stopping_node_goes_on_until_load_balancers_know(cluster: LocalCluster) -> None:
     leader = await cluster.leader()
-    stopping = asyncio.create_task(leader.stop())
+    leader.signal(signal.SIGTERM)
 
     async def unready() -> bool:
-        return (await cluster.request("GET", "/readyz", leader))[0] == 503
+        status, answer = await cluster.request("GET", "/readyz", leader)
+        return status == 503 and "is stopping" in answer["detail"]
 
     await cluster.until(unready, "the end of being ready")
-    assert (await cluster.request("POST", "/v1/jobs", leader, json={"name": "quick"}))[0] == 201
-    assert await stopping == 0
+    assert (await insist(cluster, "POST", "/v1/jobs", leader, json={"name": "quick"}))[0] == 201
+    # The delay above outlasts the test. With a short delay, the node then exits by itself.
+    await leader.kill()
+    leader.argv += ["--unready-seconds", "0.2"]
+    await cluster.start_nodes()
+    assert await leader.stop() == 0
 
 
 async def bundle(cluster: LocalCluster, target: Path) -> dict:

@@ -13,9 +13,24 @@ import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild, free_ports
 from quorate import Client
-from tests.e2e.conftest import TASKS, insist
+from tests.e2e.conftest import QUICK_FAILOVER, TASKS, insist, make_leader
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
+quick_failover = pytest.mark.parametrize("flags", [QUICK_FAILOVER], ids=[""])
+
+# A replaced leader returns the new state, or refuses because it has no leader or is behind.
+NEVER_STALE = {(200, "cancelled"), (503, "no_quorum"), (503, "not_ready")}
+
+
+async def submit_at(node: NodeChild) -> str:
+    """Submits a job that stays pending. The client repeats a request whose outcome is unknown."""
+    async with Client(node.url, follow_members=False) as client:
+        return (await client.submit("quick", delay=3600)).id
+
+
+async def cancel_at(node: NodeChild, job_id: str) -> None:
+    async with Client(node.url, follow_members=False) as client:
+        await client.jobs.cancel(job_id)
 
 
 async def read(cluster: LocalCluster, node: NodeChild, job_id: str, level: str) -> tuple[int, str]:
@@ -50,22 +65,18 @@ async def test_every_node_reads_what_another_one_acknowledged(
         assert answers == [(200, "completed")] * 3
 
 
+@quick_failover
 async def test_a_leader_that_slept_serves_nothing_it_missed(cluster: LocalCluster) -> None:
     """It wakes up with the reads already in its socket, still believing that it leads."""
     for _ in range(3):
         old = await cluster.leader()
         heir = next(node for node in cluster.nodes if node is not old)
-        ids = []
-        for _ in range(5):
-            body = {"name": "quick", "delay_seconds": 3600}
-            _, job = await insist(cluster, "POST", "/v1/jobs", old, json=body)
-            ids.append(job["job_id"])
+        ids = [await submit_at(old) for _ in range(5)]
         old.signal(signal.SIGSTOP)
         try:
             await cluster.until(partial(another_leads, cluster, heir, old), "a new leader")
             for job_id in ids:
-                path = f"/v1/jobs/{job_id}/cancel"
-                assert (await insist(cluster, "POST", path, heir))[0] == 200
+                await cancel_at(heir, job_id)
             reads = [
                 asyncio.ensure_future(read(cluster, old, job_id, "linearizable"))
                 for job_id in ids * 4
@@ -74,7 +85,7 @@ async def test_a_leader_that_slept_serves_nothing_it_missed(cluster: LocalCluste
         finally:
             old.signal(signal.SIGCONT)
         answers = set(await asyncio.gather(*reads))
-        assert answers <= {(200, "cancelled"), (503, "no_quorum")}
+        assert answers <= NEVER_STALE
         await cluster.ready()
         assert await read_at_last(cluster, old, ids[0]) == (200, "cancelled")
 
@@ -148,44 +159,36 @@ async def test_a_leader_that_is_cut_off_serves_nothing_it_missed(tmp_path: Path)
     partition = Partition(cluster, old)
     async with partition.relaying(), cluster:
         for _ in range(2):
-            body = {"name": "quick", "delay_seconds": 3600}
-            _, job = await insist(cluster, "POST", "/v1/jobs", heir, json=body)
-            await cluster.until(partial(made_leader, cluster, old), "the node to lead")
+            job_id = await submit_at(heir)
+            await make_leader(cluster, old)
             partition.cut()
             await cluster.until(partial(another_leads, cluster, heir, old), "a new leader")
-            path = f"/v1/jobs/{job['job_id']}"
-            assert (await insist(cluster, "POST", f"{path}/cancel", heir))[0] == 200
+            await cancel_at(heir, job_id)
             reads = [
-                asyncio.ensure_future(read(cluster, old, job["job_id"], "linearizable"))
-                for _ in range(50)
+                asyncio.ensure_future(read(cluster, old, job_id, "linearizable")) for _ in range(50)
             ]
             answers = set(await asyncio.gather(*reads))
-            assert answers <= {(200, "cancelled"), (503, "no_quorum")}
+            assert answers <= NEVER_STALE
             partition.heal()
             await cluster.ready()
-            assert await read_at_last(cluster, old, job["job_id"]) == (200, "cancelled")
+            assert await read_at_last(cluster, old, job_id) == (200, "cancelled")
 
 
-async def made_leader(cluster: LocalCluster, node: NodeChild) -> bool:
-    await cluster.request("POST", "/v1/cluster/transfer", node, json={"to": node.raft})
-    _, seen = await cluster.request("GET", "/v1/cluster", node)
-    return bool(seen["is_leader"])
-
-
+@quick_failover
 async def test_without_a_majority_only_stale_reads_are_answered(cluster: LocalCluster) -> None:
     survivor = await cluster.leader()
-    status, job = await insist(cluster, "POST", "/v1/jobs", survivor, json={"name": "quick"})
-    assert status == 201
+    job_id = await submit_at(survivor)
+    assert await read_at_last(cluster, survivor, job_id) == (200, "pending")
     for node in cluster.nodes:
         if node is not survivor:
             await node.kill()
-    assert await read(cluster, survivor, job["job_id"], "linearizable") == (503, "no_quorum")
-    assert await read(cluster, survivor, job["job_id"], "stale") == (200, "pending")
+    assert await read(cluster, survivor, job_id, "linearizable") == (503, "no_quorum")
+    assert await read(cluster, survivor, job_id, "stale") == (200, "pending")
 
     async def gave_up() -> bool:
-        return await read(cluster, survivor, job["job_id"], "leader") == (503, "no_quorum")
+        return await read(cluster, survivor, job_id, "leader") == (503, "no_quorum")
 
     await cluster.until(gave_up, "the cut-off leader to notice")
-    assert await read(cluster, survivor, job["job_id"], "stale") == (200, "pending")
+    assert await read(cluster, survivor, job_id, "stale") == (200, "pending")
     await cluster.start_nodes()
-    assert await read_at_last(cluster, survivor, job["job_id"]) == (200, "pending")
+    assert await read_at_last(cluster, survivor, job_id) == (200, "pending")

@@ -11,7 +11,7 @@ import pytest
 from chaos.live.processes import LocalCluster
 from quorate import Client
 from quorate.clients.views import JobView
-from tests.e2e.conftest import quorate
+from tests.e2e.conftest import insist, quorate
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
@@ -85,8 +85,8 @@ async def test_a_schedule_from_its_preview_to_its_end(
     # Every second from the first to the last one, each once, also those of the failover.
     assert planned == [planned[0] + n * SECOND for n in range(len(planned))]
     for moment in (planned[0], planned[-1]):
-        status, found = await cluster.request(
-            "GET", "/v1/schedules/tick/runs", params={"nominal": moment.isoformat()}
+        status, found = await insist(
+            cluster, "GET", "/v1/schedules/tick/runs", params={"nominal": moment.isoformat()}
         )
         assert (status, len(found["items"])) == (200, 1)
 

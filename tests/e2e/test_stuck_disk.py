@@ -11,7 +11,7 @@ from chaos.live.faults import disk
 from chaos.live.judge.health import equal_digests
 from chaos.live.processes import ROOT, LocalCluster
 from quorate import Client
-from tests.e2e.conftest import TASKS, submitting
+from tests.e2e.conftest import QUICK_FAILOVER, TASKS, submitting
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
@@ -19,8 +19,8 @@ PROGRAM = ROOT / "chaos" / "live" / "programs" / "faulty_node.py"
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, flags: list[str]) -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(tmp_path, flags=flags, program=PROGRAM) as running:
+async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
+    async with LocalCluster(tmp_path, flags=QUICK_FAILOVER, program=PROGRAM) as running:
         yield running
 
 
@@ -37,7 +37,7 @@ async def test_a_leader_whose_disk_hangs_is_replaced_and_goes_on_answering(
 
         async def is_told() -> bool:
             """By the node itself, which does not stand still."""
-            status, answer = await cluster.request("GET", "/readyz", old, timeout_s=2.0)
+            status, answer = await cluster.request("GET", "/readyz", old)
             return status == 503 and "the disk has not answered" in str(answer)
 
         await cluster.until(went_on, "jobs before")
@@ -49,7 +49,9 @@ async def test_a_leader_whose_disk_hangs_is_replaced_and_goes_on_answering(
             _, metrics = await cluster.request("GET", "/metrics", old)
     silent_s = metrics.partition("\nquorate_raft_disk_silent_seconds ")[2].split()[0]
     assert float(silent_s) > 0
-    assert "the event loop has stood still" not in old.log_text()
+    # A busy machine may stall the loop too, so only a stall in the journal's code counts.
+    stalls = [line for line in old.log_text().splitlines() if "has stood still" in line]
+    assert [line for line in stalls if "disk_writer_thread" in line or "in _wait <" in line] == []
     counts = await cluster.finished(60)
     assert counts["completed"] >= len(ids)
     assert counts["failed"] == 0

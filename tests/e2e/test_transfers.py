@@ -3,24 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import aiohttp
 import pytest
 
 from chaos.live.processes import LocalCluster
 from quorate import Client
-from tests.e2e.conftest import STEADY, TASKS
+from tests.e2e.conftest import FLAGS, TASKS, insist
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
-# A node gives a leader that was replaced a quarter of a second to answer: one that stands still for
-# that long leaves doubt, and says that it stood still.
-FLAGS = [*STEADY, "--loop-stall-warn-ms", "100"]
 TRANSFERS = 6
 CLIENTS = 8
 
 
-@pytest.mark.parametrize("flags", [FLAGS], ids=[""])
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
+    """A follower usually gives a replaced leader a quarter of a second to respond. Here it waits
+    longer, so that only a missing response leaves a submission in doubt, and a stall does not."""
+    env = {"REPLACED_LEADER_SECONDS": "10"}
+    async with LocalCluster(tmp_path, flags=FLAGS, env=env) as running:
+        yield running
+
+
 async def test_transfers_under_load_lose_nothing_and_doubt_nothing(
     cluster: LocalCluster, client: Client
 ) -> None:
@@ -50,14 +57,11 @@ async def test_transfers_under_load_lose_nothing_and_doubt_nothing(
                 return len(ids) >= before + 100
 
             await cluster.until(loaded, "load")
-            status, answer = await cluster.request("POST", "/v1/cluster/transfer", leader)
+            status, answer = await insist(cluster, "POST", "/v1/cluster/transfer", leader)
             assert status == 200, answer
             assert answer["leader_id"] != leader.raft
         stop.set()
         await asyncio.gather(*clients)
-    doubts = refused.count("outcome_unknown")
-    stood_still = any("stood still" in node.log_text() for node in cluster.nodes)
-    assert doubts == 0 or stood_still, f"{doubts} submissions are left in doubt"
+    assert "outcome_unknown" not in refused
     assert len(set(ids)) == len(ids)
-    completed = (await cluster.finished(90))["completed"]
-    assert len(ids) <= completed <= len(ids) + doubts
+    assert (await cluster.finished(90))["completed"] == len(ids)

@@ -11,7 +11,7 @@ import pytest
 from chaos.live.processes import LocalCluster
 from quorate import Client
 from quorate.clients.resources.workflows import Run
-from tests.e2e.conftest import FLAGS
+from tests.e2e.conftest import FLAGS, SHORT_TTL
 from tests.e2e.flows import order, parcel, thumbnails
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
@@ -31,7 +31,7 @@ async def kill_leader(cluster: LocalCluster) -> None:
 
 async def test_a_join_counts_right_although_leaders_die(tmp_path: Path) -> None:
     async with (
-        LocalCluster(tmp_path) as cluster,
+        LocalCluster(tmp_path, flags=SHORT_TTL) as cluster,
         Client(cluster.urls, retry_seconds=60) as client,
     ):
         for name in ("one", "two"):
@@ -61,7 +61,7 @@ async def until_completed(client: Client, run: Run, least: int) -> None:
 
 async def test_every_failed_order_is_undone_once(tmp_path: Path) -> None:
     async with (
-        LocalCluster(tmp_path) as cluster,
+        LocalCluster(tmp_path, flags=SHORT_TTL) as cluster,
         Client(cluster.urls, retry_seconds=60) as client,
     ):
         worker = await cluster.worker("one", APP, slots=20)

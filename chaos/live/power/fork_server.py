@@ -119,7 +119,11 @@ class ForkServer:
         async for line in self._process.stdout:
             news = msgspec.json.decode(line, type=News)
             begun = self._begun[news.number]
-            if news.code is None:
+            if begun.cancelled():  # Nobody owns this program, so nobody else would end it.
+                if news.code is None:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.killpg(news.pid, signal.SIGKILL)
+            elif news.code is None:
                 begun.set_result(Forked(news.pid))
             else:
                 begun.result().end(news.code)
