@@ -77,14 +77,16 @@ def test_the_product_imports_no_module_by_an_old_name() -> None:
 
 def test_only_the_job_storage_reads_the_parts_of_the_job_table() -> None:
     """The contract for the storage sees imports, but not attributes."""
-    parts = re.compile(r"jobs\.(rows\b(?!\()|apart|blocks|block_of|in_blocks|home_of)|\.block\b")
+    parts = re.compile(
+        r"jobs\.(rows\b(?!\()|apart|blocks|block_of|in_blocks|home_of)|\.(block|slices)\b"
+    )
     found = [
         name
         for name, path in zip(NAMES, PRODUCT, strict=True)
         if under(name, "cluster") and not under(name, "cluster.machine.jobs.storage")
         if parts.search(text_of(path))
     ]
-    assert found == ["cluster.machine.invariants"]
+    assert found == []
 
 
 def test_the_root_script_imports_neither_raft_nor_pickle() -> None:

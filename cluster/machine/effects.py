@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from copy import copy
 from itertools import compress, repeat
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -20,7 +20,6 @@ from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage
 from cluster.machine.jobs.lifecycle import COMPLETED
 from cluster.machine.jobs.links.commands import Needs
-from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.limits.table import Limit, Subject
 from cluster.machine.queues import Control
 from cluster.machine.shared_value_types import ScheduleEvent, WorkerSpec
@@ -89,11 +88,22 @@ class Ended(RunList[Finished]):
         return ids
 
 
+class SimilarJobs(Protocol):
+    """Jobs that differ only in id and payload, for which the job storage builds rows on demand."""
+
+    def row(self, job_id: int, state: int) -> Job: ...
+
+    def rows(self, ids: Sequence[int], state: int) -> list[Job]: ...
+
+    def blob_of(self, ids: Sequence[int]) -> tuple[bytes, Sequence[int]]:
+        """Return the concatenated payloads of these jobs and the length of each."""
+
+
 class EndedRun(Struct, frozen=True, gc=False):
-    """A lazy entry of `Ended` for jobs of one slice that ended in the same way. `outputs` and
+    """A lazy entry of `Ended` for similar jobs that ended in the same way. `outputs` and
     `needs` are empty if no job has any."""
 
-    some: Slice
+    some: SimilarJobs
     ids: Sequence[int]
     finished_ms: int
     outputs: Sequence[bytes | None]
@@ -254,7 +264,7 @@ class Asked:
 
 
 def ready_rows(effects: Effects) -> Iterator[Job]:
-    """Yield a row for each ready job, including jobs still in blocks. Read the rows immediately."""
+    """Yield a row for each ready job. Some rows are temporary, so read them immediately."""
     for entry in effects.jobs_ready:
         if isinstance(entry, Job):
             yield entry

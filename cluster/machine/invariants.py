@@ -8,13 +8,12 @@ from itertools import chain
 
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQUE
-from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice
+from cluster.machine.jobs.storage.invariants import check_storage, shared_timers
 from cluster.machine.schedules.invariants import check_schedules
 from cluster.machine.state import State
-from cluster.machine.tables import Job, JobExtra, JobTable
+from cluster.machine.tables import Job, JobExtra
 from cluster.machine.time.replicated_timers import (
     BACKFILL,
-    BLOCK_DUE,
     DEADLINE,
     DUE,
     EXPIRE,
@@ -27,21 +26,16 @@ from cluster.machine.workers.job_requirements import booked
 from cluster.machine.workflows.unique_keys import stored_key
 from cluster.timerwheel import Timer
 
-PENDING = (lifecycle.SCHEDULED, lifecycle.READY)
-
 
 def check(state: State) -> None:
     """Raise AssertionError, naming the row, if the state contradicts itself."""
     jobs = state.tables.jobs
-    _check_slices(jobs)  # first, because the other checks turn slices into rows
-    for job_id, job in chain(jobs.rows.items(), jobs.apart.items()):
-        assert job.id == job_id < state.next_job_id, f"job {job_id}: wrong id"
-        assert not lifecycle.is_finished(job.state), f"job {job_id}: finished but live"
+    check_storage(state, _check_extra)  # first, because the other checks create rows
+    for job in jobs.all_rows():
+        assert not lifecycle.is_finished(job.state), f"job {job.id}: finished but live"
         _check_job(state, job)
         if job.extra is not None:
             _check_extra(state, job, job.extra)
-    _check_order(state)
-    _check_blocks(state)
     _check_counts(state)
     _check_turns(state)
     _check_holders(state)
@@ -91,46 +85,6 @@ def _check_extra(state: State, job: Job, extra: JobExtra) -> None:
         held = state.tables.uniques.get(extra.unique_key)
         assert held is not None, f"{name}: lost its unique key"
         assert job.id <= held.job_id, f"{name}: an older job has its unique key"
-
-
-def _check_order(state: State) -> None:
-    jobs = state.tables.jobs
-    assert list(jobs.rows) == sorted(jobs.rows), "job rows are not in id order"
-    assert len(set(jobs)) == len(jobs), "a job is there twice"
-
-
-def _check_slices(jobs: JobTable) -> None:
-    places: list[object] = [*chain.from_iterable(map(dict.values, jobs.apart.by_number.values()))]
-    slices = {id(place): place for place in places if isinstance(place, Slice)}
-    counts = Counter(id(place) for place in places if isinstance(place, Slice))
-    assert jobs.apart.in_slices == counts.total(), "jobs in slices"
-    for some in slices.values():
-        name = f"slice {some.like.id}"
-        assert some.left == counts[id(some)], f"{name}: counts {some.left}"
-        assert some.left > some.packed // PACK_FACTOR, f"{name}: was not compacted"
-
-
-def _check_blocks(state: State) -> None:
-    jobs, end = state.tables.jobs, 0
-    for block_id, block in jobs.blocks.items():
-        name = f"block {block_id}"
-        assert end <= block.id == block_id < block.end <= state.next_job_id, f"{name}: wrong ids"
-        end = block.end
-        assert block.live == len(list(block.ids())) > 0, f"{name}: counts {block.live}"
-        assert block.live > block.packed // PACK_FACTOR, f"{name}: was not compacted"
-        assert block.ends[0] == 0 and block.ends[-1] == len(block.payloads), f"{name}: payloads"
-        if block.state == lifecycle.SCHEDULED:
-            assert block.timer is not None, f"{name}: waits without a timer"
-            assert block.timer.due_ms == block.run_at_ms > state.now_ms, f"{name}: due, not fired"
-        else:
-            assert block.state == lifecycle.READY, f"{name}: in state {block.state}"
-            assert block.timer is None, f"{name}: ready with a timer"
-            assert block.run_at_ms <= state.now_ms, f"{name}: ready before it is due"
-        if block.extra is not None:
-            _check_extra(state, block.peek(next(block.ids())), block.extra)
-        for row in (block.shown or {}).values():
-            assert block.holds(row.id) and row.state in PENDING, f"{name}: has a stale row"
-    assert jobs.in_blocks == sum(block.live for block in jobs.blocks.values()), "jobs in blocks"
 
 
 def _check_turns(state: State) -> None:
@@ -263,11 +217,8 @@ def _check_timers(state: State) -> None:
             wanted[timer] += jobs
             assert kinds.setdefault(timer, kind) == kind, "one timer for two purposes"
 
-    for block in state.tables.jobs.blocks.values():
-        want(block.timer, BLOCK_DUE)
-        if block.extra is not None:
-            want(block.extra.expire_timer, EXPIRE, block.live)
-            want(block.extra.deadline_timer, DEADLINE, block.live)
+    for shared in shared_timers(state.tables.jobs):
+        want(*shared)
     for job in state.tables.jobs.all_rows():
         want(job.timer, OVERDUE if job.state == lifecycle.RUNNING else DUE)
         if job.extra is not None:

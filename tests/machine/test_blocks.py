@@ -22,7 +22,8 @@ from cluster.machine.commands import encode_batch
 from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage import blocks
-from cluster.machine.jobs.storage.blocks import Block, BlockEntry
+from cluster.machine.jobs.storage.blocks import Block
+from cluster.machine.jobs.storage.snapshot_columns import BlockEntry
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter

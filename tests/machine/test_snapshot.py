@@ -22,8 +22,9 @@ from cluster.machine.audit.tenant_retention import AuditShares
 from cluster.machine.audit.trail import Entry
 from cluster.machine.base.snapshot_record_splitting import RECORD_BYTES_TARGET
 from cluster.machine.commands import encode_batch
+from cluster.machine.jobs.storage.snapshot_columns import JobColumns
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.snapshot.format import FORMAT, SECTIONS, JobColumns
+from cluster.machine.snapshot.format import FORMAT, SECTIONS
 from cluster.machine.splits import Split, Splits
 from cluster.machine.state import State
 

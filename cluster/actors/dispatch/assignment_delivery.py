@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
-from cluster.actors.dispatch.assignment_encoding import Assigned, AssignedSlices
+from cluster.actors.dispatch.assignment_encoding import Assigned, AssignedTogether
 from cluster.actors.payloads.command_encryption import AWAITS_KEY
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer
@@ -88,7 +88,7 @@ class Delivery:
         if session.sink is None or not is_here:
             return False
         self.total += count
-        session.sink.send_jobs(AssignedSlices(found))
+        session.sink.send_jobs(AssignedTogether(found))
         return True
 
     def _readable(

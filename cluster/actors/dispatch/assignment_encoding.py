@@ -7,19 +7,17 @@ a checkpoint or saved steps, and small groups, are sent as individual rows.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import repeat
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.jobs.lifecycle import RUNNING
 from quorate.wire.frames.from_node import Assignment, Like
 
 if TYPE_CHECKING:
     from cluster.actors.payloads.tenant_key_cache import DataKeys
     from cluster.machine.durable.table import Functions
     from cluster.machine.jobs.checkpoints import Checkpoints
-    from cluster.machine.jobs.storage.slices import Slice
+    from cluster.machine.jobs.storage.running_jobs import StartedJobs
     from cluster.machine.tables import Job, SpecRow
 
 LIKE_MIN = 4  # Smaller groups are not worth a header.
@@ -104,24 +102,24 @@ class Assigned:
         return self._data_keys.opened(text, self._data_keys.owner_of(queue))
 
 
-class AssignedSlices(Assigned):
-    """Newly assigned jobs that the state stores as slices, which are already in columns."""
+class AssignedTogether(Assigned):
+    """Newly assigned jobs that the job storage can provide as columns, without rows."""
 
-    def __init__(self, slices: Sequence[Slice]) -> None:
+    def __init__(self, started: StartedJobs) -> None:
         super().__init__([])
-        self._slices = slices
+        self._started = started
 
     def rows(self) -> list[Assignment]:
-        jobs = [job for some in self._slices for job in some.rows(some.ids, RUNNING)]
-        return Assigned(jobs, have_extras=False).rows()
+        return Assigned(self._started.rows(), have_extras=False).rows()
 
     def columns(self) -> tuple[list[Like], list[Assignment]]:
-        kinds: dict[int, list[Slice]] = {}
-        for some in self._slices:
-            kinds.setdefault(id(some.like.kind), []).append(some)
-        many = {at: of for at, of in kinds.items() if sum([len(s.ids) for s in of]) >= LIKE_MIN}
-        few = [some for some in self._slices if id(some.like.kind) not in many]
-        return [*map(_together, many.values())], AssignedSlices(few).rows() if few else []
+        groups, few = self._started.columns(LIKE_MIN)
+        like = []
+        for kind, ids, attempts, payloads in groups:
+            spec = kind.spec
+            header = spec.name, spec.queue, spec.timeout_ms, spec.max_retries
+            like.append(Like(*header, ids, attempts, payloads))
+        return like, Assigned(few, have_extras=False).rows() if few else []
 
 
 def _by_kind(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:
@@ -151,18 +149,6 @@ def _columns(kind: SpecRow, jobs: Sequence[Job]) -> Like:
         [job.attempt for job in jobs],
         [job.payload for job in jobs],
         failures if any(failures) else None,
-    )
-
-
-def _together(same_spec: Sequence[Slice]) -> Like:
-    spec, job_ids, attempts = same_spec[0].like.kind.spec, list[int](), list[int]()
-    payloads: list[bytes] = []
-    for some in same_spec:
-        job_ids += some.ids
-        attempts += repeat(some.like.attempt, len(some.ids))
-        payloads += some.payloads_of(some.ids)
-    return Like(
-        spec.name, spec.queue, spec.timeout_ms, spec.max_retries, job_ids, attempts, payloads
     )
 
 

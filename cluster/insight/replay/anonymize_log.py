@@ -10,8 +10,8 @@ from __future__ import annotations
 import hashlib
 import re
 import secrets
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, pairwise, product
+from collections.abc import Callable, Iterable
+from itertools import chain, product
 from typing import Any, TypeVar
 
 import msgspec
@@ -25,7 +25,7 @@ from cluster.machine.cells import CopyDirectory
 from cluster.machine.commands import Batch, Unreadable, decode_command
 from cluster.machine.jobs.change_commands import ChangeJob, Remade
 from cluster.machine.jobs.creator_tag import MARK
-from cluster.machine.jobs.storage.blocks import BlockEntry
+from cluster.machine.jobs.storage.snapshot_columns import NUMBER_FIELDS, joined_payloads
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ OPEN_IN = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id
     ("PutOpenSchedule", "reason"),
     ("PutPipelineSchedule", "reason"),
 }
-NO_TEXT = {("BlockEntry", "ends"), ("BlockEntry", "gone"), ("MixedGroup", "priorities")}
+NO_TEXT = {*NUMBER_FIELDS, ("MixedGroup", "priorities")}
 # Prefixes of audit targets whose names stay unmasked.
 SHOWN = ("limit of queue ", "limit of task ", "queue ", "task ", "schedule ", "job ", "jobs ")
 
@@ -203,8 +203,8 @@ class Masks:
         if isinstance(row, Signed):
             inner = decode_command(msgspec.Raw(row.command))
             changed["command"] = msgspec.msgpack.encode(self._of(inner, False))
-        if isinstance(row, BlockEntry):
-            changed["payloads"] = b"".join(map(self.data, _payloads(row)))
+        if (payloads := joined_payloads(row)) is not None:  # Mask equal payloads equally.
+            changed["payloads"] = b"".join(map(self.data, payloads))
         if isinstance(row, Entry | NoteAct):
             changed["target"] = self._target(row.target)
         if isinstance(row, Entry):
@@ -231,12 +231,3 @@ class Masks:
         if key.endswith("crc32") and isinstance(value, int):
             return int(self._number(b"%d" % value))
         return value if isinstance(value, int | float) else self._of(value, key in OPEN)
-
-
-def _payloads(block: BlockEntry) -> Iterator[bytes]:
-    """Yields a block's payloads separately, so that equal payloads are masked equally."""
-    payloads, ends = block.payloads, block.ends
-    if isinstance(ends, int):
-        return (payloads[at : at + ends] for at in range(0, len(payloads), ends or 1))
-    places = [int.from_bytes(ends[at : at + 4], "little") for at in range(0, len(ends), 4)]
-    return (payloads[start:end] for start, end in pairwise(places))

@@ -11,8 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from cluster.machine.base.reducer_registry import RecordTable
-from cluster.machine.jobs.storage.blocks import BlockEntry
-from cluster.machine.jobs.storage.snapshot_columns import JobColumns
+from cluster.machine.jobs.storage.snapshot_columns import JOB_SECTIONS
 from cluster.machine.levels import BASE_LEVEL
 from cluster.machine.schedules.snapshot_format import ScheduleEntry
 from cluster.machine.shared_value_types import JobSpec
@@ -27,7 +26,7 @@ STANDALONE: dict[str, Any] = {
     for section, table in _TABLES.items()
 }
 _FIRST = (
-    "header", "queues", "specs", "blocks", "jobs", "dead", "workers", "calendars", "schedules",
+    "header", "queues", "specs", *JOB_SECTIONS, "dead", "workers", "calendars", "schedules",
     "requests", "uniques",
 )  # fmt: skip
 SECTIONS = (*_FIRST, *(section for section in STANDALONE if section not in _FIRST), "end")
@@ -81,8 +80,7 @@ BODIES: dict[str, type] = {
     "header": Header,
     "queues": list[str],
     "specs": list[JobSpec],
-    "blocks": list[BlockEntry],
-    "jobs": JobColumns,
+    **JOB_SECTIONS,
     "schedules": list[ScheduleEntry],
     "requests": list[RequestEntry],
     "uniques": list[UniqueEntry],

@@ -6,9 +6,8 @@ handles the jobs of a removed worker.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import islice, repeat
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
@@ -17,6 +16,7 @@ from cluster.machine.base.levels import BASE_LEVEL, CORRECTIONS, RELAYS
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Registered, Rejected, Result
+from cluster.machine.jobs.storage.running_jobs import RunningJobs
 from cluster.machine.queues import SomeQueues
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workers.attempt_cost import Rate, rate_of
@@ -24,7 +24,6 @@ from cluster.machine.workers.remembered_pools import PastPools
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
-    from cluster.machine.jobs.storage.slices import Slice
     from cluster.machine.state import State
     from cluster.machine.time.timestamp_shift import Shift
 
@@ -32,36 +31,13 @@ Offer = tuple[tuple[str, ...], tuple[str, ...]]
 LABEL_NAMES_MAX = 1_000  # indexed label names, which users choose freely
 
 
-class WorkerRow(Struct, gc=False):
-    """A registered worker. `attempts` maps its running jobs to their attempt numbers. `slices`
-    holds jobs that started later, by first job id, and is merged into `attempts` when `running` is
-    read."""
+class WorkerRow(RunningJobs, gc=False):
+    """A registered worker. `running` has its jobs."""
 
     id: int
     spec: WorkerSpec
     registered_ms: int
-    attempts: dict[int, int]
     draining: bool = False
-    slices: dict[int, Slice] = {}
-
-    @property
-    def running(self) -> dict[int, int]:
-        """The attempt number of each running job, in the order of assignment."""
-        if self.slices:
-            slices, self.slices = self.slices, {}
-            for some in slices.values():
-                self.attempts.update(dict.fromkeys(some.ids_after, some.like.attempt))
-        return self.attempts
-
-    def end(self, some: Slice, ids: Sequence[int], *, is_closed: bool) -> None:
-        """Remove finished jobs of a slice. If the slice is closed, they are its first remaining
-        jobs."""
-        if some.like.id not in self.slices:
-            deque(map(self.attempts.pop, ids, repeat(None)), maxlen=0)
-        elif not is_closed:
-            deque(map(self.running.pop, ids, repeat(None)), maxlen=0)
-        elif len(ids) == some.left:
-            del self.slices[some.like.id]
 
 
 class WorkerEntry(Struct, array_like=True, gc=False):
@@ -253,7 +229,7 @@ class Workers(dict[int, WorkerRow]):
     def load(self, rows: Iterable[WorkerEntry]) -> None:
         for w in rows:
             running = dict.fromkeys(w.running, 0)  # the loader fills in the attempt numbers
-            self.add(WorkerRow(w.id, w.spec, w.registered_ms, running, w.draining))
+            self.add(WorkerRow(w.id, w.spec, w.registered_ms, w.draining, attempts=running))
 
     def set_back(self, shift: Shift) -> None:
         for row in self.values():
@@ -273,7 +249,7 @@ class Workers(dict[int, WorkerRow]):
 def register_worker(state: State, command: RegisterWorker, effects: Effects) -> Result:
     worker_id = state.next_worker_id
     state.next_worker_id += 1
-    state.tables.workers.add(WorkerRow(worker_id, command.spec, state.now_ms, {}))
+    state.tables.workers.add(WorkerRow(worker_id, command.spec, state.now_ms))
     effects.workers_changed.append(worker_id)
     return Registered(worker_id)
 

@@ -11,7 +11,7 @@ import pytest
 from actor_rig import FakeSink, Rig
 from msgspec import to_builtins
 
-from cluster.actors.dispatch.assignment_encoding import Assigned, AssignedSlices
+from cluster.actors.dispatch.assignment_encoding import Assigned, AssignedTogether
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.jobs import lifecycle
@@ -35,7 +35,7 @@ class Sink(FakeSink):
         self.together = 0
 
     def send_jobs(self, jobs: Assigned) -> None:
-        self.together += isinstance(jobs, AssignedSlices)
+        self.together += isinstance(jobs, AssignedTogether)
         self.columns.append(to_builtins(jobs.columns()))
         super().send_jobs(jobs)
 

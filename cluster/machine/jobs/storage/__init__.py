@@ -11,7 +11,9 @@ The modules `blocks`, `slices` and `paged_dict` are private to this package. Oth
   more similar jobs. To change a job, get its row from `State.own`.
 * `bulk_fast_paths` to create, start, complete, cancel or restore many jobs at once.
 * `waiting_job_ranges` to queue and take waiting jobs, `listing` to search them, and `snapshot` to
-  store them.
+  store them. `snapshot_columns` has the types of the stored records.
+* `running_jobs` to list a worker's jobs, and to send it those that have just started.
+* `invariants` to check the table in tests.
 
 Invariant: the form of a job never changes the result of a command.
 """

@@ -26,7 +26,6 @@ from cluster.machine.jobs.storage.slices import (
     rows_like,
 )
 from cluster.timerwheel import Timer
-from quorate.wire.schedule_logical_time import LogicalTime
 
 BLOCK_JOBS_MIN = 8  # for fewer jobs, rows are no more expensive
 BLOCK_JOBS_MAX = 1_000
@@ -283,21 +282,3 @@ def cuts(lengths: Sequence[int]) -> list[int]:
         fitting = bisect_right(ends, ends[at] + BLOCK_BYTES_MAX) - 1
         found.append(max(min(fitting, at + BLOCK_JOBS_MAX, count), at + 1))
     return found
-
-
-class BlockEntry(Struct, array_like=True, gc=False):
-    """A `Block` in a snapshot. `ends` holds the payload offsets as little-endian 32-bit integers,
-    or the common length of all payloads. `gone` has one byte per job, and is empty if no job has
-    left. A job that has left has an empty payload. Timers are rebuilt from the other fields."""
-
-    id: int
-    spec: int
-    payloads: bytes
-    ends: int | bytes
-    gone: bytes
-    state: int
-    created_ms: int
-    run_at_ms: int
-    expires_at_ms: int = 0
-    deadline_ms: int = 0
-    logical: LogicalTime | None = None

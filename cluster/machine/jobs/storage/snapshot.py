@@ -13,10 +13,11 @@ from typing import Any
 
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.blocks import Block, BlockEntry
+from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
 from cluster.machine.jobs.storage.slices import Ends
 from cluster.machine.jobs.storage.snapshot_columns import (
+    BlockEntry,
     Column,
     JobColumns,
     at,

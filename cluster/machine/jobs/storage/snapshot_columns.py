@@ -6,8 +6,8 @@ appended with defaults and never reordered.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from itertools import chain, repeat
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, pairwise, repeat
 from typing import Any
 
 from msgspec import Struct
@@ -184,3 +184,39 @@ def _shared(column: Column, count: int, seen: dict[int, int]) -> Iterable[int]:
     if isinstance(column, int):
         return repeat(column, count)
     return map(seen.setdefault, column, column)
+
+
+class BlockEntry(Struct, array_like=True, gc=False):
+    """A `Block` in a snapshot. `ends` holds the payload offsets as little-endian 32-bit integers,
+    or the common length of all payloads. `gone` has one byte per job, and is empty if no job has
+    left. A job that has left has an empty payload. Timers are rebuilt from the other fields."""
+
+    id: int
+    spec: int
+    payloads: bytes
+    ends: int | bytes
+    gone: bytes
+    state: int
+    created_ms: int
+    run_at_ms: int
+    expires_at_ms: int = 0
+    deadline_ms: int = 0
+    logical: LogicalTime | None = None
+
+
+# The sections of a snapshot that hold the live jobs, in order, with the type of their records.
+JOB_SECTIONS: dict[str, type] = {"blocks": list[BlockEntry], "jobs": JobColumns}
+# The fields of those records whose bytes encode numbers, as (type, field).
+NUMBER_FIELDS = {("BlockEntry", "ends"), ("BlockEntry", "gone")}
+
+
+def joined_payloads(record: object) -> Iterator[bytes] | None:
+    """If the field `payloads` of this record joins the payloads of several jobs, return them one
+    by one. Return None for any other record."""
+    if not isinstance(record, BlockEntry):
+        return None
+    payloads, ends = record.payloads, record.ends
+    if isinstance(ends, int):
+        return (payloads[at : at + ends] for at in range(0, len(payloads), ends or 1))
+    places = [int.from_bytes(ends[at : at + 4], "little") for at in range(0, len(ends), 4)]
+    return (payloads[start:end] for start, end in pairwise(places))

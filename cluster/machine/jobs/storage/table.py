@@ -14,6 +14,7 @@ from cluster.machine.jobs.lifecycle import RUNNING, SCHEDULED
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.paged_dict import PAGE_BITS, Apart, Pages
 from cluster.machine.jobs.storage.rows import Job
+from cluster.machine.jobs.storage.running_jobs import StartedJobs
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.time.replicated_timers import DUE, Timers
 
@@ -121,9 +122,10 @@ class JobTable(Mapping[int, Job]):
         """Iterate over the members of a `BLOCK_DUE` timer that still have jobs."""
         return filter(None, map(self.blocks.get, members))
 
-    def started_together(self, runs: Iterable[range], worker_id: int) -> list[Slice] | None:
+    def started_together(self, runs: Iterable[range], worker_id: int) -> StartedJobs | None:
         """Return these jobs as columns, if they are all still running unchanged on this worker."""
-        return self.apart.together(runs, worker_id)
+        slices = self.apart.together(runs, worker_id)
+        return None if slices is None else StartedJobs(slices)
 
     def oldest_id(self) -> int | None:
         """The lowest id of a live job."""

@@ -1,0 +1,74 @@
+"""Running jobs as the worker table and the dispatcher see them, without a row for each job."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from itertools import repeat
+
+from msgspec import Struct
+
+from cluster.machine.jobs.lifecycle import RUNNING
+from cluster.machine.jobs.storage.rows import Job, SpecRow
+from cluster.machine.jobs.storage.slices import Slice
+
+# The spec of some jobs, and their ids, attempt numbers and payloads.
+Columns = tuple[SpecRow, list[int], list[int], list[bytes]]
+
+
+class RunningJobs(Struct, kw_only=True, gc=False):
+    """The jobs that run on one worker. Code outside this package uses only `running`.
+
+    `attempts` maps jobs to their attempt numbers. `slices` holds jobs that started later, by first
+    job id, and is merged into `attempts` when `running` is read."""
+
+    attempts: dict[int, int] = {}
+    slices: dict[int, Slice] = {}
+
+    @property
+    def running(self) -> dict[int, int]:
+        """The attempt number of each running job, in the order of assignment."""
+        if self.slices:
+            slices, self.slices = self.slices, {}
+            for some in slices.values():
+                self.attempts.update(dict.fromkeys(some.ids_after, some.like.attempt))
+        return self.attempts
+
+    def end(self, some: Slice, ids: Sequence[int], *, is_closed: bool) -> None:
+        """Remove finished jobs of a slice. If the slice is closed, they are its first remaining
+        jobs."""
+        if some.like.id not in self.slices:
+            deque(map(self.attempts.pop, ids, repeat(None)), maxlen=0)
+        elif not is_closed:
+            deque(map(self.running.pop, ids, repeat(None)), maxlen=0)
+        elif len(ids) == some.left:
+            del self.slices[some.like.id]
+
+
+class StartedJobs(Struct, gc=False):
+    """Jobs that have just started on one worker. None has failures, a deadline, a logical time, a
+    checkpoint or saved steps. Read them before the next entry is applied."""
+
+    slices: Sequence[Slice]
+
+    def rows(self) -> list[Job]:
+        """Build a temporary row for each job."""
+        return [job for some in self.slices for job in some.rows(some.ids, RUNNING)]
+
+    def columns(self, jobs_min: int) -> tuple[list[Columns], list[Job]]:
+        """Return columns for each spec that has at least `jobs_min` jobs, and rows for the rest."""
+        kinds: dict[int, list[Slice]] = {}
+        for some in self.slices:
+            kinds.setdefault(id(some.like.kind), []).append(some)
+        many = {at: of for at, of in kinds.items() if sum([len(s.ids) for s in of]) >= jobs_min}
+        few = [some for some in self.slices if id(some.like.kind) not in many]
+        return [*map(_columns, many.values())], StartedJobs(few).rows() if few else []
+
+
+def _columns(same_spec: Sequence[Slice]) -> Columns:
+    job_ids, attempts, payloads = list[int](), list[int](), list[bytes]()
+    for some in same_spec:
+        job_ids += some.ids
+        attempts += repeat(some.like.attempt, len(some.ids))
+        payloads += some.payloads_of(some.ids)
+    return same_spec[0].like.kind, job_ids, attempts, payloads
