@@ -188,19 +188,8 @@ class Process:
             app.hooks.stop_process()
 
     def _read(self) -> wire.ToProcess | None:
-        head = self._exactly(wire.LENGTH.size)
-        return wire.read_by_process(self._exactly(*wire.LENGTH.unpack(head))) if head else None
-
-    def _exactly(self, count: int) -> bytes:
-        parts = bytearray()
-        while len(parts) < count:
-            part = b""
-            with suppress(ConnectionError):  # The worker closed the socket with unread data.
-                part = self._link.recv(count - len(parts))
-            if not part:
-                return b""
-            parts += part
-        return bytes(parts)
+        body = wire.receive(self._link)
+        return None if body is None else wire.read_by_process(body)
 
     def _listen(self) -> None:
         while (message := self._read()) is not None:

@@ -6,7 +6,9 @@ nothing is pickled.
 
 from __future__ import annotations
 
+import socket
 import struct
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -195,3 +197,22 @@ def framed(message: Any) -> bytes:
     """Encodes a message with its length prefix."""
     body = _encoder.encode(message)
     return LENGTH.pack(len(body)) + body
+
+
+def receive(link: socket.socket) -> bytes | None:
+    """Blocks until a message arrives, and returns it undecoded. Returns None once the other end has
+    closed the socket."""
+    head = _exactly(link, LENGTH.size)
+    return _exactly(link, *LENGTH.unpack(head)) if head else None
+
+
+def _exactly(link: socket.socket, count: int) -> bytes:
+    parts = bytearray()
+    while len(parts) < count:
+        part = b""
+        with suppress(ConnectionError):  # The other end closed the socket with unread data.
+            part = link.recv(count - len(parts))
+        if not part:
+            return b""
+        parts += part
+    return bytes(parts)

@@ -106,17 +106,8 @@ class WorkerHere:
         self._job.say("failure", [kind, message, retry, postpones])
 
     def _read(self) -> Any:
-        head = self._exactly(wire.LENGTH.size)
-        return wire.read_by_worker(self._exactly(*wire.LENGTH.unpack(head))) if head else None
-
-    def _exactly(self, count: int) -> bytes:
-        parts = bytearray()
-        while len(parts) < count:
-            part = self._link.recv(count - len(parts))
-            if not part:
-                return b""
-            parts += part
-        return bytes(parts)
+        body = wire.receive(self._link)
+        return None if body is None else wire.read_by_worker(body)
 
     def stop(self, *_: object) -> None:
         """Handles SIGTERM: tells the function to stop, and exits shortly afterwards."""

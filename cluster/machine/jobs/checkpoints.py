@@ -79,10 +79,6 @@ class Checkpoints:
         """Return a job's checkpoint, or empty bytes if it has none."""
         return self.states.get(job_id, b"")
 
-    def attempt_of(self, job_id: int) -> int:
-        """Return the attempt that saved the job's checkpoint, or 0."""
-        return self._attempts.get(job_id, 0)
-
     def was_moved_by(self, job_id: int, attempt: int) -> bool:
         """Return whether this attempt made progress, by saving a checkpoint that differs from the
         last."""
