@@ -12,6 +12,7 @@ from random import Random
 
 import pytest
 
+import cluster.node
 from chaos.live.faults.bit_flips import flip
 from chaos.live.programs import faulty_node
 from cluster.clock import SystemClock
@@ -78,6 +79,7 @@ def test_a_clock_is_off_by_what_its_file_says(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SystemClock, "now_ms", lambda self: 1_000)
+    monkeypatch.setattr(cluster.node, "host_id", cluster.node.host_id)  # restored afterwards
     faulty_node.shift_clock(tmp_path / "clock")
     assert SystemClock().now_ms() == 1_000
     (tmp_path / "clock").write_text("-300")
