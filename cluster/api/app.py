@@ -135,6 +135,8 @@ class _Edge:
                 problem = ProblemError(
                     "internal", "an internal error kept the node from answering; see the node's log"
                 )
+            if problem.code == "no_quorum":
+                problem = self._leaderless_for_lack_of_space() or problem
             row = _row(request)
             if row is not None and row.on_refusal is not None:
                 row.on_refusal(request, problem)
@@ -143,6 +145,17 @@ class _Edge:
                     problem, await request.read(), row.body, row.answer
                 )
             return problem.response(request)
+
+    def _leaderless_for_lack_of_space(self) -> ProblemError | None:
+        """Names a full disk as the cause of a missing leader. A node with a full disk does not
+        campaign, so a cluster whose disks are all full stays without a leader."""
+        if self._raft.leader_id is not None or not self._raft.health.disk_is_full:
+            return None
+        return ProblemError(
+            "disk_full",
+            f"no leader is known, and {self._raft.node_id} cannot become the leader because its "
+            "disk is full; nothing was applied, so free space on the nodes' disks and try again",
+        )
 
     def _misaddressed(self, request: web.Request, error: Exception) -> ProblemError | None:
         """Returns a better error for a wrong path or method. A 405 for a fixed path lists only that

@@ -12,6 +12,7 @@ from api_fakes import serving, until
 from cluster.api.http import forwarding
 from cluster.api.http.forwarding import Forwarding
 from cluster.api.route_table import TABLE
+from cluster.consensus.read_only_views import Health
 
 T = {"name": "t"}
 
@@ -105,6 +106,15 @@ async def test_without_a_leader_there_is_no_quorum(api, node, monkeypatch):
         assert answer.headers["Retry-After"] == "1"
         assert "X-Quorate-Leader" not in answer.headers
     assert (await api("GET", "/v1/jobs?consistency=stale")).status == 200
+
+
+async def test_a_full_disk_is_named_when_it_keeps_the_node_from_leading(api, node, monkeypatch):
+    monkeypatch.setattr(forwarding, "LEADER_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr("cluster.raft_state.health_of", lambda _: Health(disk_is_full=True))
+    node.follow(None)
+    answer = await api("POST", "/v1/jobs", T)
+    assert (answer.status, answer.code) == (503, "disk_full")
+    assert "free space" in answer.json["detail"]
 
 
 async def test_a_request_waits_for_the_end_of_an_election(api, node):

@@ -26,6 +26,7 @@ from cluster.consensus.network.message_format import (
     RequestVote,
     VoteReply,
 )
+from cluster.consensus.read_only_views import health_of
 
 MakeWorld = Callable[..., World]
 
@@ -350,7 +351,8 @@ async def test_a_full_cluster_refuses_clearly_and_recovers(cluster: Cluster) -> 
         while True:
             leaders = [node for node in cluster.nodes if node.consensus.role is Role.LEADER]
             if not leaders:  # The leader has stepped down, and a full disk does not campaign.
-                return "no leader"
+                assert all(health_of(node.consensus).disk_is_full for node in cluster.nodes)
+                return "no leader, which the API reports as a full disk"
             outcome, why = await leaders[0].propose(b"no room for this")
             if outcome is ProposalOutcome.REFUSED and DISK_FULL in str(why):
                 return str(why)
