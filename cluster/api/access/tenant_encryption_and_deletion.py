@@ -163,6 +163,8 @@ async def delete_tenant(call: Call[None, Query]) -> None:
             "schedules and cancel the jobs and workflows first",
         )
     await _forget_dead(services, name)
+    # The nodes learn from the audit log whose history to erase, so this is always recorded.
+    SIGNER.set(SIGNER.get() or "anonymous")
     await propose(services, DropTenant(name))
     for connection in list(call.request.app[CONNECTIONS]):
         connection.is_welcome()

@@ -221,6 +221,16 @@ async def test_finished_jobs_of_a_deleted_tenant_leave_the_history(tenants: Tena
     assert (await tenants.get("cluster", f"/v1/jobs/{ids['blue']}"))["status"] == "cancelled"
 
 
+async def test_the_history_of_a_tenant_is_also_erased_without_api_keys(api: Any) -> None:
+    ids = {}
+    for queue in ("red.mail", "mail"):
+        ids[queue] = (await api("POST", "/v1/jobs", {"name": "t", "queue": queue})).json["id"]
+        await api("POST", f"/v1/jobs/{ids[queue]}/cancel")
+    assert (await api("DELETE", "/v1/tenants/red")).status == 204
+    assert (await api("GET", f"/v1/jobs/{ids['red.mail']}")).code == "unknown_job"
+    assert (await api("GET", f"/v1/jobs/{ids['mail']}")).status == 200
+
+
 @pytest.mark.parametrize("is_written", [False, True])
 async def test_a_new_tenant_never_sees_the_finished_jobs_of_its_predecessor(
     tenants: Tenants, is_written: bool
