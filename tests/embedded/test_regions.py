@@ -27,7 +27,7 @@ from cluster.consensus.members.regions_and_generations import Layout
 from cluster.consensus.regions import failover, lease, switchover_decisions
 from cluster.encryption_at_rest import TenantKeys
 from cluster.lost_jobs import find_losses
-from quorate import Client, QuorateError
+from quorate import Client, QuorateError, SyncClient
 from quorate.cli import main
 from quorate.cli.cluster.region_failover import _resubmit
 from quorate.clients.region_failover import fail_over, switch_over
@@ -203,6 +203,15 @@ async def test_a_failover_is_refused_while_the_primary_answers(site: Site) -> No
         with pytest.raises(Conflict, match="the primary still answers"):
             await fail_over(site.client, "us", force=force)
     assert standby.raft.consensus.term < 10**10
+
+
+async def test_the_blocking_client_reports_a_refused_failover_or_switchover(site: Site) -> None:
+    primary, standby = await site.start("eu"), await site.start("us")
+    with SyncClient([primary.settings.http, standby.settings.http]) as client:
+        with pytest.raises(Conflict, match="the primary still answers"):
+            await asyncio.to_thread(client.fail_over, "us")
+        with pytest.raises(QuorateError, match="mars"):
+            await asyncio.to_thread(client.switch_over, "mars")
 
 
 async def test_a_failover_needs_a_majority_of_the_standby(site: Site) -> None:
