@@ -70,7 +70,8 @@ def sums(address: str) -> tuple[int, ...]:
 
 
 class Telling(Port):
-    """Says on standard output which part of all rows is loaded."""
+    """Prints which part of all rows is loaded, and waits for a byte on standard input. So the load
+    cannot finish while the process that is about to kill it is stalled."""
 
     def __init__(self, last: int) -> None:
         self._first, self._last = 0, last
@@ -84,6 +85,7 @@ class Telling(Port):
     ) -> None:
         done = self._first + (fraction or 0) * (self._last - self._first)
         os.write(1, f"{done / self._last}\n".encode())
+        os.read(0, 1)
 
 
 def plant(mutant: str) -> None:
@@ -125,11 +127,12 @@ def run(source: str, target: str, args: argparse.Namespace) -> int:
     argv += ["--batch", str(args.batch)]
     argv += ["--attempt", source, target, str(args.rows)]
     while True:
-        process = subprocess.Popen(argv, cwd=ROOT, stdout=subprocess.PIPE)
-        assert process.stdout is not None
+        process = subprocess.Popen(argv, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert process.stdin is not None and process.stdout is not None
         told_at = 0.0
-        with process.stdout:
+        with process.stdin, process.stdout:
             for line in process.stdout:
+                os.write(process.stdin.fileno(), b".")
                 now = time.monotonic()
                 is_first = told_at == 0.0  # of this process, which took time to start
                 pause_s, told_at = now - told_at, now

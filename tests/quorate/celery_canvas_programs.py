@@ -152,6 +152,7 @@ def a_failed_header_calls_the_errback_once_after_all_members() -> Any:
 def later_steps_of_a_failed_chain_are_known_by_id() -> Any:
     result = chain(broken.s(), same.s(), same.s()).delay()
     error = raised(app.AsyncResult(result.id))
+    settled()  # Celery stores the states of the chain's steps one after another.
     return error, app.AsyncResult(result.id).state, app.AsyncResult(result.parent.id).state
 
 

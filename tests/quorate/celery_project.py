@@ -92,19 +92,19 @@ def regret(request: Any, error: BaseException, trace: Any) -> None:
 
 
 @app.task(queue="losses")
-def once(pipe: str, word: str) -> str:
-    return _say(pipe, word)
+def once(path: str, word: str) -> str:
+    return _say(path, word)
 
 
 @app.task(queue="losses", acks_late=True)
-def again(pipe: str, word: str) -> str:
-    return _say(pipe, word)
+def again(path: str, word: str) -> str:
+    return _say(path, word)
 
 
-def _say(pipe: str, word: str) -> str:
-    """Tells that it runs, and goes on until its worker is killed, or the file is gone."""
-    with Path(pipe).open("a", encoding="utf-8") as told:  # waits for a reader
-        told.write(word)
-    while Path(pipe).exists():
+def _say(path: str, word: str) -> str:
+    """Appends the word to a file, and runs until its worker is killed or the file is deleted."""
+    with Path(path).open("a", encoding="utf-8") as file:
+        file.write(word)
+    while Path(path).exists():
         time.sleep(0.02)
     return word

@@ -7,6 +7,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
@@ -114,20 +115,24 @@ def test_beat_is_a_schedule_of_the_cluster(pool: str) -> None:
 def test_only_with_acks_late_a_task_survives_its_worker(quorate_node: str, tmp_path: Path) -> None:
     project.app.set_current()
     project.app.scheduler.use_nodes(quorate_node)
-    pipe = tmp_path / "pipe"
-    os.mkfifo(pipe)
+    starts = tmp_path / "starts"
+    starts.touch()
+
+    def started(count: int) -> list[str]:
+        while len(words := starts.read_text()) < count:
+            time.sleep(0.02)
+        return sorted(words)
+
     once, again = (
-        task.delay(str(pipe), word) for task, word in ((project.once, "1"), (project.again, "2"))
+        task.delay(str(starts), word) for task, word in ((project.once, "1"), (project.again, "2"))
     )
     worker = start(quorate_node, "-c", "2", "-Q", "losses")
-    begun = ""
-    while len(begun) < 2:
-        begun += pipe.read_text()
+    assert started(2) == ["1", "2"]
     worker.kill()
-    assert (worker.wait(), sorted(begun)) == (-signal.SIGKILL, ["1", "2"])
+    assert worker.wait() == -signal.SIGKILL
     worker = start(quorate_node, "-c", "2", "-Q", "losses")
-    assert pipe.read_text() == "2"
-    pipe.unlink()
+    assert started(3) == ["1", "2", "2"]
+    starts.unlink()
     assert again.get(SECONDS) == "2"
     with pytest.raises(WorkerLostError):
         once.get(SECONDS)

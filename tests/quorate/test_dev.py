@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-import random
 import signal
 import socket
 import sys
@@ -15,25 +13,15 @@ from pathlib import Path
 
 import pytest
 
+from chaos.live.processes import free_range
 from cluster.consensus.log.data_folder_lock import IDENTITY_FILE
 from cluster.consensus.members.identity import encode_identity, new_identity
 from quorate import Client
 from quorate.cli.options import UsageError
 from quorate.cli.processes import dev_ports
 from quorate.cli.processes.dev_cluster import lines_of
-from quorate.testing import free_port
 
 ROOT = Path(__file__).parents[2]
-
-
-def free_range(count: int) -> int:
-    """The first of some neighbouring ports that nobody uses at the moment."""
-    while True:
-        base = random.randrange(20_000, 30_000)
-        with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
-            for port in range(base, base + count):
-                stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            return base
 
 
 def children_of(pid: int) -> list[int]:
@@ -79,16 +67,32 @@ async def test_dev_goes_on_when_one_node_is_killed_and_ends_with_the_last(tmp_pa
     assert process.returncode == 1
 
 
+ENDLESS = """
+import asyncio
+from pathlib import Path
+from quorate import Scheduler
+
+app = Scheduler()
+
+@app.task()
+async def endless() -> None:
+    Path("started").touch()
+    await asyncio.Event().wait()
+"""
+
+
 @pytest.mark.e2e
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 async def test_dev_starts_works_and_ends_all_its_children(tmp_path: Path, number: int) -> None:
-    http, raft = free_port(), free_port()
+    (tmp_path / "shop.py").write_text(ENDLESS)
+    http, raft = free_range(1), free_range(1)
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "quorate", "dev", "--nodes", "1", "--workers", "1"),
+        *(sys.executable, "-m", "quorate", "dev", "shop:app", "--nodes", "1", "--workers", "1"),
         *("--http-base", str(http), "--raft-base", str(raft), "--data", str(tmp_path)),
         stdout=PIPE,
         stderr=STDOUT,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
+        cwd=tmp_path,
         preexec_fn=partial(signal.signal, number, signal.SIG_DFL),  # tests may be under nohup
     )
     assert process.stdout is not None
@@ -103,8 +107,8 @@ async def test_dev_starts_works_and_ends_all_its_children(tmp_path: Path, number
         async with Client(f"http://127.0.0.1:{http}") as client:
             view = await (await client.submit("simulate")).wait(60)
             assert view.status == "completed"
-            long = await client.submit("simulate", {"execution_time_ms": 600_000})
-            while await long.status() != "running":  # noqa: ASYNC110
+            await client.submit("endless")
+            while not (tmp_path / "started").exists():  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
         process.send_signal(number)
         seen += (await process.communicate())[0].decode()
@@ -129,10 +133,10 @@ def crash(ctx: Context) -> int:
 @pytest.mark.e2e
 async def test_dev_goes_on_when_a_task_crashes_its_worker(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(CRASHES)
-    http = free_port()
+    http = free_range(1)
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "quorate", "dev", "shop:app", "--nodes", "1", "--workers", "1"),
-        *("--http-base", str(http), "--raft-base", str(free_port())),
+        *("--http-base", str(http), "--raft-base", str(free_range(1))),
         stdout=DEVNULL,
         stderr=DEVNULL,
         cwd=tmp_path,
@@ -155,7 +159,7 @@ async def test_dev_goes_on_when_the_cluster_asks_for_keys(tmp_path: Path) -> Non
     (tmp_path / "key").write_text(key)
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "quorate", "dev", "--nodes", "1", "--workers", "1"),
-        *("--http-base", str(http := free_port()), "--raft-base", str(free_port())),
+        *("--http-base", str(http := free_range(1)), "--raft-base", str(free_range(1))),
         stdout=PIPE,
         stderr=STDOUT,
         env={**os.environ, "PYTHONPATH": str(ROOT), "QUORATE_ACCESS_KEY_FILE": f"{tmp_path}/key"},
@@ -185,7 +189,7 @@ async def test_dev_ends_although_a_dead_worker_has_left_a_process_behind(tmp_pat
     (tmp_path / "shop.py").write_text(LEAVES_ONE)
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "quorate", "dev", "shop:app", "--nodes", "1", "--workers", "1"),
-        *("--http-base", str(free_port()), "--raft-base", str(free_port())),
+        *("--http-base", str(free_range(1)), "--raft-base", str(free_range(1))),
         stdout=PIPE,
         stderr=STDOUT,
         cwd=tmp_path,
@@ -234,10 +238,10 @@ def test_nodes_with_data_keep_their_ports(tmp_path: Path) -> None:
 
 @pytest.mark.e2e
 async def test_dev_runs_a_first_job_and_names_commands_that_work_anywhere(tmp_path: Path) -> None:
-    http = free_port()
+    http = free_range(1)
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "quorate", "dev", "--nodes", "1", "--workers", "1"),
-        *("--http-base", str(http), "--raft-base", str(free_port())),
+        *("--http-base", str(http), "--raft-base", str(free_range(1))),
         *("--first-job", 'simulate={"execution_time_ms": 10}'),
         stdout=PIPE,
         env={**os.environ, "PYTHONPATH": str(ROOT)},

@@ -5,10 +5,11 @@ of the grid comes from a nightly test."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 from base64 import b64decode
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -22,10 +23,13 @@ FOLDER = os.environ.get("SCREENSHOTS")
 PATIENCE_MS = 60_000  # After a slow response, the page waits up to 25 s before it polls again.
 # No name is looked up, and nothing but this machine can be reached, whatever a page would try.
 ALONE = "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"
+NEXT_FRAME = "new Promise((done) => requestAnimationFrame(() => setTimeout(done)))"
 
 playwright = pytest.importorskip(
     "playwright.async_api", reason="pip install --group browser, and chromium"
 )
+playwright.expect.set_options(timeout=PATIENCE_MS)
+expect = playwright.expect  # Unlike `assert`, it waits until the page shows the expected state.
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="needs chromium: apt install chromium")
 
 
@@ -37,15 +41,24 @@ class Browsing:
         self.url = url
         self.faults: list[str] = []
         self.clicks = 0
+        self._unanswered: set[Any] = set()
+        self._requests = 0
         page.set_default_timeout(PATIENCE_MS)
         page.on("pageerror", lambda error: self.faults.append(f"error: {error}"))
         page.on("dialog", lambda dialog: self.faults.append(f"dialog: {dialog.message}"))
         page.on("request", self._look)
+        page.on("response", lambda response: self._ended(response.request))
+        page.on("requestfailed", self._ended)
         page.on("console", self._hear)
 
     def _look(self, request: Any) -> None:
+        self._requests += 1
+        self._unanswered.add(request)
         if not request.url.startswith((self.url, "blob:")):
             self.faults.append(f"request to {request.url}")
+
+    def _ended(self, request: Any) -> None:
+        self._unanswered.discard(request)
 
     def _hear(self, message: Any) -> None:
         if "Content Security Policy" in message.text or "TrustedHTML" in message.text:
@@ -77,6 +90,24 @@ class Browsing:
 
     async def sees(self, text: str) -> None:
         await self.page.get_by_text(text).first.wait_for()
+
+    async def closes_dialog(self) -> None:
+        """Waits until the dialog has closed, which it does when its request has succeeded."""
+        await self.page.locator("dialog").wait_for(state="detached")
+
+    async def settles(self) -> None:
+        """Waits until the page has rendered, and all the requests that it sent have responses."""
+        before = None
+        while self._unanswered or before != self._requests:
+            before = self._requests
+            for _ in range(2):  # A component sends its requests a frame after it is rendered.
+                await self.page.evaluate(NEXT_FRAME)
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Waits for a condition outside the page."""
+        async with asyncio.timeout(PATIENCE_MS / 1000):
+            while not condition():  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
 
     async def refreshes_until(self, text: str) -> None:
         """Like `sees`, for data that the page polls only every few seconds."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from browser import browsing, needs_chromium
+from browser import browsing, expect, needs_chromium
 from dashboard_shop import ask
 
 from cluster import Node, Settings
@@ -75,6 +76,7 @@ async def test_one_cause_of_many_is_found_mended_and_replayed(tmp_path: Path) ->
             await at.click("CardUnknown", "row")
             await at.click("Fix and replay 25,000 jobs")
             payload = at.page.locator("textarea")
+            await expect(payload).to_have_value(re.compile("vsa"))
             await payload.fill((await payload.input_value()).replace("vsa", "visa"))
             await at.sees('card: "visa"')
             await at.click("Replay 25,000 jobs")

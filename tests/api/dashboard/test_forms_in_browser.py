@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from browser import browsing, needs_chromium
+from browser import browsing, expect, needs_chromium
 from dashboard_shop import ask
 
 from quorate import Client
@@ -27,7 +27,7 @@ async def test_a_job_is_submitted_once_although_the_first_response_is_lost() -> 
         await at.fill({"payload": f'{{"photo": {LARGE}}}', "priority": "11"})
         await at.click("Submit")
         await at.sees("Priority: ")
-        assert await at.page.evaluate("document.activeElement.name") == "priority"
+        await expect(at.page.locator("[name=priority]")).to_be_focused()
 
         async def lose_response(route: Any) -> None:
             await route.fetch()
@@ -76,7 +76,7 @@ async def test_a_schedule_is_created_with_a_preview_and_edited_by_an_operator() 
             await at.fill({"schedule": "15 4 * * *"})
             await at.sees("04:15 UTC+09:00")
             await at.click("Save changes")
-            await at.page.locator("dialog").wait_for(state="detached")
+            await at.closes_dialog()
             stored = await admin.schedules.get("nightly")
             assert (stored.schedule, stored.jitter_seconds) == ("15 4 * * *", 0.5)
             assert (stored.template, stored.parameters) == ("etl", values)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from browser import browsing, needs_chromium
+from browser import browsing, expect, needs_chromium
 
 from quorate import Client
 from quorate.testing import local_node
@@ -62,4 +62,4 @@ async def test_a_link_leads_to_its_place_also_for_who_signs_on_first() -> None:
         await at.click("corp", "link")
         await at.page.wait_for_url("**/#schedules?schedule=backup")
         await at.page.locator("[name=key]").wait_for(state="detached")
-        assert await at.page.locator("nav [aria-current]").inner_text() == "Schedules"
+        await expect(at.page.locator("nav [aria-current]")).to_have_text("Schedules")

@@ -6,12 +6,13 @@ import signal
 from pathlib import Path
 
 import pytest
-from browser import browsing, needs_chromium
+from browser import browsing, expect, needs_chromium
 from dashboard_shop import application
 
 from chaos.live.processes import LocalCluster
 from quorate import Client, Context, Scheduler, Worker
 from quorate.testing import local_node
+from tests.e2e.conftest import FLAGS
 
 pytestmark = [pytest.mark.e2e, needs_chromium]
 
@@ -34,6 +35,7 @@ async def test_a_log_looks_as_in_a_terminal() -> None:
             await job.result(60)
         await at.open(f"#jobs?job={job.id}")
         log = at.page.locator("pre.log")
+        await expect(log).to_contain_text("<b>end</b>")
         assert await log.text_content() == SEEN
         assert await log.locator(".ansi1.strong").all_text_contents() == ["failed"]
         await at.page.get_by_label("Search the log").fill("IT FAILED")
@@ -44,7 +46,7 @@ async def test_a_log_looks_as_in_a_terminal() -> None:
 
 @pytest.mark.usefixtures("forked")
 async def test_a_log_is_followed_through_the_end_of_the_leader(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
+    async with LocalCluster(tmp_path, flags=FLAGS) as cluster:
         leader = await cluster.leader()
         follower = next(node for node in cluster.nodes if node is not leader)
         urls = [node.url for node in cluster.nodes]

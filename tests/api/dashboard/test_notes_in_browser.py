@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from browser import browsing, needs_chromium
+from browser import browsing, expect, needs_chromium
 
 from quorate import Client
 from quorate.testing import local_node
@@ -24,11 +24,11 @@ async def test_jobs_are_found_by_metadata_and_cancelled_together() -> None:
         await at.page.keyboard.press("Escape")
         await at.page.get_by_role("row", name="Invoice 7 a").first.wait_for(state="detached")
         box = at.page.locator("[data-filter]")
-        assert await box.input_value() == "metadata:order=42"
+        await expect(box).to_have_value("metadata:order=42")
         await box.fill('metadata:"order=7 a" metadata:part=1 description:invoice')
         await box.press("Enter")
         await at.page.get_by_role("row", name="Invoice 42").first.wait_for(state="detached")
-        assert await at.page.get_by_role("row", name="Invoice 7 a").count() == 1
+        await expect(at.page.get_by_role("row", name="Invoice 7 a")).to_have_count(1)
         await box.fill('metadata:"order=7 a"')
         await box.press("Enter")
         await at.page.get_by_role("row", name="Invoice 7 a").nth(2).wait_for()

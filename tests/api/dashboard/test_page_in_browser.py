@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import msgspec
 import pytest
-from browser import Browsing, browsing, needs_chromium
+from browser import Browsing, browsing, expect, needs_chromium
 from dashboard_shop import FAILURES, ask, customers, open_shop, shop_node
 
 from chaos.live.processes import LocalCluster
@@ -43,8 +43,8 @@ async def test_the_cause_of_many_failures_is_found_mended_and_replayed() -> None
         await at.click("CardMissing", "row")
         await at.click(f"Fix and replay {FAILURES['card']} jobs")
         payload = at.page.locator("textarea")
+        await expect(payload).to_have_value(re.compile('"card": null'))
         text = await payload.input_value()
-        assert '"card": null' in text
         await payload.fill(text.replace("null", '"visa"'))
         await at.sees('card: "visa"')
         await at.picture("dashboard-replay")
@@ -179,12 +179,12 @@ async def attack_operators(client: Client) -> None:
 async def look_around(at: Browsing) -> None:
     for place in PLACES:
         await at.page.evaluate("place => { location.hash = place }", place)
-        await at.page.wait_for_timeout(300)
+        await at.settles()
         row = at.page.locator("tbody tr[tabindex]").first
         if await row.count():
             await row.click()
             await at.page.locator(".drawer, .opened").first.wait_for()
-            await at.page.wait_for_timeout(300)
+            await at.settles()
 
 
 async def test_texts_that_attack_stay_texts() -> None:
@@ -226,12 +226,14 @@ async def test_a_page_outlives_the_leader(tmp_path: Path) -> None:
             await ask(client, "POST", "/v1/jobs", {"name": "a"})
             await waiting(at, 1)
             await waiting(orphan, 1)
+            await orphan.settles()  # It has loaded the members, to which it will offer links.
             leader.signal(signal.SIGKILL)
             await leader.wait()
             await ask(client, "POST", "/v1/jobs", {"name": "b"})  # once another one leads
             await waiting(at, 2)  # it went on by itself
             await orphan.sees("This node does not answer.")
             others = orphan.page.get_by_role("alert").get_by_role("link")
+            await expect(others).to_have_count(2)
             assert {await link.get_attribute("href") for link in await others.all()} == {
                 f"{node.url}/" for node in cluster.nodes if node is not leader
             }

@@ -8,7 +8,7 @@ from datetime import date, timedelta
 from pathlib import Path
 
 import pytest
-from browser import Browsing, browsing, needs_chromium
+from browser import Browsing, browsing, expect, needs_chromium
 from dashboard_pipeline import AFTER, FROM_LOAD, app, entries, runs, schedule
 from dashboard_shop import ask
 
@@ -31,7 +31,7 @@ async def shows_cells(at: Browsing, status: str, count: int) -> None:
 async def finish_runs(at: Browsing, client: Client) -> list[str]:
     """Waits until the dialog has sent its request and all runs have ended, and refreshes the page.
     Returns the statuses, newest first."""
-    await at.page.locator("dialog").wait_for(state="detached")
+    await at.closes_dialog()
     dates = (await client.schedules.dates("sales")).items
     ended = [(await client.workflows.get(run.workflow_id, wait=120)).status for run in dates]
     await at.page.evaluate("document.dispatchEvent(new Event('look'))")
@@ -54,7 +54,7 @@ async def test_a_pipeline_is_backfilled_repaired_and_rerun(tmp_path: Path) -> No
         await at.click("Backfill…")
         await at.fill({"from": last, "to": first})
         await at.sees("Last date: ")
-        assert await at.page.get_by_role("button", name="Start runs").is_disabled()
+        await expect(at.page.get_by_role("button", name="Start runs")).to_be_disabled()
         await at.fill({"from": first, "to": last})
         await at.click("Start 3 runs")
         await finish_runs(at, client)
@@ -84,8 +84,9 @@ async def test_a_pipeline_is_backfilled_repaired_and_rerun(tmp_path: Path) -> No
         await at.sees("This clears 6 steps in 2 runs.")
         assert runs(ledger) == expected
         await at.click("Rerun 6 steps")
-        assert await finish_runs(at, client) == ["completed"] * 3
         expected.update((day, step) for day in (broken, last) for step in FROM_LOAD[-3:])
+        await at.until(lambda: runs(ledger) >= expected)  # A run is "completed" until its turn.
+        assert await finish_runs(at, client) == ["completed"] * 3
         assert runs(ledger) == expected
 
 
@@ -162,7 +163,7 @@ async def click_without_leader(cluster: LocalCluster, at: Browsing, name: str) -
     await at.click(name)
     await leader.wait()
     await cluster.start_nodes()
-    await at.page.locator("dialog").wait_for(state="detached")
+    await at.closes_dialog()
 
 
 @pytest.mark.nightly

@@ -6,7 +6,7 @@ import asyncio
 import re
 
 import pytest
-from browser import browsing, needs_chromium
+from browser import browsing, expect, needs_chromium
 
 from quorate import Client, Context, NonRetryable, Scheduler, Worker
 from quorate.testing import local_node
@@ -51,6 +51,7 @@ async def test_steps_come_as_they_end_and_are_done_again() -> None:
             await at.page.locator("dialog .again li", has_text="book").wait_for()
             await at.picture("steps")
             await at.click("Run again")
+            await at.closes_dialog()  # Until then, the result is that of the failed run.
             assert await job.result(30) == "sent"
             await at.page.locator(".steps .status.completed", has_text="book").wait_for()
             await at.page.locator(".steps tr", has_text="book").get_by_text("Re-run…").click()
@@ -76,7 +77,7 @@ async def test_a_sleep_beside_a_step_is_shown_once_with_its_duration_and_time() 
             assert [(each.name, each.seconds) for each in sleeps] == [("nap", 0.2)]
             await at.open(f"#jobs?job={job.id}")
             line = at.page.locator(".steps tr", has_text="nap")
-            assert "200 ms" in await line.inner_text()
-            assert re.search(r"\d\d:\d\d", await line.locator("time").inner_text())
+            await expect(line).to_contain_text("200 ms")
+            await expect(line.locator("time")).to_contain_text(re.compile(r"\d\d:\d\d"))
             await at.picture("sleep")
         await app.close()

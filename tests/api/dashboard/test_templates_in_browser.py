@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from typing import Any
 
 import msgspec
 import pytest
-from browser import browsing, needs_chromium
+from browser import browsing, expect, needs_chromium
 
 from quorate import Client
 from quorate.testing import local_node
@@ -41,7 +42,7 @@ async def test_a_template_is_filled_in_and_taken_back() -> None:
         await at.click("report", "row")
         await at.click("Submit")
         await at.sees("This is required.")
-        assert await at.page.evaluate("document.activeElement.name") == "pages"
+        await expect(at.page.locator("[name=pages]")).to_be_focused()
         for name, value in (("pages", "90"), ("day", "2026-12-31"), ("to", '["bob"]')):
             await at.page.locator(f"[name={name}]").fill(value)
         await at.page.locator("[name=size]").select_option("small")
@@ -49,6 +50,7 @@ async def test_a_template_is_filled_in_and_taken_back() -> None:
         await at.click("Submit")
         await at.sees("this must be at most 50")
         await at.page.locator("[name=pages]").fill("9")
+        await expect(at.page.locator("pre").first).not_to_contain_text(re.compile(r'"pages": ?90'))
         line = shlex.split(await at.page.locator("pre").first.inner_text())
         assert msgspec.json.decode(line[-1])["parameters"] == {
             name: value for name, value in WANTED.items() if value is not None

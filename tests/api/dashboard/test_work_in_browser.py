@@ -45,7 +45,7 @@ async def test_a_job_that_waits_is_changed_and_runs_at_once() -> None:
         await at.click("Change…")
         await at.page.locator("textarea").fill('{"path": "/photos/1.jpg", "width": 80}')
         await at.click("Save changes")
-        await at.page.locator("dialog").wait_for(state="detached")
+        await at.closes_dialog()
         await at.click("Run now")
         assert await job.result(30) == "/photos/1.jpg@80"
         await at.sees('"/photos/1.jpg@80"')

@@ -95,8 +95,9 @@ async def test_a_connection_that_goes_silent_with_locks_is_replaced(
         proxy.silent_from = statement
         async with Relay(proxy.address, shop.app):
             await shop.emptied()
+            await until(lambda: "has recovered" in caplog.text)
     assert await shop.arrived() == [*range(5)]
-    assert "did not answer within 1 s" in caplog.text and "has recovered" in caplog.text
+    assert "did not answer within 1 s" in caplog.text
 
 
 @pytest.mark.parametrize("address", ["postgresql"], indirect=True)
