@@ -1,1 +1,1 @@
-from quorate.clients.requests import *
+from quorate.clients.job_request_builder import *

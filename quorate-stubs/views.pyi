@@ -1,1 +1,1 @@
-from quorate.clients.views import *
+from quorate.clients.response_types import *

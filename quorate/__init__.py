@@ -33,12 +33,10 @@ if TYPE_CHECKING:
     from .attached import Attached, attach
     from .clients.client import Client
     from .clients.handle import Handle
-    from .clients.requests import JobRequest, Retry
+    from .clients.job_request_builder import JobRequest, Retry
     from .clients.resources.job_output_stream import Gap, Restart, Stream
     from .clients.resources.mailbox_messages import ByKey
-    from .clients.secret import Secret
-    from .clients.sync import SyncClient, SyncHandle
-    from .clients.views import (
+    from .clients.response_types import (
         ClockCorrectionView,
         ClockView,
         EndedJob,
@@ -47,6 +45,8 @@ if TYPE_CHECKING:
         Page,
         WorkerView,
     )
+    from .clients.secret import Secret
+    from .clients.sync import SyncClient, SyncHandle
     from .errors import (
         AccessDenied,
         BatchRefused,
@@ -104,8 +104,8 @@ _HOME = {
     "Embedded": "quorate.worker.embedding",
     "embedded": "quorate.worker.embedding",
     "Handle": "quorate.clients.handle",
-    "JobRequest": "quorate.clients.requests",
-    "Retry": "quorate.clients.requests",
+    "JobRequest": "quorate.clients.job_request_builder",
+    "Retry": "quorate.clients.job_request_builder",
     "ByKey": "quorate.clients.resources.mailbox_messages",
     "Message": "quorate.application.durable.mailbox",
     "Gap": "quorate.clients.resources.job_output_stream",
@@ -116,14 +116,14 @@ _HOME = {
     "SyncContext": "quorate.application.durable.sync_context",
     "SyncHandle": "quorate.clients.sync",
     "Task": "quorate.application.tasks",
-    "ClockCorrectionView": "quorate.clients.views",
-    "ClockView": "quorate.clients.views",
-    "EndedJob": "quorate.clients.views",
-    "JobView": "quorate.clients.views",
-    "MemberView": "quorate.clients.views",
-    "Page": "quorate.clients.views",
+    "ClockCorrectionView": "quorate.clients.response_types",
+    "ClockView": "quorate.clients.response_types",
+    "EndedJob": "quorate.clients.response_types",
+    "JobView": "quorate.clients.response_types",
+    "MemberView": "quorate.clients.response_types",
+    "Page": "quorate.clients.response_types",
     "ScheduleView": "quorate.wire.schedules",
-    "WorkerView": "quorate.clients.views",
+    "WorkerView": "quorate.clients.response_types",
     "Worker": "quorate.worker",
 }
 

@@ -55,7 +55,7 @@ HELPERS = {
     "quorate.cli.output": "complain print_done print_json print_rows wants_json",
     "quorate.cli.processes.worker": "add_worker_options load_module run_worker",
     "quorate.clients.payloads": "encode_payload=encode encode_result",
-    "quorate.clients.requests": "NeedsOptions",
+    "quorate.clients.job_request_builder": "NeedsOptions",
     "quorate.clients.texts.log_formats": (
         "LOG_FORMAT=TEXT configure_logging=configure is_default_log_handler=is_default_handler"
     ),
@@ -80,9 +80,9 @@ if TYPE_CHECKING:
     from .cli.options import Commands, UsageError, command, leaf, option, seconds, with_client
     from .cli.output import complain, print_done, print_json, print_rows, wants_json
     from .cli.processes.worker import add_worker_options, load_module, run_worker
+    from .clients.job_request_builder import NeedsOptions
     from .clients.payloads import encode as encode_payload
     from .clients.payloads import encode_result
-    from .clients.requests import NeedsOptions
     from .clients.texts.log_formats import TEXT as LOG_FORMAT
     from .clients.texts.log_formats import configure as configure_logging
     from .clients.texts.log_formats import is_default_handler as is_default_log_handler

@@ -23,7 +23,7 @@ from cluster.api.workers import durable_step_frames
 from cluster.consensus.raft_protocol import Core
 from cluster.machine.levels import HIGHEST_LEVEL
 from quorate import Client
-from quorate.clients.requests import JobRequest
+from quorate.clients.job_request_builder import JobRequest
 from quorate.testing import free_port
 from quorate.worker import Worker
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from bench.harness import batch_body
 from bench.micro.replay import BATCH, NOW_MS, PAYLOAD
 from bench.micro.timing import Step, Work
-from cluster.api.jobs.intake import group_jobs
 from cluster.api.jobs.many.batch_body import Read, decode_batch
+from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.machine.base.yielding_generators import at_once
 from cluster.settings import Settings
 from quorate.wire.many_jobs import SENT_ALIKE

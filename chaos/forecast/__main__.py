@@ -21,7 +21,7 @@ from chaos.forecast.shop import Shop
 from chaos.forecast.studio import Studio
 from cluster.actors.workers import failure_detector
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast
-from cluster.insight.forecast.simulation_results import ForecastResult
+from cluster.insight.forecast.run_simulation import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.jobs import lifecycle
 from quorate.testing.simulation.loop import VirtualLoop, close

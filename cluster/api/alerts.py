@@ -18,10 +18,10 @@ from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import seconds_or_none, time_field
-from cluster.api.jobs.intake import ms
 from cluster.api.jobs.lookup import cursor_of, job_id_of, place_in
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.request_to_job_groups import ms
 from cluster.api.pagination import in_slices
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views

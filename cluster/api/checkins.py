@@ -20,9 +20,9 @@ from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_field
-from cluster.api.jobs.intake import ms
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.request_to_job_groups import ms
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine.checkins import (
     MESSAGE_CHARACTERS_MAX,

@@ -33,8 +33,8 @@ from cluster.api.jobs.declared_task_defaults import (
     tenant_and_queue,
     variants_of,
 )
-from cluster.api.jobs.intake import callback_of
 from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.request_to_job_groups import callback_of
 from cluster.api.schedules.task_defaults_sync import follow_at_once
 from cluster.machine.command_results import Rejected
 from cluster.machine.levels import ISOLATION

@@ -81,7 +81,7 @@ Stream chunks kept for one job | bytes | cluster.actors.workers.stream_chunks.JO
 
 ## Workflows and events
 Steps of a workflow, including nested workflows | | wire.parsing.size_limits.STEPS_MAX
-Dependencies between the steps of a workflow | | api.workflows.intake.EDGES_MAX
+Dependencies between the steps of a workflow | | api.workflows.validate_and_plan_steps.EDGES_MAX
 Runs in one rerun of a range of dates | | api.workflows.rerun_and_mark_steps.RUNS_MAX
 Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
 Jobs of one step at a time | | machine.workflows.advancing.OPEN_MAX

@@ -18,7 +18,7 @@ from msgspec import UNSET
 from ..clients.client import Client
 from ..clients.durations import Duration, to_seconds
 from ..clients.handle import Handle
-from ..clients.requests import (
+from ..clients.job_request_builder import (
     JobRequest,
     Priority,
     Retry,

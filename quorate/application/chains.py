@@ -9,7 +9,7 @@ import msgspec
 from msgspec import UNSET
 
 from ..clients.durations import Duration
-from ..clients.requests import JobRequest, job_request
+from ..clients.job_request_builder import JobRequest, job_request
 from ..clients.resources.workflows import Run, Workflows, WorkflowView
 from ..clients.sync import SyncRun
 from ..errors import TaskDefinitionError

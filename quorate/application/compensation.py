@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from msgspec import UNSET
 
-from ..clients.requests import JobRequest, job_request
+from ..clients.job_request_builder import JobRequest, job_request
 from ..errors import TaskDefinitionError
 from ..wire.parsing.app_release_label import ANY
 from .computed_keys import require_fixed

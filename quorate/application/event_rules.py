@@ -13,7 +13,7 @@ import msgspec
 
 from ..clients import payloads
 from ..clients.durations import Duration
-from ..clients.requests import option_fields
+from ..clients.job_request_builder import option_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..wire.event_rules import RuleRequest
 from .computed_keys import is_computed

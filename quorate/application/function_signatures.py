@@ -18,7 +18,7 @@ import msgspec
 from msgspec import UNSET
 
 from ..clients import payloads
-from ..clients.requests import SubmitOptions
+from ..clients.job_request_builder import SubmitOptions
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import header_of
 from ..wire.parsing.payload_whitespace_flags import ALONE, NAMED, marked

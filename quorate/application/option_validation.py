@@ -20,7 +20,7 @@ import msgspec
 from ..clients import payloads, secret
 from ..clients.app_release import require_release
 from ..clients.custom_codecs import has_pydantic_model
-from ..clients.requests import JobRequest, option_fields, texts_of
+from ..clients.job_request_builder import JobRequest, option_fields, texts_of
 from ..clients.schedule_options import schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError, ValidationError
 from ..wire.parsing.app_release_label import ANY

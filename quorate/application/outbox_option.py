@@ -9,7 +9,7 @@ from .. import extend
 
 if TYPE_CHECKING:
     from ..clients.handle import Handle
-    from ..clients.requests import JobRequest
+    from ..clients.job_request_builder import JobRequest
     from ..clients.sync import SyncHandle
 
 

@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 
 from ..clients import payloads
-from ..clients.views import EndedJob
+from ..clients.response_types import EndedJob
 from ..errors import PayloadInvalid, RetryLater
 from ..wire.parsing.payload_whitespace_flags import ABSENT, ALONE, MARK_BYTES, MARKS, NAMED, NULL
 from ..wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from ..clients.durations import Duration
     from ..clients.handle import Handle
-    from ..clients.requests import JobRequest, Priority, Retry, Successor
+    from ..clients.job_request_builder import JobRequest, Priority, Retry, Successor
     from ..clients.sync import SyncHandle
     from .context import Context
     from .durable.sync_context import SyncContext

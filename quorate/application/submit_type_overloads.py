@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, Unpack, overload
 
     from ..clients.durations import Duration as Time
-    from ..clients.requests import Dependencies as Jobs
-    from ..clients.requests import Priority, Retry, SubmitOptions
-    from ..clients.requests import Successor as Next
-    from ..clients.views import EndedJob
+    from ..clients.job_request_builder import Dependencies as Jobs
+    from ..clients.job_request_builder import Priority, Retry, SubmitOptions
+    from ..clients.job_request_builder import Successor as Next
+    from ..clients.response_types import EndedJob
     from .durable.sync_context import (
         SyncContext as Context,  # fits a parameter of either context class
     )

@@ -20,14 +20,14 @@ from msgspec import UNSET
 
 from ..clients import payloads
 from ..clients.handle import Handle, reading_by
-from ..clients.large_outputs import MARK as OUTPUT_MARK
-from ..clients.requests import (
+from ..clients.job_request_builder import (
     HomogeneousBatch,
     JobRequest,
     SubmitOptions,
     cache_seconds,
     job_request,
 )
+from ..clients.large_outputs import MARK as OUTPUT_MARK
 from ..clients.sync import SyncHandle
 from ..errors import PayloadInvalid, QuorateError
 from ..utils.lazy_annotations import header_of

@@ -17,7 +17,7 @@ import msgspec
 
 from ..clients import payloads, secret
 from ..clients.durations import Duration
-from ..clients.requests import option_fields
+from ..clients.job_request_builder import option_fields
 from ..clients.schedule_options import Moment, ScheduleOptions, Trigger, schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..utils.lazy_annotations import header_of

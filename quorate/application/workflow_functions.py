@@ -28,11 +28,11 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ..clients.durations import Duration, to_seconds
-from ..clients.requests import job_request
+from ..clients.job_request_builder import job_request
 from ..clients.resources.schedules import OF_WORKFLOW, ScheduleSpec
 from ..clients.resources.workflows import Condition, Run
+from ..clients.response_types import EndedJob
 from ..clients.sync import SyncRun
-from ..clients.views import EndedJob
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..utils.lazy_annotations import header_of
 from ..wire.parsing.job_fields import TaskOptions

@@ -75,7 +75,7 @@ def _address(args: Namespace) -> Address:
 def _recipient(args: Namespace) -> Recipient:
     import msgspec
 
-    from ..clients.requests import job_request
+    from ..clients.job_request_builder import job_request
 
     if args.submit is None:
         return _address(args)

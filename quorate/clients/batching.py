@@ -28,7 +28,7 @@ from ..errors import (
 from ..wire.bulk_operations import TAKES_ALIKE, TAKES_HEADER, BatchAnswer
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from ..wire.parsing.unpaired_surrogates import HALF_CHARACTER, find_half
-from .requests import HomogeneousTexts, JobRequest, size_of, texts_of
+from .job_request_builder import HomogeneousTexts, JobRequest, size_of, texts_of
 from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000

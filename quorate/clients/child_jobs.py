@@ -18,7 +18,7 @@ from ..errors import ClientClosed, QuorateError
 from .batching import is_new, submit_all
 from .connection.sync_async_bridge import RUNNER
 from .current_job import CURRENT, RunningJob
-from .requests import JobRequest
+from .job_request_builder import JobRequest
 from .transport import Transport
 
 if TYPE_CHECKING:

@@ -19,9 +19,9 @@ from .connection.credentials import Credentials
 from .connection.per_loop_storage import PerLoop
 from .connection.sync_async_bridge import is_blocking, on_loop
 from .handle import Handle
+from .job_request_builder import JobRequest, SubmitOptions, job_request
 from .large_outputs import LargeOutputs
 from .large_payloads import LargePayloads
-from .requests import JobRequest, SubmitOptions, job_request
 from .resources.jobs import DeadLetters, Jobs
 from .resources.workers import Workers
 from .resources.workflows import Workflows

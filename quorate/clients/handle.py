@@ -27,8 +27,8 @@ from .current_job import CURRENT, waiting_for_others
 from .deadlock_detection import unless_endless
 from .durations import Duration, to_seconds
 from .resources.job_output_stream import Stream
+from .response_types import JobView, Why
 from .transport import Consistency
-from .views import JobView, Why
 
 if TYPE_CHECKING:
     from ..wire.durable import Name

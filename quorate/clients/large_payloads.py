@@ -23,10 +23,10 @@ from ..wire.parsing.payload_whitespace_flags import mark_of, marked
 from ..wire.parsing.stored_secret_references import named_in
 from . import payloads, secret
 from .connection.sync_async_bridge import call_blocking, on_loop
+from .job_request_builder import JobRequest
 from .large_outputs import STORED_BYTES_MAX, LargeOutputs
-from .requests import JobRequest
+from .response_types import read
 from .transport import Transport
-from .views import read
 
 ASKED_BYTES_MIN = 64 << 10  # Smaller payloads are sent without asking for the cluster's limit.
 FIELD_BYTES_MIN = 4 << 10  # Smaller fields are not worth a file.

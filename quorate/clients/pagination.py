@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar
 
+from .response_types import Page, read
 from .transport import Transport
-from .views import Page, read
 
 T = TypeVar("T")
 

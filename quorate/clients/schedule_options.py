@@ -11,7 +11,7 @@ from datetime import datetime, time
 from typing import Any, Literal
 
 from .durations import Duration, to_rfc3339, to_seconds
-from .requests import SECONDS, NeedsOptions, option_fields
+from .job_request_builder import SECONDS, NeedsOptions, option_fields
 
 Overlap = Literal[
     "skip", "buffer_one", "buffer_all", "cancel_other", "terminate_other", "allow_all"

@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .requests import JobRequest
+    from .job_request_builder import JobRequest
 
 logger = logging.getLogger("quorate.worker")
 

@@ -27,8 +27,8 @@ from .connection.blocking_call_warning import warn_inside_loop
 from .connection.sync_async_bridge import RUNNER, sleep
 from .durations import Duration
 from .handle import Handle
+from .response_types import JobView, Why
 from .transport import Consistency
-from .views import JobView, Why
 
 if TYPE_CHECKING:
     from ..wire.durable import Name

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mappin
 from datetime import date, datetime
 from msgspec import UnsetType
 from quorate.clients.durations import Duration
-from quorate.clients.requests import JobRequest, Priority, SubmitOptions
+from quorate.clients.job_request_builder import JobRequest, Priority, SubmitOptions
 from quorate.clients.resources.access import AuditEntry
 from quorate.clients.resources.calendars import Day, Days
 from quorate.clients.resources.job_event_stream import JobEvent

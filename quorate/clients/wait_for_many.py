@@ -14,7 +14,7 @@ from contextvars import Context as Variables
 
 from ..errors import ClientClosed, ClosedMeanwhile
 from .connection.sync_async_bridge import is_blocking, on_loop
-from .views import FINISHED, ItemResult, JobView
+from .response_types import FINISHED, ItemResult, JobView
 
 BLOCKING_MAX = 64
 WARNINGS_MAX = 1_000

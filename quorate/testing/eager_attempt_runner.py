@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from ..application.durable.child_calls import PreparedCall
     from ..application.durable.step_store_interface import StepMove
     from ..application.tasks import Task
-    from ..clients.requests import JobRequest
+    from ..clients.job_request_builder import JobRequest
     from ..wire.durable import MoveAnswer
     from ..wire.frames.from_node import Assignment
     from ..wire.questions import Asked

@@ -32,9 +32,9 @@ from ..clients.batching import submit_all
 from ..clients.client import Client
 from ..clients.connection.url_paths import path_of
 from ..clients.durations import Duration, to_seconds
+from ..clients.response_types import FINISHED, EndedJob
 from ..clients.texts.secret_masking import Mask
 from ..clients.transport import Response, refuse
-from ..clients.views import FINISHED, EndedJob
 from ..errors import BatchRefused, NonRetryable, QuorateError
 from ..wire.bulk_operations import TAKES_HEADER
 from ..wire.locks import TTL_SECONDS_MAX
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from ..application.app import Scheduler
     from ..application.durable.child_calls import PreparedCall
     from ..clients.handle import Handle
-    from ..clients.requests import JobRequest
+    from ..clients.job_request_builder import JobRequest
     from ..wire.frames.from_node import Assignment
     from .memory_node import MemoryNode
 

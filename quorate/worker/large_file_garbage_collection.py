@@ -25,8 +25,8 @@ import msgspec
 from ..clients.large_outputs import LargeOutputs
 from ..clients.large_value_file_names import parse
 from ..clients.resources.locks import Locks
+from ..clients.response_types import read
 from ..clients.transport import Transport
-from ..clients.views import read
 from ..errors import Conflict, NotFound, QuorateError
 from ..utils.minimal_thread_pool import run_apart
 from ..wire.large_value_store import (

@@ -16,8 +16,8 @@ from typing import TypeVar
 from ..application.context import CURRENT
 from ..clients.large_outputs import MARK, STORED_BYTES_MAX, LargeOutputs
 from ..clients.payloads import FilledPayload
+from ..clients.response_types import read
 from ..clients.texts.secret_masking import Mask
-from ..clients.views import read
 from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
 from ..utils.minimal_thread_pool import run_apart
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK

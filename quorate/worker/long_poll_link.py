@@ -15,9 +15,9 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from ..clients.response_types import read
 from ..clients.texts.secret_masking import masked
 from ..clients.transport import Transport
-from ..clients.views import read
 from ..errors import (
     AccessDenied,
     Conflict,

@@ -6,9 +6,9 @@ import msgspec
 
 from ..clients.connection.credentials import Credentials
 from ..clients.payloads import FilledPayload
+from ..clients.response_types import read
 from ..clients.texts.secret_masking import Mask
 from ..clients.transport import Transport
-from ..clients.views import read
 from ..errors import NonRetryable, NotFound, QuorateError, RetryLater, Unavailable
 from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.stored_secret_references import filled, named_in

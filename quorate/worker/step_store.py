@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from ..application.attempts.exception_reports import text_of
 from ..application.durable.step_store_interface import StepMove, Store
 from ..clients.connection.credentials import Credentials
+from ..clients.response_types import read
 from ..clients.transport import Transport
-from ..clients.views import read
 from ..errors import (
     AccessDenied,
     ClientClosed,

@@ -12,7 +12,7 @@ import msgspec
 
 from ..application.computed_keys import COMPUTED
 from ..clients import payloads
-from ..clients.requests import option_fields
+from ..clients.job_request_builder import option_fields
 from ..errors import QuorateError, Unavailable
 from ..wire.parsing.app_release_label import RELEASE
 from ..wire.parsing.job_fields import TaskOptions

@@ -16,7 +16,7 @@ from cluster.insight.forecast import child_job_discovery as offspring
 from cluster.insight.forecast.child_job_discovery import live_runs, maker_of
 from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast, read_past
-from cluster.insight.forecast.simulation_results import RunResult
+from cluster.insight.forecast.run_simulation import RunResult
 from cluster.insight.forecast.worker_pools import ANYBODY, RequestedSize, Viewer
 from cluster.machine.apply import apply
 from cluster.machine.commands import (

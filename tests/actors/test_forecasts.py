@@ -18,7 +18,7 @@ from cluster.insight.forecast.forked_forecast_runner import (
     Forecasts,
     HistoryInput,
 )
-from cluster.insight.forecast.simulation_results import ForecastResult
+from cluster.insight.forecast.run_simulation import ForecastResult
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 

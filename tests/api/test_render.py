@@ -6,7 +6,7 @@ import random
 from datetime import UTC, datetime, timedelta
 
 from cluster.api.job_rendering import time_text
-from cluster.api.jobs.intake import INSTANT_MS_END
+from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -12,7 +12,7 @@ from msgspec import Raw
 from test_budgets import cheapest, overruns
 
 from quorate import Client
-from quorate.clients.requests import JobRequest
+from quorate.clients.job_request_builder import JobRequest
 
 FUNCTIONS, STEPS, ROUNDS = 100, 20, 5
 

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster
 from quorate import Client
-from quorate.clients.views import JobView
+from quorate.clients.response_types import JobView
 from tests.e2e.conftest import insist, quorate
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]

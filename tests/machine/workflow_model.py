@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec import json
 
-from cluster.api.workflows.intake import plans_of
+from cluster.api.workflows.validate_and_plan_steps import plans_of
 from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.workflows.commands import StepPlan
 from cluster.settings import Settings

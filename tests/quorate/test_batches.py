@@ -10,7 +10,7 @@ from typing import Any, Literal
 import pytest
 
 from quorate import Batch, JobFailed, Scheduler, Worker
-from quorate.clients.requests import JobRequest
+from quorate.clients.job_request_builder import JobRequest
 from quorate.errors import PayloadInvalid, TaskDefinitionError
 from quorate.testing import local_node, run_task
 from quorate.wire import jobs

@@ -29,9 +29,9 @@ from quorate import (
     Unavailable,
     ValidationError,
 )
-from quorate.clients.requests import job_request
+from quorate.clients.job_request_builder import job_request
+from quorate.clients.response_types import JobView, Page, read
 from quorate.clients.transport import Response
-from quorate.clients.views import JobView, Page, read
 from quorate.errors import error_from_problem
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from quorate.clients import wait_for_many as waiting
-from quorate.clients.views import ItemResult, JobView
+from quorate.clients.response_types import ItemResult, JobView
 
 
 class Cluster:

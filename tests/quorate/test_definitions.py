@@ -15,7 +15,7 @@ import pytest
 from quorate import Batch, PayloadInvalid, Scheduler, TaskDefinitionError, ValidationError, Worker
 from quorate.cli.options import UsageError
 from quorate.cli.processes.worker import load_app
-from quorate.clients.requests import Retry
+from quorate.clients.job_request_builder import Retry
 from quorate.testing import local_node
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from quorate import Client
 from quorate.clients.connection import fast_connection, http1
-from quorate.clients.requests import JobRequest
+from quorate.clients.job_request_builder import JobRequest
 
 ACCEPTED = b'{"ids":["1"],"errors":[]}'
 LENGTH = b"Content-Length: %d\r\n" % len(ACCEPTED)

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from quorate import Batch, Context, EndedJob, PayloadInvalid, Scheduler, Worker
-from quorate.clients.requests import job_request
+from quorate.clients.job_request_builder import job_request
 from quorate.testing import local_node, run_task
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from quorate.clients.resources import members
 from quorate.clients.resources.members import Members
-from quorate.clients.views import MemberView
+from quorate.clients.response_types import MemberView
 from quorate.errors import NotCaughtUp
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from quorate import Scheduler
 from quorate.clients import app_release
-from quorate.clients.requests import JobRequest
+from quorate.clients.job_request_builder import JobRequest
 from quorate.clients.schedule_options import schedule_fields
 from quorate.errors import TaskDefinitionError
 from quorate.wire.parsing.app_release_label import RELEASE

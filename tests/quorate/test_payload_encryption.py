@@ -161,7 +161,7 @@ async def test_what_looks_encrypted_stays_what_it_is() -> None:
 
 
 def _request(number: int) -> Any:
-    from quorate.clients.requests import job_request
+    from quorate.clients.job_request_builder import job_request
 
     return job_request("size", f"{PLANTED}-{number}", {})
 

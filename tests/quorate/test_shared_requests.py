@@ -10,7 +10,7 @@ import pytest
 
 from quorate import BatchRefused, Client, Handle, PayloadTooLarge, Unavailable, ValidationError
 from quorate.clients import batching
-from quorate.clients.requests import job_request
+from quorate.clients.job_request_builder import job_request
 from quorate.clients.transport import Response
 from quorate.testing import local_node
 

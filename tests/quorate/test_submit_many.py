@@ -14,7 +14,7 @@ import pytest
 
 from quorate import Batch, PayloadInvalid, Scheduler, Task
 from quorate.application.telemetry_observers import WATCHERS, Watcher
-from quorate.clients.requests import HomogeneousBatch, JobRequest
+from quorate.clients.job_request_builder import HomogeneousBatch, JobRequest
 from quorate.clients.transport import Response
 
 

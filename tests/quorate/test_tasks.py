@@ -15,7 +15,7 @@ import pytest
 from quorate import Context, PayloadInvalid, Scheduler, TaskDefinitionError, current
 from quorate.clients import payloads
 from quorate.clients.durations import to_seconds
-from quorate.clients.requests import job_request
+from quorate.clients.job_request_builder import job_request
 from quorate.testing import ContextStub, run_task
 
 

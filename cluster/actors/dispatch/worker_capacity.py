@@ -2,8 +2,8 @@
 
 Workers that offer the same queues and tasks form a pool. Even a very large cluster usually has few
 pools. A pool orders its workers by credit, highest first, and then by waiting time. So a lookup
-costs nothing for busy or unrelated workers. If there are many pools, `pools_by_credit` indexes
-them.
+costs nothing for busy or unrelated workers. If there are many pools, `find_workers_by_credit`
+indexes them.
 
 Workers that recently failed or lagged have separate pools (`is_last`), which get jobs only when the
 others are full.
@@ -17,7 +17,7 @@ from heapq import heappop, heappush
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from cluster.actors.dispatch.pools_by_credit import MANY, Group, PoolIndex, most_free
+from cluster.actors.dispatch.find_workers_by_credit import MANY, Group, PoolIndex, most_free
 from cluster.actors.dispatch.queues.lane_heaps import AnyLane, LaneHeaps
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.spot_worker_rebalancing import Stakes

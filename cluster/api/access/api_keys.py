@@ -20,9 +20,9 @@ from cluster.api.access.tenant_name_prefixes import require_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.intake import ms
 from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.request_to_job_groups import ms
 from cluster.api.pagination import in_slices
 from cluster.api.workers.resource import is_without_key
 from cluster.api.workers.stream import CONNECTIONS

@@ -10,7 +10,7 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.role_permissions import OPERATE_TENANT
-from cluster.api.access.tenant_audit import own_page, signed_page, without_prefix
+from cluster.api.access.tenant_audit_filter import own_page, signed_page, without_prefix
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field

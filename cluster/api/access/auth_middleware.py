@@ -18,10 +18,10 @@ from aiohttp.typedefs import Handler
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.api.access.expired_key_disconnect import close_when_key_ends, is_long_lived
+from cluster.api.access.payload_redaction import without_payloads
 from cluster.api.access.principals import ANYBODY, STRANGER, WHO, Keyring, Principal, credential_in
 from cluster.api.access.queue_scope import require_schedule
 from cluster.api.access.quota_enforcement import SubmissionQuotas
-from cluster.api.access.redaction import without_payloads
 from cluster.api.access.role_permissions import Need
 from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.endpoint_framework import Served

@@ -1,6 +1,6 @@
 """Decrypts the encrypted values in a response for callers who may see them.
 
-Like `redaction`, this works on the finished response of any route. Redaction runs first, and other
+Like redaction, this works on the finished response of any route. Redaction runs first, and other
 tenants' values stay encrypted. Only JSON is decrypted, because nodes exchange chunks of history in
 their stored form.
 """

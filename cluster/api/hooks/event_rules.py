@@ -38,9 +38,9 @@ from cluster.api.jobs.declared_task_defaults import (
     with_defaults_within,
 )
 from cluster.api.jobs.description_and_metadata import extras_of
-from cluster.api.jobs.intake import group_alone
 from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.proposal_helpers import RequestKey, ids_of, propose
+from cluster.api.jobs.request_to_job_groups import group_alone
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine.access import views as access_views
 from cluster.machine.base.tenant_table_shares import prefix_owner

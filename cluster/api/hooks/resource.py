@@ -53,9 +53,9 @@ from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import extras_of
-from cluster.api.jobs.intake import group_alone
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.proposal_helpers import RequestKey, ids_of, propose
+from cluster.api.jobs.request_to_job_groups import group_alone
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine import views
 from cluster.machine.command_results import Rejected

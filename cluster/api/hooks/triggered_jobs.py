@@ -16,10 +16,10 @@ from cluster.api.errors import ProblemError, require_rules
 from cluster.api.hooks.webhook_body_parsing import lenient_json
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.description_and_metadata import extras_of
-from cluster.api.jobs.intake import group_alone
 from cluster.api.jobs.key_and_metadata_commands import Said
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.proposal_helpers import RequestKey, earlier_result_if_full, submit
+from cluster.api.jobs.request_to_job_groups import group_alone
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup
 from cluster.machine.workflows.output_conditions import value_at

@@ -47,7 +47,7 @@ from cluster.api.http.tls import ServerCertificate
 from cluster.api.jobs.admission import problem_with
 from cluster.api.jobs.cached_plans import Plans
 from cluster.api.jobs.declared_task_defaults import has_declarations
-from cluster.api.jobs.fast_path import (
+from cluster.api.jobs.fast_submission import (
     FastSubmission,
     fill_defaults,
     read_fast_submission,

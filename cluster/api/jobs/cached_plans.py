@@ -2,8 +2,8 @@
 
 An application submits the same few tasks again and again, with different payloads. The node
 therefore derives a `Plan` once for each principal and set of options, through the general code in
-`fast_path.py`. A later job with the same options needs only its payload checked and room in its
-queue.
+`fast_submission.py`. A later job with the same options needs only its payload checked and room in
+its queue.
 
 Invariant: a plan is used only while its stamp equals the current one. The stamp covers everything
 in the state that the plan was derived from, so a changed key, declaration or limit applies to the
@@ -25,7 +25,7 @@ from cluster.api.access.principals import Principal
 from cluster.api.http.minimal_http import Head
 from cluster.api.jobs.admission import quotas_of
 from cluster.api.jobs.declared_task_defaults import follows_from_declarations
-from cluster.api.jobs.fast_path import fill_defaults, read_fast_submission
+from cluster.api.jobs.fast_submission import fill_defaults, read_fast_submission
 from cluster.machine.commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declarations

@@ -21,11 +21,11 @@ from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
-from cluster.api.jobs.intake import callback_of, group_alone
 from cluster.api.jobs.job_dependencies import LOOKS_MAX, with_known_jobs
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup import find_job, parse_job_id
 from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.request_to_job_groups import callback_of, group_alone
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
 from cluster.machine import views

@@ -23,13 +23,6 @@ from cluster.api.job_rendering import output_json, timeline
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import extras_of, extras_of_clone, search_of
-from cluster.api.jobs.intake import (
-    check_payload,
-    group_alone,
-    ms,
-    payload_of,
-    priority_of,
-)
 from cluster.api.jobs.keys_and_worker_requirements import asked_release
 from cluster.api.jobs.lookup import (
     answer,
@@ -56,6 +49,13 @@ from cluster.api.jobs.proposal_helpers import (
     request_key,
     submit,
     unique_conflict,
+)
+from cluster.api.jobs.request_to_job_groups import (
+    check_payload,
+    group_alone,
+    ms,
+    payload_of,
+    priority_of,
 )
 from cluster.api.jobs.step_journal_queries import (
     add_waits,

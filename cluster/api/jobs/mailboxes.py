@@ -27,12 +27,12 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
-from cluster.api.jobs.intake import group_alone, payload_of
 from cluster.api.jobs.job_dependencies import with_known_jobs
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup import cursor_of, find_job, job_id_of, parse_job_id, place_in
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.proposal_helpers import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
+from cluster.api.jobs.request_to_job_groups import group_alone, payload_of
 from cluster.api.jobs.unique_key_scoping import holders, scope_keys_to_tasks
 from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.machine import views

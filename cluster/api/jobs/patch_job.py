@@ -12,11 +12,11 @@ from cluster.api.endpoint_framework import Call, Header, Query, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.description_and_metadata import text_of
-from cluster.api.jobs.intake import due_ms
 from cluster.api.jobs.job_routes import retry_command
 from cluster.api.jobs.keys_and_worker_requirements import asked_release, job_keys_of, wants_of
 from cluster.api.jobs.lookup import answer, find_job, parse_job_id
 from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.request_to_job_groups import due_ms
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.jobs import wait_reasons

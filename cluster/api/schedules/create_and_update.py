@@ -35,9 +35,15 @@ from cluster.api.jobs.declared_task_defaults import (
     given_options,
     with_defaults,
 )
-from cluster.api.jobs.intake import BY_ADDRESS, definition_payload, instant_ms, ms, spec_of
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.request_to_job_groups import (
+    BY_ADDRESS,
+    definition_payload,
+    instant_ms,
+    ms,
+    spec_of,
+)
 from cluster.api.schedules.follow_ups_and_requirements import (
     keep_runs_of,
     linked,
@@ -54,8 +60,13 @@ from cluster.api.schedules.inherited_task_options import (
     with_omissions,
     with_run_index,
 )
-from cluster.api.schedules.intake import adopt_anchors, plan_of, refuse_past_times, timing_problem
 from cluster.api.schedules.render import definition_of, render_times, whole_definition
+from cluster.api.schedules.request_to_plan import (
+    adopt_anchors,
+    plan_of,
+    refuse_past_times,
+    timing_problem,
+)
 from cluster.machine import views
 from cluster.machine.command_results import Rejected, Result, Scheduled, Versioned
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule

@@ -14,8 +14,8 @@ from cluster.api.access.response_decryption import plain
 from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.errors import require_level
 from cluster.api.job_rendering import retry_answer, seconds_or_none
-from cluster.api.jobs.intake import callback_of
 from cluster.api.jobs.lock_and_key_parsing import needs_of
+from cluster.api.jobs.request_to_job_groups import callback_of
 from cluster.machine.commands import PutLinkedSchedule, PutSchedule
 from cluster.machine.jobs.creator_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import read_notes

@@ -37,7 +37,7 @@ from cluster.api.jobs.declared_task_defaults import (
     given_options,
     with_defaults,
 )
-from cluster.api.jobs.intake import ms, spec_of
+from cluster.api.jobs.request_to_job_groups import ms, spec_of
 from cluster.api.schedules.follow_ups_and_requirements import (
     keep_runs_of,
     linked,

@@ -8,8 +8,8 @@ from typing import Any, Literal
 import msgspec
 
 from cluster.actors.time_slicing import Slices
+from cluster.api.access.payload_redaction import HIDDEN_CHANGES, hidden
 from cluster.api.access.principals import ANYBODY, WHO
-from cluster.api.access.redaction import HIDDEN_CHANGES, hidden
 from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.http.large_json_numbers import decode_any_numbers
 from cluster.api.http.request_body_decoding import encode_json
@@ -22,7 +22,7 @@ from cluster.api.schedules.follow_ups_and_requirements import (
     needs_answer,
     workflow_of,
 )
-from cluster.api.schedules.intake import WEEKDAYS, is_drawn
+from cluster.api.schedules.request_to_plan import WEEKDAYS, is_drawn
 from cluster.clock import Clock
 from cluster.machine.commands import PutSchedule
 from cluster.machine.jobs.creator_tag import split_tags

@@ -44,7 +44,6 @@ from cluster.api.schedules.create_and_update import (
     whole,
 )
 from cluster.api.schedules.follow_ups_and_requirements import opened
-from cluster.api.schedules.intake import needs_final_id, plan_of, schedule_request
 from cluster.api.schedules.query_parameters import SchedulesQuery
 from cluster.api.schedules.render import (
     changed_answer,
@@ -52,6 +51,7 @@ from cluster.api.schedules.render import (
     schedule_answer,
     whole_definition,
 )
+from cluster.api.schedules.request_to_plan import needs_final_id, plan_of, schedule_request
 from cluster.api.undo.record_creation import UNDO, open_undo
 from cluster.machine import views
 from cluster.machine.command_results import Rejected

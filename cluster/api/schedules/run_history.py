@@ -15,8 +15,8 @@ from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.intake import instant_ms
 from cluster.api.jobs.lookup import answer, decode_cursor, encode_cursor, finished_view, fitting
+from cluster.api.jobs.request_to_job_groups import instant_ms
 from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.query_parameters import RunsQuery, TimelineQuery
 from cluster.history import PastEvent

@@ -24,8 +24,8 @@ from cluster.api.jobs.lookup import finished_view
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.date_conversion import number_of
-from cluster.api.schedules.intake import moment_ms
 from cluster.api.schedules.render import moment
+from cluster.api.schedules.request_to_plan import moment_ms
 from cluster.api.schedules.run_occurrence_matching import HOUR_MS, is_regular, match
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle

@@ -17,9 +17,9 @@ from cluster.api.endpoint_framework import Also, Call, Query, ReadQuery, Routes,
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.admission import admit, room_for_jobs
-from cluster.api.jobs.intake import ms, payload_of, priority_of
 from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.request_to_job_groups import ms, payload_of, priority_of
 from cluster.api.schedules.create_and_update import IF_MATCH, find, unknown_schedule, version_asked
 from cluster.api.schedules.render import moment, waiting
 from cluster.api.schedules.run_history import REASONS

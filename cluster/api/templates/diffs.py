@@ -10,8 +10,8 @@ from msgspec import Meta
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT, tenant_of
 from cluster.actors.services_for_api import Services
+from cluster.api.access.payload_redaction import GIVEN_FIELDS, HIDDEN_FIELDS, hidden_parameter
 from cluster.api.access.principals import WHO
-from cluster.api.access.redaction import GIVEN_FIELDS, HIDDEN_FIELDS, hidden_parameter
 from cluster.api.access.response_decryption import plain
 from cluster.api.access.role_permissions import READ_TENANT
 from cluster.api.access.tenant_name_prefixes import own, shown

@@ -8,9 +8,9 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
+from cluster.api.access.payload_redaction import hidden_parameter, sees_choices
 from cluster.api.access.principals import WHO
 from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
-from cluster.api.access.redaction import hidden_parameter, sees_choices
 from cluster.api.access.role_permissions import (
     DEFINE_TENANT,
     OPERATE_TENANT,

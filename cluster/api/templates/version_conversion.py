@@ -16,8 +16,8 @@ from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
-from cluster.api.jobs.intake import PRIORITIES, check_payload, group_alone
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
+from cluster.api.jobs.request_to_job_groups import PRIORITIES, check_payload, group_alone
 from cluster.api.templates.validation_and_filling import decoded, filled_request, require_room
 from cluster.machine.jobs.creator_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import read_notes

@@ -23,9 +23,9 @@ from cluster.api.endpoint_framework import Call, Query, Routes, respond
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import when_left
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.intake import ms
 from cluster.api.jobs.lookup import parse_job_id, parse_worker_id, unknown_job
 from cluster.api.jobs.output_limits import TOO_LARGE, Outputs
+from cluster.api.jobs.request_to_job_groups import ms
 from cluster.api.workers.attempt_cpu_and_memory import measure_end
 from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, cut_log
 from cluster.api.workers.resource import parse_own, unknown_worker

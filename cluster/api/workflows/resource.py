@@ -30,7 +30,6 @@ from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import output_json, reason_of, time_field
 from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.declared_task_defaults import with_defaults
-from cluster.api.jobs.intake import logical_time_of, ms
 from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.lookup import beginning, decode_cursor, encode_cursor, find_job
 from cluster.api.jobs.proposal_helpers import (
@@ -40,9 +39,10 @@ from cluster.api.jobs.proposal_helpers import (
     propose,
     request_key,
 )
+from cluster.api.jobs.request_to_job_groups import logical_time_of, ms
 from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.api.workflows.event_secret_escaping import quote_event_data
-from cluster.api.workflows.intake import plans_of
+from cluster.api.workflows.validate_and_plan_steps import plans_of
 from cluster.machine import views as job_views
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION

@@ -16,7 +16,6 @@ from cluster.api.errors import ProblemError, refusal
 from cluster.api.hooks.event_rules import matching, rules_for, start_jobs, start_late
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.intake import ms, payload_of
 from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.proposal_helpers import (
@@ -26,6 +25,7 @@ from cluster.api.jobs.proposal_helpers import (
     RequestKey,
     request_key,
 )
+from cluster.api.jobs.request_to_job_groups import ms, payload_of
 from cluster.machine import events
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected, Result

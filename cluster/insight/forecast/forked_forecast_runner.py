@@ -37,9 +37,9 @@ from cluster.history.worker_counts import WorkerCount
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.insight.forecast.child_job_discovery import RunTraces, live_runs, read_traces
 from cluster.insight.forecast.exclusions import UnknownNameError, require_known
+from cluster.insight.forecast.run_simulation import ForecastResult, QueueResult, run_forecast
 from cluster.insight.forecast.run_statistics import DAYS, RunStatistics
 from cluster.insight.forecast.simulation_input import build_input
-from cluster.insight.forecast.simulation_results import ForecastResult, QueueResult, run_forecast
 from cluster.insight.forecast.worker_count_prediction import PoolSizePredictor
 from cluster.insight.forecast.worker_pools import (
     ANYBODY,

@@ -26,9 +26,9 @@ from .anonymize_log import Masks
 from .bisect import Found, Range, find
 from .condition_language import ConditionError, parse_condition
 from .default_incident_condition import guess
+from .extract_operator_actions import OperatorAction
 from .incident_file import export, unpack
 from .operator_action_text import words_of
-from .operator_actions import OperatorAction
 from .recorded_log import RecordedLog, leading_to, open_record
 from .trailing_idle_time import IdlePeriod, with_quiet_end
 from .upgrade_rehearsal import DigestMark, rehearse

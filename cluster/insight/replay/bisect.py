@@ -21,7 +21,7 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 from .condition_language import OldestJobCondition, Thing, parse_condition, similar_names
-from .operator_actions import CLUSTER, ActionCollector, OperatorAction
+from .extract_operator_actions import CLUSTER, ActionCollector, OperatorAction
 from .recorded_log import RecordedLog, StartingState, Step, replay
 
 MINUTE_MS = 60_000

@@ -8,7 +8,7 @@ from typing import Any
 from cluster.backup.log_archive import utc
 from cluster.machine.limits.table import Rate, rate_text
 
-from .operator_actions import CAME, OperatorAction, said
+from .extract_operator_actions import CAME, OperatorAction, said
 
 PAST = {
     "backfill": "backfilled", "cancel": "cancelled", "change": "changed", "delete": "deleted",

@@ -15,7 +15,7 @@ from cluster.clock import Clock
 from cluster.insight.scaling.pools_across_releases import LabelledPools, SameCode
 from cluster.insight.scaling.run_time_estimates import Read, RunTimes
 from cluster.insight.scaling.slot_demand import SlotDemand, expect, needs
-from cluster.insight.scaling.waiting_jobs import DemandGroup, waiting
+from cluster.insight.scaling.waiting_job_counts import DemandGroup, waiting
 from cluster.insight.scaling.worker_pools import build_pools
 from cluster.machine.time.soon_due_estimate import Kind, coming
 from cluster.machine.workers.job_requirements import RESOURCE

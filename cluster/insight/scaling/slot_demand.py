@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from cluster.history.retry_and_arrival_totals import DUE_STEP_MS
 from cluster.insight.scaling.run_time_estimates import RunTimes
-from cluster.insight.scaling.waiting_jobs import DemandGroup, Limits
+from cluster.insight.scaling.waiting_job_counts import DemandGroup, Limits
 from cluster.insight.scaling.worker_pools import Pool, WorkerPools
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.state import State

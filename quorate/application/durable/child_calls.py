@@ -13,8 +13,8 @@ import msgspec
 from msgspec import UNSET, Raw
 
 from ...clients import payloads, secret
+from ...clients.job_request_builder import JobRequest, job_request, texts_of
 from ...clients.large_outputs import MARK, LargeOutputs
-from ...clients.requests import JobRequest, job_request, texts_of
 from ...errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
 from . import step_names as names
 from .blocking_calls import in_thread

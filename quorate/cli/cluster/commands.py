@@ -23,7 +23,7 @@ from . import region_failover, upgrade
 
 if TYPE_CHECKING:
     from ...clients.client import Client
-    from ...clients.views import ClockCorrectionView
+    from ...clients.response_types import ClockCorrectionView
 
 MEMBER_COLUMNS = ("id", "standing", "role", "connected", "match_index", "http")
 LEADER_SECONDS = 2.0

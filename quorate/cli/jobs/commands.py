@@ -40,7 +40,7 @@ from .job_options import (
 
 if TYPE_CHECKING:
     from ...clients.client import Client
-    from ...clients.views import JobView
+    from ...clients.response_types import JobView
 
 CHANGES = {
     "--payload": "the new payload as JSON, or - to read it from stdin",

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from ...clients.client import Client
-    from ...clients.requests import JobRequest
-    from ...clients.views import JobView
+    from ...clients.job_request_builder import JobRequest
+    from ...clients.response_types import JobView
 
 SLICE_JOBS = 5_000  # Jobs per batch, which bounds memory for any --count.
 WAIT_JOBS_MAX = 100_000
@@ -132,7 +132,7 @@ def run(args: argparse.Namespace) -> int:
 def _request(args: argparse.Namespace) -> JobRequest:
     from msgspec import UNSET
 
-    from ...clients.requests import job_request
+    from ...clients.job_request_builder import job_request
 
     payload: Any = UNSET
     if args.payload is not None:

@@ -24,8 +24,8 @@ from ...wire.tenants import EncryptionAnswer, EncryptionRequest, Quotas, TenantV
 from ..connection.url_paths import path_of
 from ..durations import Duration, to_seconds
 from ..pagination import items_of
+from ..response_types import Page
 from ..transport import Transport
-from ..views import Page
 from .base import Deletable, Listed, Readable, Resource
 
 CELLS_BEHIND_HEADER = "X-Quorate-Cells-Behind"

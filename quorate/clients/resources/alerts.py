@@ -9,7 +9,7 @@ from ...wire.channels import ChannelRequest, ChannelView, DeliveryView
 from ..connection.url_paths import path_of
 from ..durations import Duration, to_seconds
 from ..pagination import items_of
-from ..views import Page
+from ..response_types import Page
 from .base import Deletable, Listed, Readable
 
 __all__ = ["AlertView", "Alerts", "ChannelView", "Channels", "DeliveryView", "IncidentView"]

@@ -14,8 +14,8 @@ from typing import Generic, ParamSpec, Protocol, TypeVar
 from .. import payloads
 from ..connection.url_paths import path_of
 from ..pagination import items_of
+from ..response_types import Page, read
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency, Transport
-from ..views import Page, read
 
 T = TypeVar("T")
 V = TypeVar("V")

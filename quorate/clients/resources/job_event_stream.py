@@ -12,8 +12,8 @@ import msgspec
 
 from ...errors import Unavailable
 from ...wire.parsing.log_tail_diff import added
+from ..response_types import JobView, Progress
 from ..transport import CONNECT_TIMEOUT_SECONDS, Response, Transport, refuse
-from ..views import JobView, Progress
 
 SILENT_SECONDS = 40.0  # Nodes send keepalives more often than this.
 PAUSE_SECONDS = 0.2

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import msgspec
 
 from ..current_job import waiting_for_others
-from ..views import JobView
+from ..response_types import JobView
 from .job_event_stream import EventCursor, told_of
 
 if TYPE_CHECKING:

@@ -16,10 +16,10 @@ from ...wire.jobs import FailedSteps, JobView, LogEntry, Logs, Timeline, Timelin
 from .. import payloads
 from ..app_release import known_release
 from ..connection.own_retry_conflicts import or_done
+from ..job_request_builder import SubmitOptions, option_fields
 from ..pagination import walk
-from ..requests import SubmitOptions, option_fields
+from ..response_types import read
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
-from ..views import read
 from .base import Resource, seconds_for
 from .job_event_stream import JobEvent, follow
 

@@ -24,10 +24,10 @@ from ..connection.url_paths import path_of
 from ..current_job import waiting_for_others
 from ..durations import Duration, to_seconds
 from ..handle import WAIT_SECONDS, Handle
+from ..job_request_builder import HasId, JobRequest, texts_of
 from ..pagination import items_of
-from ..requests import HasId, JobRequest, texts_of
+from ..response_types import Page
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
-from ..views import Page
 from .base import Resource
 
 if TYPE_CHECKING:

@@ -34,8 +34,8 @@ from ...wire.schedules import (
 )
 from ...wire.workflows import RerunAnswer
 from ..durations import Duration, to_date_or_time, to_rfc3339
+from ..job_request_builder import Priority, option_fields
 from ..pagination import items_of
-from ..requests import Priority, option_fields
 from ..schedule_options import (
     Moment,
     Overlap,

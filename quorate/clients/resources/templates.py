@@ -32,7 +32,7 @@ from .. import payloads
 from ..child_jobs import claim
 from ..durations import Duration, to_seconds
 from ..handle import Handle
-from ..views import read
+from ..response_types import read
 from .base import Named
 from .workflows import Run
 

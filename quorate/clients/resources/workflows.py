@@ -44,13 +44,13 @@ from ..connection.own_retry_conflicts import or_done
 from ..current_job import CURRENT, comes_first, inherited_time, waiting_for_others
 from ..deadlock_detection import unless_endless
 from ..durations import Duration, to_seconds
+from ..job_request_builder import FIRST, JobRequest
 from ..large_outputs import LargeOutputs
 from ..large_payloads import LargePayloads
 from ..pagination import walk
-from ..requests import FIRST, JobRequest
+from ..response_types import read
 from ..submission_watchers import submitting, trace_here
 from ..transport import Consistency, Response, Transport
-from ..views import read
 from .base import Resource
 
 __all__ = [

@@ -29,8 +29,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from ...aliases import current_name, stored_name
-from ...clients.requests import JobRequest, job_request
-from ...clients.views import JobView
+from ...clients.job_request_builder import JobRequest, job_request
+from ...clients.response_types import JobView
 from ...errors import AccessDenied, Conflict, QuorateError, Unavailable
 from ...wire.parsing.job_fields import TAGS_MAX
 from . import states

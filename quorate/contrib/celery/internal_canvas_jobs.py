@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...clients.views import EndedJob, JobView
+from ...clients.response_types import EndedJob, JobView
 from ...errors import QuorateError, RetryLater
 from . import canvas_to_steps as plans
 from . import custom_state_storage as records

@@ -6,7 +6,7 @@ import logging
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from ...clients.requests import JobRequest, job_request
+from ...clients.job_request_builder import JobRequest, job_request
 from ...wire.parsing.size_limits import NO_TIMEOUT_SECONDS
 from . import signals
 from . import task_ids as ids

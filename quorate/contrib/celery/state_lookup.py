@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ...clients.response_types import JobView
 from ...clients.sync import LoopThread
-from ...clients.views import JobView
 from ...errors import AccessDenied, Conflict, NotFound, ResultTimeout
 from . import custom_state_storage as records
 from . import states, update_state

@@ -10,7 +10,7 @@ from __future__ import annotations
 import signal
 from typing import TYPE_CHECKING, Any
 
-from ...clients.views import EndedJob
+from ...clients.response_types import EndedJob
 from . import signals, states
 from . import task_ids as ids
 from .custom_state_storage import Store

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from ...application.app import Scheduler
 from ...application.context import current
-from ...clients.requests import job_request
-from ...clients.views import EndedJob
+from ...clients.job_request_builder import job_request
+from ...clients.response_types import EndedJob
 from ...extend import WorkerDefaults, WorkerFlags
 from . import beat, signals, task_revoked_signal
 from . import task_ids as ids

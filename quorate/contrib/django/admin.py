@@ -19,7 +19,7 @@ from django.template.response import TemplateResponse
 from django.urls import path, reverse
 
 from ...clients.client import Client
-from ...clients.views import ItemResult, JobView, Page
+from ...clients.response_types import ItemResult, JobView, Page
 from ...errors import AccessDenied, NotFound, QuorateError
 from ...wire.jobs import Status
 from .models import Job

@@ -14,7 +14,7 @@ from django.core import checks
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils import timezone
 
-from ...clients.views import JobView
+from ...clients.response_types import JobView
 from ...errors import NotFound, QuorateError, Unavailable
 from ...extend import compute_keys
 from ...utils.lazy_annotations import header_of

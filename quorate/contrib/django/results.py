@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from ...clients.client import Client
-from ...clients.views import JobView, TimelineEvent
+from ...clients.response_types import JobView, TimelineEvent
 from ...errors import AccessDenied
 from .django_tasks_imports import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from .task_payloads import Call, as_called

@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 
 from ...clients.client import Client
-from ...clients.views import FINISHED
+from ...clients.response_types import FINISHED
 from . import criteria, drill_job_helpers
 from . import job_comparison as compare
 from .drill_context import SHARE_OF_SUCCESS, Scene

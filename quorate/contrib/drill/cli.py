@@ -228,7 +228,7 @@ def _options(args: argparse.Namespace) -> Options:
 def _program(name: str, line: str) -> Sequence[str]:
     """Parses a command option now, because an error after the leader is killed would be too
     late."""
-    from .kill_leader_commands import parse
+    from .kill_and_restart_leader import parse
     from .step import DrillError
 
     try:

@@ -10,8 +10,8 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from ...clients.client import Client
-from ...clients.requests import JobRequest, job_request
-from ...clients.views import FINISHED
+from ...clients.job_request_builder import JobRequest, job_request
+from ...clients.response_types import FINISHED
 from ...errors import NotFound
 from .step import DrillError
 

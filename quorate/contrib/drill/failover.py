@@ -14,7 +14,7 @@ from .attempt_journal import Run
 from .background_load import Load, longest_gap
 from .base import Script
 from .drill_context import Scene
-from .kill_leader_commands import Command
+from .kill_and_restart_leader import Command
 from .step import DrillError, Step
 
 WATCH_SECONDS = 5.0  # Observation time before and after the fault.

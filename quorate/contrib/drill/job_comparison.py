@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ...clients.views import FINISHED
+from ...clients.response_types import FINISHED
 
 Job = Mapping[str, Any]
 Jobs = Mapping[str, Job]

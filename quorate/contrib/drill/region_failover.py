@@ -13,7 +13,7 @@ from . import criteria, drill_job_helpers
 from .background_load import longest_gap
 from .drill_context import Scene
 from .failover import BACK_SECONDS, WATCH_SECONDS, Failover
-from .kill_leader_commands import Command
+from .kill_and_restart_leader import Command
 from .step import DrillError, Step
 
 RPO_SECONDS = 300.0

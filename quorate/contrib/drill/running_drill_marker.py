@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from ...clients.client import Client
-from ...clients.views import JobView
+from ...clients.response_types import JobView
 from ...errors import Conflict, NotFound, Unavailable
 from .cleanup import clean
 from .step import DrillError

@@ -14,7 +14,7 @@ from itertools import count
 
 import msgspec
 
-from ...clients.views import read
+from ...clients.response_types import read
 from ...errors import NotFound, QuorateError
 from ...executors import Executor
 from ...extend import Transport
@@ -22,7 +22,7 @@ from ...wire.bulk_operations import IDS_MAX, BulkAnswer
 from ...wire.durable import StepsAnswer
 from ...wire.jobs import FINISHED
 from .base import EngineAway
-from .executors.delegated import Delegated
+from .executors.base import Delegated
 from .run_records import Name, StartRecord, job_mark
 
 logger = logging.getLogger("quorate.worker")

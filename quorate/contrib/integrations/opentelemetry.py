@@ -22,7 +22,7 @@ from ...extend import Outcome, Watcher, hide_in_text, outcome_of, watch
 
 if TYPE_CHECKING:
     from ...application.tasks import Task
-    from ...clients.requests import JobRequest
+    from ...clients.job_request_builder import JobRequest
 
 NAME = "quorate"
 BAD: tuple[Outcome, ...] = ("failed", "retried")

@@ -20,7 +20,7 @@ from ...extend import Outcome, Watcher, hide_in, is_failure_record, outcome_of, 
 
 if TYPE_CHECKING:
     from ...application.tasks import Task
-    from ...clients.requests import JobRequest
+    from ...clients.job_request_builder import JobRequest
 
 ORIGIN = "auto.queue.quorate"
 RELEASE = tuple(int(part) for part in sentry_sdk.VERSION.split(".")[:2])

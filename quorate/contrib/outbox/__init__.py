@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from .placeholder_handles import NotSubmitted, Written
     from .relay import Relay
     from .sqlalchemy_table import outbox_table
-    from .submitting import submit, submit_sync
     from .table import OutboxMissing, table_sql
+    from .write_jobs import submit, submit_sync
 
 _HOME = {
     "Relay": "relay",
-    "submit": "submitting",
-    "submit_sync": "submitting",
+    "submit": "write_jobs",
+    "submit_sync": "write_jobs",
     "OutboxMissing": "table",
     "outbox_table": "sqlalchemy_table",
     "table_sql": "table",

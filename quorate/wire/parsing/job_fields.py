@@ -22,7 +22,7 @@ NOTE_CHARACTERS_MAX = 500
 METADATA_MAX = 32
 YEAR_SECONDS = 31_536_000.0
 
-# Printable text without surrounding spaces. `intake.check_label` enforces this, including rare
+# Printable text without surrounding spaces. `check_label` in the API enforces this, even in rare
 # Unicode cases. The pattern is only for the schema, because matching it would slow down every job.
 _UNSEEN = r"\x00-\x1f\x7f-\xa0\xad\u2000-\u200b\u200e\u200f\u2028-\u202f\u205f-\u206f\u3000\ufeff"
 PRINTABLE = rf"^[^ {_UNSEEN}]([^{_UNSEEN}]*[^ {_UNSEEN}])?$"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from bench.micro.leader import Leader
-from cluster.insight.scaling.waiting_jobs import waiting
+from cluster.insight.scaling.waiting_job_counts import waiting
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.shared_value_types import JobSpec

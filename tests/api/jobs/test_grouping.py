@@ -12,7 +12,7 @@ import pytest
 
 from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.errors import ProblemError
-from cluster.api.jobs import intake
+from cluster.api.jobs import request_to_job_groups
 from cluster.api.jobs.description_and_metadata import Noted, text_of
 from cluster.api.jobs.keys_and_worker_requirements import job_keys_of
 from cluster.api.jobs.many import homogeneous_batch as alike
@@ -59,7 +59,7 @@ SETTINGS = Settings(payload_max_bytes=4_000)
 
 def grouped(raw: bytes, now_ms: int = NOW_MS) -> Grouped:
     items, _ = at_once(decode_batch(raw, "application/json", len(raw)))
-    return at_once(intake.group_jobs(items, now_ms, SETTINGS))
+    return at_once(request_to_job_groups.group_jobs(items, now_ms, SETTINGS))
 
 
 def told(found: Grouped) -> tuple[Any, ...]:

@@ -10,7 +10,7 @@ from api_fakes import Api
 from test_api_worker_stream import linked
 
 from cluster.actors.services_for_api import Overloaded
-from quorate.clients.views import read
+from quorate.clients.response_types import read
 from quorate.wire.durable import StepsAnswer
 from quorate.worker.durable_step_frames import _fresh
 

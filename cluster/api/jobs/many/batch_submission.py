@@ -20,7 +20,6 @@ from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.admission import refusals, wanted_by
 from cluster.api.jobs.declared_task_defaults import batch_with_defaults, has_declarations
-from cluster.api.jobs.intake import group_jobs
 from cluster.api.jobs.job_dependencies import UnknownJobs
 from cluster.api.jobs.key_and_metadata_commands import Said
 from cluster.api.jobs.many.batch_body import check_count, decode_batch
@@ -39,6 +38,7 @@ from cluster.api.jobs.proposal_helpers import (
     submit_admitted,
     unique_conflict,
 )
+from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import Submitted

@@ -15,9 +15,9 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.response_decryption import plain
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.jobs.intake import check_payload
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.proposal_helpers import PART_JOBS, propose
+from cluster.api.jobs.request_to_job_groups import check_payload
 from cluster.machine import views
 from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.commands import JobChanges, RetryJobs

@@ -16,7 +16,7 @@ from ....executors import GetContext, Tools, read_payload
 from ..base import patiently
 from ..containers.engine import ContainerEngine, names_of_all, remove
 from ..containers.task_payload import ContainerPayload, check_allowed
-from .delegated import Delegated
+from .base import Delegated
 
 _decoder = msgspec.json.Decoder(ContainerPayload)
 

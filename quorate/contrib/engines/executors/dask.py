@@ -10,7 +10,7 @@ import msgspec
 
 from ....executors import GetContext, Tools, read_payload
 from ..dask.task_payload import DaskPayload
-from .delegated import Delegated
+from .base import Delegated
 
 _decoder = msgspec.json.Decoder(DaskPayload)
 

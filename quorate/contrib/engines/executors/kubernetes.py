@@ -11,7 +11,7 @@ import msgspec
 
 from ....executors import GetContext, Tools, read_payload
 from ..kubernetes.task_payload import KubernetesPayload
-from .delegated import Delegated
+from .base import Delegated
 
 _decoder = msgspec.json.Decoder(KubernetesPayload)
 

@@ -10,7 +10,7 @@ import msgspec
 
 from ....executors import GetContext, Tools, read_payload
 from ..ray.task_payload import RayPayload
-from .delegated import Delegated
+from .base import Delegated
 
 _decoder = msgspec.json.Decoder(RayPayload)
 

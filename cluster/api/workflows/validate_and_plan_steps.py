@@ -14,15 +14,15 @@ from msgspec.structs import replace
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.errors import ProblemError, require_fit, require_rules
-from cluster.api.jobs.intake import (
+from cluster.api.jobs.lock_and_key_parsing import needs_of
+from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.request_to_job_groups import (
     callback_of,
     definition_payload,
     instant_ms,
     ms,
     spec_of,
 )
-from cluster.api.jobs.lock_and_key_parsing import needs_of
-from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.workflows.nested import Fill, Laid, lay_out
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec

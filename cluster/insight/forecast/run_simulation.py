@@ -16,7 +16,7 @@ from msgspec import Struct
 from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, STRANGERS
 from cluster.insight.forecast.dependency_graph import TrackedRun
 from cluster.insight.forecast.simulation_input import ForecastInput
-from cluster.insight.forecast.uncertainties import Uncertainties
+from cluster.insight.forecast.uncertainty_warnings import Uncertainties
 from cluster.policy.forecast import Answer, Outlook, QueueProjection, run
 
 SEARCH_S = 2.0  # CPU time limit of the search for more slots

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ...clients.handle import Handle
-from ...clients.requests import JobRequest
+from ...clients.job_request_builder import JobRequest
 from ...clients.sync import SyncHandle
 from ...extend import checked_requests
 from .insert_in_transaction import write, write_sync

@@ -13,8 +13,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.intake import INSTANT_MS_END, instant_ms, ms
 from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END, instant_ms, ms
 from cluster.policy.timing import TimingError
 from cluster.schedule_plan import Plan, Span, Trigger, Window
 from quorate.wire import schedules as wire

@@ -23,11 +23,11 @@ from cluster.api.jobs.declared_task_defaults import (
     spec_with_defaults,
 )
 from cluster.api.jobs.description_and_metadata import Noted, extras_of
-from cluster.api.jobs.intake import decode_job, group_alone, group_jobs
 from cluster.api.jobs.key_and_metadata_commands import Said, note_jobs, require_notes
 from cluster.api.jobs.keys_and_worker_requirements import needs_something
 from cluster.api.jobs.many.batch_body import decode_batch
 from cluster.api.jobs.proposal_helpers import fingerprint_of
+from cluster.api.jobs.request_to_job_groups import decode_job, group_alone, group_jobs
 from cluster.machine.base.yielding_generators import at_once, at_once_if_short
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
