@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import logging
 import os
 import sys
@@ -16,7 +17,9 @@ import pytest
 from aiohttp import web_app
 
 from chaos.live import processes
+from quorate import pytest_plugin
 from quorate.clients.connection import default_retry_duration
+from quorate.clients.sync import LoopThread
 from tests.clock_jumps import pytest_runtest_protocol
 from tests.databases import mariadb, mariadb_server, postgresql, postgresql_server
 from tests.e2e.forked_programs import forked
@@ -73,6 +76,15 @@ def own_ports() -> None:
     """Leaves the ports from 16,000 on to `quorate.testing.free_port`, which does not know the
     reservations of `chaos.live.processes`."""
     processes.taken.update(range(16_000, 65_536))
+
+
+@pytest.fixture(scope="module")
+def quorate_node(
+    tmp_path_factory: pytest.TempPathFactory, _quorate_thread: LoopThread
+) -> Iterator[str]:
+    """The plugin's node, but for one module only. A node that ran on would log into later tests,
+    call what they have patched, and give them jobs that other modules have left."""
+    yield from inspect.unwrap(pytest_plugin.quorate_node)(tmp_path_factory, _quorate_thread)
 
 
 @cache
