@@ -255,7 +255,7 @@ class RaftState:
             else:
                 self._notify(*turn, index)
         if self.state.setbacks != self._setbacks:
-            self._begin_anew()
+            self._rebuild_derived_state()
         for listener in self._entry_listeners:
             listener(index, self.state.digest, entry)
         return results
@@ -271,7 +271,7 @@ class RaftState:
                 self.listener_errors_total += 1
                 log.exception("listener %r failed at log index %d", listener, index)
 
-    def _begin_anew(self) -> None:
+    def _rebuild_derived_state(self) -> None:
         """Handle a rewind of cluster time or a split, after which ready jobs may be waiting again
         or be gone. Projections are rebuilt and leader actors restart, to drop what they cached."""
         if self.state.is_splitting:

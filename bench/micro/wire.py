@@ -18,7 +18,7 @@ from cluster.consensus.network.message_format import (
 )
 from cluster.machine.commands import encode_batch
 from quorate.wire.frames import encode
-from quorate.wire.frames.from_node import Like
+from quorate.wire.frames.from_node import HomogeneousJobs
 from quorate.worker import frames as worker_frames
 
 FRAMES = 200
@@ -78,9 +78,9 @@ def _replying() -> Work:
     return reply
 
 
-def _columns(jobs: int) -> list[Like]:
+def _columns(jobs: int) -> list[HomogeneousJobs]:
     return [
-        Like(
+        HomogeneousJobs(
             "noop", "default", 3_600_000, 3, batch, [1] * len(batch), [replay.PAYLOAD] * len(batch)
         )
         for batch in replay.ids(jobs)

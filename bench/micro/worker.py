@@ -13,7 +13,7 @@ from bench.micro.timing import Step, Work
 from bench.tasks import app
 from quorate.connection.credentials import Credentials
 from quorate.executors import Tools, executors_for
-from quorate.wire.frames.from_node import Begun, Like, Saved
+from quorate.wire.frames.from_node import Begun, HomogeneousJobs, Saved
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
 from quorate.worker.steps import StepLink
@@ -38,7 +38,9 @@ def _saving(steps: int) -> Callable[[], Work]:
         runner.steps = StepLink(["http://127.0.0.1:1"], Credentials(None), outbox.steps)
         ids, payloads = list(range(1, FUNCTIONS + 1)), [b"%d" % steps] * FUNCTIONS
         runner.start_homogeneous(
-            Like("save_steps", "default", 3_600_000, 3, ids, [1] * FUNCTIONS, [*payloads])
+            HomogeneousJobs(
+                "save_steps", "default", 3_600_000, 3, ids, [1] * FUNCTIONS, [*payloads]
+            )
         )
         while runner.running:
             await outbox.wake.wait()
@@ -66,7 +68,7 @@ def _running(jobs: int, at_once: int) -> Callable[[], Work]:
             ids = list(range(first, first + at_once))
             payloads: list[bytes | None] = [replay.PAYLOAD] * at_once
             runner.start_homogeneous(
-                Like("noop", "default", 3_600_000, 3, ids, [1] * at_once, payloads)
+                HomogeneousJobs("noop", "default", 3_600_000, 3, ids, [1] * at_once, payloads)
             )
             await runner.wait_idle()
             for _ in outbox.frames():  # one frame with all results

@@ -114,7 +114,7 @@ class Registered(Struct, array_like=True, frozen=True, gc=False):
     worker_id: int
 
 
-class Given(Struct, array_like=True, frozen=True, gc=False):
+class AssignedIds(Struct, array_like=True, frozen=True, gc=False):
     """The ids of the new jobs that were assigned to the worker. The other jobs are unchanged."""
 
     job_ids: list[int]
@@ -167,7 +167,7 @@ Result = (
     | Fired
     | BackfillStarted
     | Registered
-    | Given
+    | AssignedIds
     | Numbered
     | Undone
     | Locked

@@ -33,7 +33,7 @@ logger = logging.getLogger("quorate.worker")
 
 def _has_cleaned_up(run: RunningAttempt, error: BaseException | None) -> bool:
     """Whether the function of a cancelled job has reached the end of its clean-up."""
-    is_cleaning_up = run.made is not None and run.made.is_cleaning_up
+    is_cleaning_up = run.created_context is not None and run.created_context.is_cleaning_up
     return is_cleaning_up and isinstance(error, asyncio.CancelledError)
 
 
@@ -81,7 +81,7 @@ class OutcomeReporter:
         self._outbox.failed(run.key, "worker_stopped", message, False, run.log_text())
 
     def _fail(self, run: RunningAttempt, error: BaseException) -> None:
-        error = cause_of(run.made, error)
+        error = cause_of(run.created_context, error)
         if is_postponed(error):
             self._postpone(run, error)
             return

@@ -73,8 +73,8 @@ class FunctionPort(JobPort):
     def hurry_functions(self) -> None:
         """Suspends the idle durable functions, because the worker is shutting down."""
         for run in [*self.running.values()]:
-            if run.made is not None and run.made.has_steps:
-                run.made.function().waits.consider()
+            if run.created_context is not None and run.created_context.has_steps:
+                run.created_context.function().waits.consider()
 
     def begin_again(self, context: Context, payload: Any) -> bool:
         """Asks the cluster to restart the job. The attempt counts as held until the cluster

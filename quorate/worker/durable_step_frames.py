@@ -45,7 +45,11 @@ class PendingMove(Struct):
 
 
 class StepOutbox:
-    """The outgoing steps. Use it only on the event loop. It sets `wake` when there are any."""
+    """Queues the step frames of durable functions for the worker's WebSocket, and tracks each
+    frame until the leader acknowledges it.
+
+    The outbox sets the event `wake` when it has frames to send. Use it only on the event loop.
+    """
 
     link: StepLink  # sends the moves that do not fit into frames
 

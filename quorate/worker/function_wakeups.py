@@ -16,12 +16,16 @@ def wake(running: Mapping[Key, RunningAttempt], keys: Iterable[Key]) -> None:
     """Makes each of these attempts that has steps poll its journal."""
     for key in [*keys]:
         run = running.get(key)
-        if run is not None and run.made is not None and run.made.in_process is not None:
-            run.made.in_process.poll()
-        if run is None or run.made is None or not run.made.has_steps:
+        if (
+            run is not None
+            and run.created_context is not None
+            and run.created_context.in_process is not None
+        ):
+            run.created_context.in_process.poll()
+        if run is None or run.created_context is None or not run.created_context.has_steps:
             continue
         task = asyncio.get_running_loop().create_task(
-            run.made.function().poll(), context=Variables()
+            run.created_context.function().poll(), context=Variables()
         )
         _polling.add(task)
         task.add_done_callback(_polling.discard)

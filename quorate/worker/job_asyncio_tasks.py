@@ -135,8 +135,8 @@ class JobTasks(FunctionPort):
             is_ready = not (kind.has_references or run.has_steps)
             payload = run.payload if is_ready else await self._prepared(run)
             value = await kind.executor.start(payload, get_context)
-            if run.made is not None and run.made.unawaited is not None:
-                run.made.unawaited.check()
+            if run.created_context is not None and run.created_context.unawaited is not None:
+                run.created_context.unawaited.check()
             output = None if value is None else payloads.encode_result(value)
             if output is not None and len(output) > ASKED_BYTES_MIN:
                 output = await self.keep(run.key, output) if self.keep else bounded(output)
@@ -146,12 +146,12 @@ class JobTasks(FunctionPort):
             error = caught
         if forked_child_exit.is_child:
             forked_child_exit.end_child(error)
-        error = error if run.made is None else await self.finish(run, error)
+        error = error if run.created_context is None else await self.finish(run, error)
         run.stop_at = 0.0  # Reporting does not count towards the timeout.
         if self.costs is not None and self.costs.in_flight:
             await self.costs.wait_sent(run.key)  # The cluster ignores the costs of a finished job.
         if error is None and run.stop_reason is None:
-            log = None if run.made is None else run.log_text()
+            log = None if run.created_context is None else run.log_text()
             self._outbox.done(run.key, output, log, frees_slot=self.accepting)
         else:
             self._end_badly(run, output, error)

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import FrameType
 
 from ..executors import Executor, cpu_and_memory_metering
-from ..wire.frames.from_node import Assignment, Like
+from ..wire.frames.from_node import Assignment, HomogeneousJobs
 from ..wire.parsing.fast_byte_search import any_has
 from ..wire.parsing.size_limits import NO_TIMEOUT_SECONDS
 from ..wire.schedule_logical_time import LogicalTime
@@ -123,7 +123,7 @@ class Runner(JobTasks):
             self._queue_up(job, *only, job.checkpoint, job.has_steps, job.logical)
         self._schedule()
 
-    def start_homogeneous(self, jobs: Like) -> None:
+    def start_homogeneous(self, jobs: HomogeneousJobs) -> None:
         """Starts a homogeneous batch: jobs with the same task and options."""
         keys = zip(jobs.job_ids, jobs.attempts, strict=True)
         self._queue_up(jobs, keys, jobs.payloads, jobs.failures or repeat(0))
@@ -131,7 +131,7 @@ class Runner(JobTasks):
 
     def _queue_up(
         self,
-        like: Assignment | Like,
+        options: Assignment | HomogeneousJobs,
         keys: Iterable[Key],
         payloads: Sequence[bytes],
         failures: Iterable[int],
@@ -140,12 +140,12 @@ class Runner(JobTasks):
         logical: LogicalTime | None = None,
     ) -> None:
         """Schedules these attempts, which share their name and options."""
-        executor = self._executors.get(like.name)
+        executor = self._executors.get(options.name)
         if executor is None:
-            self._refuse_unknown([*keys], like.name)
+            self._refuse_unknown([*keys], options.name)
             return
         # The timeout already accounts for the job's deadline, so the wall clock is not needed.
-        timeout_ms = like.timeout_ms
+        timeout_ms = options.timeout_ms
         if executor.fallback_timeout_ms and timeout_ms >= NO_TIMEOUT_SECONDS * 1000:
             timeout_ms = executor.fallback_timeout_ms
         stop_at = self._loop.time() + timeout_ms / 1000 if timeout_ms else 0.0
@@ -153,10 +153,10 @@ class Runner(JobTasks):
         self.works_until(stop_at or math.inf)
         has_references = any_has(filter(None, payloads), *MARKS)
         kind = SharedJobData(
-            like.name,
-            like.queue,
+            options.name,
+            options.queue,
             timeout_ms,
-            like.max_retries,
+            options.max_retries,
             executor,
             self,
             has_references,
@@ -372,11 +372,11 @@ class Runner(JobTasks):
         """Queues the progress and logs of all running jobs again, for a new leader."""
         texts: dict[Key, str] = {}
         for key, run in self.running.items():
-            if run.made is None:
+            if run.created_context is None:
                 continue
-            if run.made.told_progress is not None:
-                self._outbox.progress(key, *run.made.told_progress)
-            if text := run.made.log_text():
+            if run.created_context.told_progress is not None:
+                self._outbox.progress(key, *run.created_context.told_progress)
+            if text := run.created_context.log_text():
                 texts[key] = text
         self._outbox.log_again(texts)
 

@@ -65,19 +65,19 @@ class RunningAttempt(msgspec.Struct, eq=False):
     is_hung: bool = False  # Interruptions have no effect.
     interrupted: bool = False
     settled: bool = False  # Its result was reported, but it still takes the slot.
-    made: Context | None = None
+    created_context: Context | None = None  # None until the job first uses its `Context`.
     origin: str = ""  # the trace in which the job was submitted
     may_finish: bool = False  # It was asked to stop, but only its timeout interrupts it.
 
     def context(self) -> Context:
         """Returns the attempt's Context, creating it on first use. It is thread-safe."""
-        if self.made is None:
+        if self.created_context is None:
             with _making:
-                if self.made is None:
-                    self.made = self._make()
-        return self.made
+                if self.created_context is None:
+                    self.created_context = self._create_context()
+        return self.created_context
 
-    def _make(self) -> Context:
+    def _create_context(self) -> Context:
         (job_id, attempt), kind = self.key, self.kind
         context = kind.executor.context(
             job_id,
@@ -99,12 +99,14 @@ class RunningAttempt(msgspec.Struct, eq=False):
     def is_failed_step(self, error: BaseException) -> bool:
         """Whether this is the saved, final error of a step, which a retry would only replay."""
         return (
-            self.made is not None and self.made.has_steps and self.made.function().has_raised(error)
+            self.created_context is not None
+            and self.created_context.has_steps
+            and self.created_context.function().has_raised(error)
         )
 
     def log_text(self) -> str | None:
         """Returns the log of this attempt, or None if nothing was written."""
-        if self.made is None:
+        if self.created_context is None:
             return None
-        close_line(self.made)
-        return self.made.log_text()
+        close_line(self.created_context)
+        return self.created_context.log_text()

@@ -249,7 +249,7 @@ class StreamLink:
         runner, outbox = self._parts.runner, self._parts.outbox
         while True:
             frame = await self._next(socket)
-            if isinstance(frame, from_node.Like):
+            if isinstance(frame, from_node.HomogeneousJobs):
                 runner.start_homogeneous(frame)
             elif isinstance(frame, from_node.Jobs):
                 runner.start(frame.jobs)

@@ -15,11 +15,11 @@ from pathlib import Path
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.command_results import (
+    AssignedIds,
     BackfillStarted,
     Delivered,
     Done,
     Fired,
-    Given,
     Locked,
     PerJob,
     Registered,
@@ -161,7 +161,7 @@ def show_result(result: Result) -> str:
             return f"{owner} has it until {expires_ms}, fence {fence or 'not told'}{waits}"
         case Delivered(count):
             return f"{count} steps had waited"
-        case Given(job_ids):
+        case AssignedIds(job_ids):
             return f"got {_ids(job_ids)}"
 
 

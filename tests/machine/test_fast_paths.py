@@ -13,7 +13,7 @@ from test_properties import EXAMPLES, hunt, scripts
 from chaos.sim.fast_paths import contents, counting, low_thresholds, outcome
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.command_results import Given
+from cluster.machine.command_results import AssignedIds
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
 from cluster.machine.jobs.links.commands import AssignNext
 from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
@@ -67,7 +67,7 @@ def test_the_items_of_a_large_map_step_are_left_to_the_dispatcher_both_ways() ->
         find = StepPlan("find", JobSpec("find"), (b"1",))
         pair.tell(SubmitWorkflow("flow", (find, each)), c.AssignJobs(1, [2]))
         items = str([0] * count).encode()
-        assert pair.tell(c.CompleteJobs(1, [2], [1], [items]), AssignNext(1, 2))[1] == Given(
+        assert pair.tell(c.CompleteJobs(1, [2], [1], [items]), AssignNext(1, 2))[1] == AssignedIds(
             assigned
         )
 

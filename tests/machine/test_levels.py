@@ -14,7 +14,7 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import levels, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.command_results import DONE, Given, Rejected
+from cluster.machine.command_results import DONE, AssignedIds, Rejected
 from cluster.machine.levels import BASE_LEVEL, COMMAND_LEVELS, HIGHEST_LEVEL, MANY, Support
 from cluster.machine.limits.table import Subject
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -88,7 +88,7 @@ def test_a_command_above_the_level_is_refused_as_by_a_release_that_cannot_read_i
     ])  # fmt: skip
     results, _ = book(State(), c.encode_batch(newer))
     assert results[2] is Rejected.UNDECODABLE
-    assert results[6] == Given([2])
+    assert results[6] == AssignedIds([2])
     # Up to the raise, a release that cannot read the command books the same.
     unknown: Any = c.Unreadable("tag 27")
     mine, theirs = State(), State()

@@ -9,7 +9,7 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, queues, snapshot
 from cluster.machine.access.tenant_task_names import named
-from cluster.machine.command_results import DONE, NONE_REFUSED, Given, Rejected, Settled
+from cluster.machine.command_results import DONE, NONE_REFUSED, AssignedIds, Rejected, Settled
 from cluster.machine.levels import HOLDS, REPAIRS
 from cluster.machine.queues import Control
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -43,7 +43,7 @@ def test_nothing_of_a_paused_queue_or_name_is_assigned() -> None:
     tell(state, c.SetControl("task", "report", True))
     tell(state, submit("z", "mail"))
     assert tell(state, c.AssignMany([1], [3], [1, 4, 43])) == [Settled([1, 4])]
-    assert tell(state, submit("q", "mail"), c.AssignNew(1, 1))[1] == Given([])
+    assert tell(state, submit("q", "mail"), c.AssignNew(1, 1))[1] == AssignedIds([])
     tell(state, c.SetControl("queue", "q", False), c.SetControl("task", "report", False))
     assert tell(state, c.AssignJobs(1, [1, 2, 4])) == [NONE_REFUSED]
 

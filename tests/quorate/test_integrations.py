@@ -26,7 +26,7 @@ from quorate.clients.texts.log_masking import hide_in, hide_in_records
 from quorate.clients.texts.secret_masking import Mask
 from quorate.integrations.logging import JobFields, job_fields
 from quorate.testing import ContextStub, eager, local_node, run_task
-from quorate.wire.frames.from_node import Assignment, Like
+from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 from quorate.wire.parsing.trace_context_in_payload import split_origin, with_origin
 
 HERE = Path(__file__).parent
@@ -269,7 +269,7 @@ async def test_nodes_that_refuse_a_trace_take_the_jobs(quorate_node: str) -> Non
 
 def test_workers_that_do_not_ask_get_payloads_as_they_were_given() -> None:
     told = with_origin(b"null", PARENT)
-    group = Like("t", "q", 0, 0, [1, 2], [1, 1], [told, b"7"])
+    group = HomogeneousJobs("t", "q", 0, 0, [1, 2], [1, 1], [told, b"7"])
     row = Assignment(3, 1, "t", "q", told)
     (plain,), (alone,) = frame_codec.without_origins([group], [row])
     assert (plain.payloads, alone.payload) == ([b"null", b"7"], b"null")

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from quorate import Batch, Context, Scheduler, current
 from quorate.executors import Tools, executors_for
-from quorate.wire.frames.from_node import Assignment, Like
+from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 from quorate.worker import job_asyncio_tasks
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
@@ -286,7 +286,9 @@ async def test_a_function_gets_its_argument_however_it_is_wrapped(app: Scheduler
     texts = [b'"a"', b'{"path": "b"}', b"null ", b"5"]
     for first, name in enumerate(("plain", "wrapped", "named")):
         ids = [10 * first + number for number in range(4)]
-        slots.runner.start_homogeneous(Like(name, "default", 0, 0, ids, [1] * 4, [*texts]))
+        slots.runner.start_homogeneous(
+            HomogeneousJobs(name, "default", 0, 0, ids, [1] * 4, [*texts])
+        )
     ended = {job_id: (kind, text) for kind, job_id, text in await slots.results()}
     for first in (0, 10, 20):
         assert ended[first] == ("done", b'"a"')
@@ -303,12 +305,12 @@ async def test_like_jobs_start_as_rows_do(app: Scheduler) -> None:
 
     slots = Slots(app)
     slots.outbox.done((4, 1), None, None)  # not acknowledged yet
-    jobs = Like(
+    jobs = HomogeneousJobs(
         "tell", "mail", 0, 9, [1, 2, 2, 4], [1, 3, 3, 1], [b"1", b"2", b"2", b"4"], [0, 2, 2, 0]
     )
     slots.runner.start_homogeneous(jobs)
-    slots.runner.start_homogeneous(Like("tell", "mail", 0, 9, [5], [1], [b"5"]))
-    slots.runner.start_homogeneous(Like("unheard", "mail", 0, 9, [6], [1], [None]))
+    slots.runner.start_homogeneous(HomogeneousJobs("tell", "mail", 0, 9, [5], [1], [b"5"]))
+    slots.runner.start_homogeneous(HomogeneousJobs("unheard", "mail", 0, 9, [6], [1], [None]))
     ended = await slots.results()
     outputs = {job_id: json.loads(text) for kind, job_id, text in ended if kind == "done" and text}
     assert outputs == {

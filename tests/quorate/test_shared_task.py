@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from quorate import Scheduler, current
 from quorate.executors import Tools, executors_for
-from quorate.wire.frames.from_node import Assignment, Like
+from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 from quorate.worker import job_asyncio_tasks
 from quorate.worker.large_output_store import ASKED_BYTES_MIN
 from quorate.worker.report_queue import ReportQueue
@@ -85,7 +85,7 @@ class Trial:
         ids = [*range(1, len(texts) + 1)]
         if together:
             self.runner.start_homogeneous(
-                Like("act", "mail", 60_000, 3, ids, [2] * len(ids), texts)
+                HomogeneousJobs("act", "mail", 60_000, 3, ids, [2] * len(ids), texts)
             )
         else:
             row = {"attempt": 2, "name": "act", "queue": "mail", "timeout_ms": 60_000}
@@ -237,7 +237,7 @@ async def run_alike(count: int, act: Callable[[int], Awaitable[None]]) -> None:
     texts = [b"%d" % number for number in range(count)]
     for first in (1, 1 + count):
         ids = [*range(first, first + count)]
-        runner.start_homogeneous(Like("act", "mail", 60_000, 3, ids, [1] * count, texts))
+        runner.start_homogeneous(HomogeneousJobs("act", "mail", 60_000, 3, ids, [1] * count, texts))
     async with asyncio.timeout(30):
         await runner.wait_idle()
 

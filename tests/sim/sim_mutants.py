@@ -23,7 +23,7 @@ from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.base.reducer_registry import REDUCERS
-from cluster.machine.command_results import Given, Result
+from cluster.machine.command_results import AssignedIds, Result
 from cluster.machine.commands import CompleteJobs, FireSchedule
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
@@ -121,7 +121,7 @@ def assign_new_jobs_twice(patch: pytest.MonkeyPatch) -> None:
 
     def settle(self: ImmediateDispatch, session: Session, reserved: int, result: Result) -> None:
         original(self, session, reserved, result)
-        for job_id in result.job_ids if isinstance(result, Given) else ():
+        for job_id in result.job_ids if isinstance(result, AssignedIds) else ():
             row = self._raft.state.tables.jobs.get(job_id)
             if row is not None and session.sink is not None:
                 again = msgspec.structs.replace(row, attempt=row.attempt + 1)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from quorate.wire.frames.from_node import Assignment, Like
+from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 
 if TYPE_CHECKING:
     from cluster.actors.payloads.tenant_key_cache import DataKeys
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from cluster.machine.jobs.storage.running_jobs import StartedJobs
     from cluster.machine.tables import Job, SpecRow
 
-LIKE_MIN = 4  # Smaller groups are not worth a header.
+HOMOGENEOUS_MIN = 4  # Smaller groups are not worth a header.
 
 
 class Assigned:
@@ -47,18 +47,18 @@ class Assigned:
     def rows(self) -> list[Assignment]:
         return [self._row(job) for job in self._jobs]
 
-    def columns(self) -> tuple[list[Like], list[Assignment]]:
+    def columns(self) -> tuple[list[HomogeneousJobs], list[Assignment]]:
         """Return columns for the groups of jobs with the same spec, and rows for all other jobs."""
         jobs: Sequence[Job] = self._jobs
         rest: list[Job] = []
-        if len(jobs) < LIKE_MIN:
+        if len(jobs) < HOMOGENEOUS_MIN:
             return [], self.rows()
         if self._may_be_special():
             rest = [job for job in jobs if self._is_special(job)]
             jobs = [job for job in jobs if not self._is_special(job)]
-        like, few = _by_kind(jobs)
+        homogeneous, few = _by_kind(jobs)
         rows = [self._row(job) for job in rest + few]
-        columns = [_columns(kind, jobs) for kind, jobs in like]
+        columns = [_columns(kind, jobs) for kind, jobs in homogeneous]
         if self._data_keys is not None:
             columns = [
                 replace(each, payloads=[self._opened(text, each.queue) for text in each.payloads])
@@ -112,25 +112,27 @@ class AssignedTogether(Assigned):
     def rows(self) -> list[Assignment]:
         return Assigned(self._started.rows(), have_extras=False).rows()
 
-    def columns(self) -> tuple[list[Like], list[Assignment]]:
-        groups, few = self._started.columns(LIKE_MIN)
-        like = []
+    def columns(self) -> tuple[list[HomogeneousJobs], list[Assignment]]:
+        groups, few = self._started.columns(HOMOGENEOUS_MIN)
+        homogeneous = []
         for kind, ids, attempts, payloads in groups:
             spec = kind.spec
             header = spec.name, spec.queue, spec.timeout_ms, spec.max_retries
-            like.append(Like(*header, ids, attempts, payloads))
-        return like, Assigned(few, have_extras=False).rows() if few else []
+            homogeneous.append(HomogeneousJobs(*header, ids, attempts, payloads))
+        return homogeneous, Assigned(few, have_extras=False).rows() if few else []
 
 
 def _by_kind(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:
     """Return the large groups of jobs with the same spec, and the remaining jobs."""
-    if len(jobs) >= LIKE_MIN and [job.kind for job in jobs].count(jobs[0].kind) == len(jobs):
+    if len(jobs) >= HOMOGENEOUS_MIN and [job.kind for job in jobs].count(jobs[0].kind) == len(jobs):
         return [(jobs[0].kind, [*jobs])], []
     groups: dict[int, list[Job]] = {}
     for job in jobs:
         groups.setdefault(id(job.kind), []).append(job)
-    like = [(group[0].kind, group) for group in groups.values() if len(group) >= LIKE_MIN]
-    return like, [job for job in jobs if len(groups[id(job.kind)]) < LIKE_MIN]
+    homogeneous = [
+        (group[0].kind, group) for group in groups.values() if len(group) >= HOMOGENEOUS_MIN
+    ]
+    return homogeneous, [job for job in jobs if len(groups[id(job.kind)]) < HOMOGENEOUS_MIN]
 
 
 def _has_own_times(job: Job) -> bool:
@@ -138,9 +140,9 @@ def _has_own_times(job: Job) -> bool:
     return extra is not None and (extra.deadline_ms != 0 or extra.logical is not None)
 
 
-def _columns(kind: SpecRow, jobs: Sequence[Job]) -> Like:
+def _columns(kind: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
     spec, failures = kind.spec, [job.failures for job in jobs]
-    return Like(
+    return HomogeneousJobs(
         spec.name,
         spec.queue,
         spec.timeout_ms,

@@ -19,7 +19,7 @@ from cluster.actors.workers.completion_merging import Report
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.actors.workers.stopping_attempts import cancelled_since
-from cluster.machine.command_results import Given, Result
+from cluster.machine.command_results import AssignedIds, Result
 from cluster.machine.commands import AssignNew, AssignRun, AssignSubmitted, JobGroup, MixedGroup
 from cluster.machine.jobs.links.commands import AssignNext
 from cluster.machine.jobs.storage.waiting_job_ranges import TOGETHER_MIN
@@ -180,7 +180,7 @@ class ImmediateDispatch:
     # -- answers ---------------------------------------------------------------------------------
 
     def settle(self, session: Session, reserved: int, result: Result) -> None:
-        job_ids = result.job_ids if isinstance(result, Given) else []
+        job_ids = result.job_ids if isinstance(result, AssignedIds) else []
         delivery = self._dispatcher.delivery
         if len(job_ids) >= TOGETHER_MIN:
             run = range(job_ids[0], job_ids[-1] + 1)

@@ -36,10 +36,10 @@ from cluster.api.http.minimal_http import (
     LONE,
     Head,
     Wait,
+    common_headers,
     json_answer,
     plain_head,
     plain_wait,
-    signature,
 )
 from cluster.api.http.minimal_http import answer as plain
 from cluster.api.http.request_body_decoding import encode_json
@@ -244,7 +244,7 @@ class Acceptor:
             self._done(who, head, reply, future)
             return
         raft = self._services.raft
-        fields = signature(raft.applied_index, raft.leader_http)
+        fields = common_headers(raft.applied_index, raft.leader_http)
         reply(json_answer(b"201 Created", fields, b'{"ids":["%d"],"errors":[]}' % result.first))
 
     def _submit(self, who: Principal, few: FastSubmission, reply: Reply) -> bool:
@@ -285,7 +285,7 @@ class Acceptor:
                 )  # It looks up what was accepted the first time.
             else:
                 headers, body = accepted(result, head.is_minimal, self._services.raft.feature_level)
-                reply(plain(201, {**JSON_HEADERS, **headers}, self._signature(), body))
+                reply(plain(201, {**JSON_HEADERS, **headers}, self._common_headers(), body))
 
     def _pass_to_server(self, who: Principal, head: Head, reply: Reply) -> None:
         """Passes a request to the ordinary server and undoes its count, as it is counted again."""
@@ -316,7 +316,7 @@ class Acceptor:
     def _render(self, job_id: int, body: bytes) -> bytes:
         body = opened(self._services, body)
         headers = {**JSON_HEADERS, "Location": f"{LONE}/{job_id}"}
-        return plain(201, headers, self._signature(), body)
+        return plain(201, headers, self._common_headers(), body)
 
     def _failed(self, error: BaseException, path: str = LONE) -> bytes:
         problem = problem_of(error)
@@ -329,10 +329,10 @@ class Acceptor:
 
     def _problem(self, problem: ProblemError, path: str = LONE) -> bytes:
         status, headers, body = problem.parts(path)
-        return plain(status, headers, self._signature(), body)
+        return plain(status, headers, self._common_headers(), body)
 
-    def _signature(self) -> bytes:
-        return signature(self._services.raft.applied_index, self._services.raft.leader_http)
+    def _common_headers(self) -> bytes:
+        return common_headers(self._services.raft.applied_index, self._services.raft.leader_http)
 
 
 class Files(Protocol):

@@ -16,7 +16,7 @@ from cluster.api.access.principals import WHO, Keyring, Principal
 from cluster.api.access.response_decryption import AT_ONCE_BYTES
 from cluster.api.access.response_decryption import plain as opened
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.http.minimal_http import Wait, json_answer, signature
+from cluster.api.http.minimal_http import Wait, common_headers, json_answer
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.lookup import answer, find_in_memory
 from cluster.machine.jobs import lifecycle, wait_reasons
@@ -116,7 +116,7 @@ class JobWaits:
         WHO.set(who)
         body = opened(services, encode_json(answer(services, view)))
         raft = services.raft
-        fields = signature(raft.applied_index, raft.leader_http)
+        fields = common_headers(raft.applied_index, raft.leader_http)
         if version := wait_reasons.version(raft.state, request.job_id):
             fields += f'ETag: "{version}"\r\n'.encode()
         services.metrics.count_read("leader")

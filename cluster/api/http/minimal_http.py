@@ -181,13 +181,13 @@ def date_now() -> bytes:
     return _date
 
 
-def answer(status: int, headers: Mapping[str, str], signature: bytes, body: bytes) -> bytes:
-    """Builds a complete HTTP response. `signature` has the headers that every response carries."""
+def answer(status: int, headers: Mapping[str, str], common: bytes, body: bytes) -> bytes:
+    """Builds a complete HTTP response. `common` has the headers that every response carries."""
     lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
     return (
         b"HTTP/1.1 %b\r\n%b%bContent-Length: %d\r\nDate: %b\r\nServer: %b\r\n"
         b"X-Content-Type-Options: nosniff\r\n\r\n%b"
-    ) % (_STATUS[status], lines.encode(), signature, len(body), date_now(), _SERVER, body)
+    ) % (_STATUS[status], lines.encode(), common, len(body), date_now(), _SERVER, body)
 
 
 def json_answer(status: bytes, fields: bytes, body: bytes) -> bytes:
@@ -198,7 +198,7 @@ def json_answer(status: bytes, fields: bytes, body: bytes) -> bytes:
     ) % (status, fields, len(body), date_now(), _SERVER, body)
 
 
-def signature(index: int, leader: str | None) -> bytes:
+def common_headers(index: int, leader: str | None) -> bytes:
     """Returns the applied-index and leader header lines that every response carries."""
     if leader is None:
         return b"%b: %d\r\n" % (_INDEX, index)

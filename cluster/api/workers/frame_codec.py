@@ -13,7 +13,7 @@ from msgspec.structs import astuple, replace
 
 from cluster.actors.services_for_api import AttemptError
 from quorate.wire.frames import Attempt, encode
-from quorate.wire.frames.from_node import Assignment, Drain, Heartbeat, Like, Registered
+from quorate.wire.frames.from_node import Assignment, Drain, Heartbeat, HomogeneousJobs, Registered
 from quorate.wire.frames.from_worker import (
     KNOWN,
     LABEL_CHARACTERS_MAX,
@@ -209,8 +209,8 @@ def deferral_frame(rows: list[Assignment], worker_id: int, after_ms: int) -> Fai
 
 
 def without_origins(
-    groups: list[Like], rows: list[Assignment]
-) -> tuple[list[Like], list[Assignment]]:
+    groups: list[HomogeneousJobs], rows: list[Assignment]
+) -> tuple[list[HomogeneousJobs], list[Assignment]]:
     """Strips the trace context from the payloads, for a worker that does not support it."""
     return (
         [
@@ -226,7 +226,9 @@ def without_origins(
     )
 
 
-def plain_nulls(groups: list[Like], rows: list[Assignment]) -> tuple[list[Like], list[Assignment]]:
+def plain_nulls(
+    groups: list[HomogeneousJobs], rows: list[Assignment]
+) -> tuple[list[HomogeneousJobs], list[Assignment]]:
     """Rewrites explicit null payloads for a worker that cannot tell null from no payload."""
     return (
         [
@@ -243,7 +245,7 @@ def _plain(payload: bytes) -> bytes:
     return ABSENT if payload == NULL else payload
 
 
-def rows_of(group: Like) -> list[Assignment]:
+def rows_of(group: HomogeneousJobs) -> list[Assignment]:
     """Expands a columnar group into one `Assignment` per job."""
     failures = group.failures or [0] * len(group.job_ids)
     each = zip(group.job_ids, group.attempts, group.payloads, failures, strict=True)

@@ -8,7 +8,7 @@ schedule.
 from __future__ import annotations
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.command_results import Given, Result, Settled, Submitted
+from cluster.machine.command_results import AssignedIds, Result, Settled, Submitted
 from cluster.machine.commands import AssignJobs, AssignNew, AssignRun, AssignSubmitted
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.assign_and_complete import assign_jobs
@@ -18,7 +18,7 @@ from cluster.machine.state import State
 @reduces(AssignNew)
 def assign_new(state: State, command: AssignNew, effects: Effects) -> Result:
     result = _assign(state, command.worker_id, [*state.new_jobs[: command.count]], effects)
-    if isinstance(result, Given):
+    if isinstance(result, AssignedIds):
         state.new_jobs = state.new_jobs[command.count :]
     return result
 
@@ -49,6 +49,6 @@ def _assign(state: State, worker_id: int, ids: list[int], effects: Effects) -> R
     if not isinstance(result, Settled):
         return result
     if not result.refused:
-        return Given(ids)
+        return AssignedIds(ids)
     refused = set(result.refused)
-    return Given([job_id for job_id in ids if job_id not in refused])
+    return AssignedIds([job_id for job_id in ids if job_id not in refused])

@@ -3,8 +3,7 @@ active.
 
 A run is active from its launch until its job or workflow has ended, retries included. The policy is
 applied when an occurrence is *offered*. Waiting occurrences are checked again inside the command
-that ends a run,
- so the decision depends only on the state and no crash can come between.
+that ends a run, so the decision depends only on the state and no crash can come between.
 
 Late occurrences, and backfills without a rate, are never offered. They wait until there is room:
 when no run is active or, under `allow_all`, when fewer than CATCHUP_RUNS_MAX are. A backfill with
@@ -52,8 +51,12 @@ IMPATIENT = frozenset(("skip", "cancel_other", "terminate_other"))
 
 
 class Offer(Struct):
-    """An occurrence that is passed to an overlap policy, with the queue (`line`) it would wait
-    in."""
+    """A due occurrence of a schedule, on which the schedule's overlap policy has to decide.
+
+    The policy carries out its decision by calling a method of the offer. `launch` starts the run,
+    `wait` appends the occurrence to `line`, the queue of waiting occurrences, and `skip` records
+    that the occurrence does not run.
+    """
 
     row: ScheduleRow
     kind: str

@@ -84,16 +84,16 @@ def _forget(seen: _Seen) -> None:
 def _by_context() -> dict[int, list[Task]]:
     found: dict[int, list[Task]] = {}
     for task in asyncio.all_tasks():
-        if (context := _made(_variables(task).get(CURRENT))) is not None:
+        if (context := _existing_context(_variables(task).get(CURRENT))) is not None:
             found.setdefault(id(context), []).append(task)
     return found
 
 
-def _made(get_context: GetContext | None) -> Context | None:
+def _existing_context(get_context: GetContext | None) -> Context | None:
     """Returns the job's Context if it exists already, without creating one."""
     run = getattr(get_context, "__self__", None)
-    if run is not None and hasattr(run, "made"):
-        return run.made  # type: ignore[no-any-return]
+    if run is not None and hasattr(run, "created_context"):
+        return run.created_context  # type: ignore[no-any-return]
     return None if get_context is None else get_context()
 
 

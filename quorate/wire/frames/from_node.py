@@ -45,7 +45,7 @@ class Jobs(Struct, array_like=True, tag="jobs", gc=False):
     jobs: list[Assignment]
 
 
-class Like(Struct, array_like=True, tag="like", frozen=True, gc=False):
+class HomogeneousJobs(Struct, array_like=True, tag="like", frozen=True, gc=False):
     """Assigns jobs with the same task and options, in columns. `failures` is None if all are 0."""
 
     name: str
@@ -138,7 +138,7 @@ class Heartbeat(Struct, array_like=True, tag="heartbeat"):
 Incoming = (
     Registered
     | Jobs
-    | Like
+    | HomogeneousJobs
     | Cancel
     | Stop
     | Woken

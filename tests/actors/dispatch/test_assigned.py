@@ -1,10 +1,10 @@
 """Which jobs of an assignment fit into columns, and that both forms say the same."""
 
-from cluster.actors.dispatch.assignment_encoding import LIKE_MIN, Assigned
+from cluster.actors.dispatch.assignment_encoding import HOMOGENEOUS_MIN, Assigned
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
-from quorate.wire.frames.from_node import Assignment, Like
+from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 
 
 def kind(name: str, **options: int) -> SpecRow:
@@ -20,7 +20,7 @@ def job(number: int, kind: SpecRow, *, failures: int = 0, deadline_ms: int = 0) 
     return row
 
 
-def as_rows(like: Like) -> list[Assignment]:
+def as_rows(like: HomogeneousJobs) -> list[Assignment]:
     failures = like.failures or [0] * len(like.job_ids)
     return [
         Assignment(i, attempt, like.name, like.queue, p, like.timeout_ms, 0, f, like.max_retries)
@@ -32,7 +32,7 @@ def as_rows(like: Like) -> list[Assignment]:
 
 def test_jobs_of_one_kind_are_one_group() -> None:
     work = kind("work", timeout_ms=500, max_retries=2)
-    assigned = Assigned([job(n, work) for n in range(LIKE_MIN)])
+    assigned = Assigned([job(n, work) for n in range(HOMOGENEOUS_MIN)])
     (like,), rest = assigned.columns()
     assert rest == []
     assert like.failures is None
@@ -41,7 +41,7 @@ def test_jobs_of_one_kind_are_one_group() -> None:
 
 def test_jobs_that_failed_before_say_how_often() -> None:
     work = kind("work")
-    assigned = Assigned([job(n, work, failures=n % 3) for n in range(LIKE_MIN)])
+    assigned = Assigned([job(n, work, failures=n % 3) for n in range(HOMOGENEOUS_MIN)])
     (like,), _ = assigned.columns()
     assert like.failures == [0, 1, 2, 0]
     assert like.attempts == [1, 2, 3, 1]
@@ -51,12 +51,12 @@ def test_jobs_that_failed_before_say_how_often() -> None:
 def test_deadlines_and_rare_kinds_are_told_in_rows() -> None:
     work, other, rare = kind("work"), kind("other"), kind("rare")
     jobs = []
-    for n in range(0, 10 * LIKE_MIN, 10):
+    for n in range(0, 10 * HOMOGENEOUS_MIN, 10):
         jobs += [job(n, work), job(n + 1, other), job(n + 2, work, deadline_ms=1_500)]
     jobs.insert(3, job(5, rare))
     like, rest = Assigned(jobs).columns()
     assert sorted(group.name for group in like) == ["other", "work"]
-    assert [len(group.job_ids) for group in like] == [LIKE_MIN] * 2
+    assert [len(group.job_ids) for group in like] == [HOMOGENEOUS_MIN] * 2
     assert [row.job_id for row in rest] == [2, 12, 22, 32, 5]
     assert {row.timeout_ms for row in rest} == {500, 0}
     everything = [row for group in like for row in as_rows(group)] + rest

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.command_results import Given, Rejected, Result, Settled
+from cluster.machine.command_results import AssignedIds, Rejected, Result, Settled
 from cluster.machine.commands import AssignJobs
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
@@ -37,4 +37,4 @@ def assign_next(state: State, command: AssignNext, effects: Effects) -> Result:
     if not isinstance(result, Settled):
         return result
     state.next_jobs = [job_id for job_id in state.next_jobs if job_id not in wanted]
-    return Given([job_id for job_id in wanted if job_id not in result.refused])
+    return AssignedIds([job_id for job_id in wanted if job_id not in result.refused])
