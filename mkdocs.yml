@@ -141,6 +141,7 @@ nav:
       - judge/comparison.md
   - Internals:
       - understand/architecture.md
+      - understand/one-job.md
       - understand/consensus.md
       - understand/testing.md
       - understand/decisions.md

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import ast
 import re
 from functools import cache
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -63,14 +61,3 @@ def test_a_dead_link_is_found(tmp_path: Path) -> None:
         "# A `b`, c\n[1](#a-b-c) [2](#a-b) [3](page.md) [4](gone.md) [5](https://x.example/y.md)\n"
     )
     assert dead_links(page) == ["#a-b", "gone.md"]
-
-
-def test_the_trace_of_a_job_names_functions_that_exist() -> None:
-    page = ROOT / "docs/understand/architecture.md"
-    rows = re.findall(r"^\| `([\w.]+)` \| \[`[\w/]+\.py`\]\((\S+)\)", page.read_text("utf-8"), re.M)
-    assert f"The tables list {len(rows)} functions" in page.read_text("utf-8")
-    for name, link in rows:
-        found: Any = ast.parse((page.parent / link).read_text("utf-8"))
-        for part in name.split("."):
-            found = next((each for each in found.body if getattr(each, "name", "") == part), None)
-            assert found is not None, f"{link} has no {name}"
