@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from random import Random
+from random import Random
 
 import pytest
 from consensus_helpers import ListMachine, free_addresses, running, until
@@ -464,3 +465,39 @@ def test_c5_a_transfer_outlives_the_next_snapshot(
     snapshotter._compact()
     assert core.replicator.lowest_sender_index() == (10 if guarded else None)
     assert world.journal.first_index == (10 if guarded else 25)  # what the follower needs next
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_c5_the_log_for_a_transfer_grows_with_the_snapshot_and_outlives_the_transfer(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_large: bool
+) -> None:
+    """A large state takes long to send, so more is written meanwhile than any fixed limit."""
+    entries = [command("x" * 20, index, 1) for index in range(2, 30)]
+    small = {"trailing_entries": 0, "trailing_bytes": 1, "snapshot_journal_bytes": 1}
+    world = World(monkeypatch, tmp_path, entries=entries, term=1, **small)
+    world.win_election("c:1")
+    world.acknowledge("c:1", world.journal.last_index)
+    store = SnapshotStore(FILES, tmp_path, CLUSTER)
+    snapshotter = Snapshotter(world.core, world.machine, store, world.disk, RealHost())
+    world.core.replicator.snapshots = store
+
+    def compact_at(index: int) -> int:
+        with (tmp_path / "t").open("wb") as file:
+            chunks = [Random(1).randbytes(5_000 if is_large else 5)]
+            write_content(
+                file, cluster=CLUSTER, index=index, term=1, members=MEMBERS, chunks=chunks
+            )
+        snapshotter.remember(store.publish(tmp_path / "t", index, 1))
+        snapshotter._compact()
+        return world.journal.first_index
+
+    compact_at(10)
+    world.core.replicator._progress["b:1"].next_index = 2
+    world.pass_time(0.06)
+    assert compact_at(20) == (10 if is_large else 20)
+    if is_large:
+        world.acknowledge("b:1", 10)
+        world.acknowledge("b:1", 15)
+        assert compact_at(25) == 15
+    world.acknowledge("b:1", world.journal.last_index)
+    assert compact_at(28) == 28

@@ -19,6 +19,11 @@ def test_regions_keep_their_invariants(seed: int) -> None:
     assert report.acknowledged
 
 
+def test_a_distant_learner_catches_up_although_its_snapshot_takes_long() -> None:
+    """The leader used to compact the log behind each transfer, so the learner needed another."""
+    assert not run_seed(238).failures
+
+
 MUTANTS = {
     "the leader ignores the lease's end": (lease.Lease, "enforce", lambda self: None, "R1"),
     "the standby does not wait": (lease.Lease, "wait_s", lambda self: 0.0, "R1"),

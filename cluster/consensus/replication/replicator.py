@@ -44,6 +44,7 @@ class FollowerProgress:
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)  # (last index, bytes)
     in_flight_bytes: int = 0
     sender: SnapshotSender | None = None
+    backlog_end: int = 0  # The end of the leader's log when the follower installed a snapshot.
 
     def next_seq(self) -> int:
         self.seq += 1
@@ -118,10 +119,22 @@ class Replicator(Side):
         return progress.acked if progress is not None else 0
 
     def lowest_sender_index(self) -> int | None:
-        """Return the index of the oldest snapshot being sent. The log after it must be kept
-        (C5)."""
+        """Return the index of the oldest snapshot being sent."""
         found = [p.sender.index for p in self._progress.values() if p.sender is not None]
         return min(found) if found else None
+
+    def lowest_needed_index(self) -> int | None:
+        """Return the index after which the log must be kept for followers that receive a snapshot,
+        or the entries written during its transfer (C5). Without those entries, such a follower
+        needs another snapshot, and may never catch up."""
+        found = [
+            progress.sender.index if progress.sender is not None else progress.acked
+            for peer, progress in self._progress.items()
+            if progress.sender is not None
+            or (progress.acked < progress.backlog_end and self._network.epoch(peer))
+        ]
+        # Keeping the log does not help a follower whose next entry is already gone.
+        return min((index for index in found if index >= self._journal.first_index), default=None)
 
     def trust(self, index: int) -> None:
         """Resume sending a suspect snapshot, whose local file turned out to be intact."""
@@ -290,6 +303,7 @@ class Replicator(Side):
             progress.in_flight_bytes -= progress.in_flight.popleft()[1]
         if progress.sender is not None and index >= progress.sender.index:
             self._counters.snapshots_sent += 1
+            progress.backlog_end = self._journal.last_index
             self._drop_sender(progress)
         if index >= progress.next_index or not self._never_rewinds:
             progress.next_index = index + 1

@@ -29,7 +29,8 @@ logger = logging.getLogger("quorate.consensus.snapshotter")
 
 RETRY_AFTER_S = 10.0
 LEADER_SHARE = 1.5  # the leader waits longer, so that followers snapshot first and not all at once
-# A transfer may delay compaction until the log is this many times its size limit.
+# A follower that needs a snapshot may delay compaction until the log is this many times as large as
+# it normally gets. That size grows with the snapshot, as does the time that a transfer takes.
 LOG_BYTES_FACTOR = 4
 HUNG_AFTER_S = 60.0  # The child is killed if its file has not grown for this long.
 LOOK_EVERY_S = 1.0
@@ -74,12 +75,16 @@ class Snapshotter:
         """Starts a snapshot when the journal has grown enough since the last one."""
         if self._task is not None or self._closing or now() < self._not_before:
             return
-        # Writing more snapshot than journal would be worse than a longer replay.
-        limit: float = max(self._core.config.snapshot_journal_bytes, self._newest_bytes // 2)
+        limit: float = self._interval_bytes()
         if self._core.engine.is_leader:
             limit *= LEADER_SHARE
         if self._core.journal.grown_bytes >= limit and self._has_replayed():
             self._start()
+
+    def _interval_bytes(self) -> int:
+        """Return how much the journal grows between two snapshots. Writing much more snapshot than
+        journal would be worse than a longer replay."""
+        return max(self._core.config.snapshot_journal_bytes, self._newest_bytes // 2)
 
     def _has_replayed(self) -> bool:
         """Return whether most of the log since the last snapshot is applied. A snapshot taken early
@@ -300,10 +305,10 @@ class Snapshotter:
             keep = self.newest.index
         if not core.guards.on("c5_keep_transfer"):
             core.replicator.drop_senders()
-        limit = LOG_BYTES_FACTOR * max(config.snapshot_journal_bytes, config.trailing_bytes)
-        in_transfer = core.replicator.lowest_sender_index()
-        if in_transfer is not None and journal.log_bytes < limit:
-            keep = min(keep, in_transfer)
+        limit = LOG_BYTES_FACTOR * max(self._interval_bytes(), config.trailing_bytes)
+        needed = core.replicator.lowest_needed_index()
+        if needed is not None and journal.log_bytes < limit:
+            keep = min(keep, needed)
         journal.trim(keep)
         kept = self._store.all()
         if kept:
