@@ -91,7 +91,7 @@ async def cut_link(world: World, seconds: float) -> Figures:
 
 
 async def _switch_over(world: World, region: str, *, kills_leader: bool) -> None:
-    switching = asyncio.create_task(world.command("cluster", "switchover", "--to", region))
+    switching = asyncio.create_task(world.insist("cluster", "switchover", "--to", region))
     if kills_leader:
 
         async def is_midway() -> bool:
@@ -203,12 +203,11 @@ async def lease(world: World, seconds: float) -> Figures:
 async def _fail_over(world: World, region: str, victim: NodeChild | None = None) -> None:
     """Fail over, and repeat the command if it does not finish. `victim` is killed as soon as a
     member of the region has begun the founding."""
-    nodes = world.of(region)
-    before = sum(node.log_text().count("founding generation") for node in nodes)
-    command = asyncio.create_task(world.command("cluster", "failover", "--to", region))
+    logs = [_log_from_now(world, node) for node in world.of(region)]
+    command = asyncio.create_task(world.insist("cluster", "failover", "--to", region))
     if victim is not None:
         while not command.done():
-            if sum(node.log_text().count("founding generation") for node in nodes) > before:
+            if any(b"founding generation" in news() for news in logs):
                 break
             await asyncio.sleep(0.005)
         victim.signal(signal.SIGKILL)
@@ -218,15 +217,29 @@ async def _fail_over(world: World, region: str, victim: NodeChild | None = None)
     except CommandError:
         if victim is None:
             raise
+        world.repeated_commands += 1
         with suppress(CommandError):  # The others may have finished it by themselves.
-            await world.command("cluster", "failover", "--to", region)
-    if victim is not None:
-        await victim.start()
+            await world.insist("cluster", "failover", "--to", region)
 
     async def has_moved() -> bool:
         return bool((await world.status())["regions"]["primary"] == region)
 
     await world.until(f"{region} to lead", has_moved)
+    if victim is not None:
+        await world.bring_back(victim)
+
+
+def _log_from_now(world: World, node: NodeChild) -> Callable[[], bytes]:
+    """Return a function that reads what the node logs after this call."""
+    path = world.folder / f"{node.name}.log"
+    start = path.stat().st_size
+
+    def read() -> bytes:
+        with path.open("rb") as file:
+            file.seek(start)
+            return file.read()
+
+    return read
 
 
 async def _token(world: World, owner: str) -> int:
@@ -321,9 +334,9 @@ def campaign(seed: int) -> Callable[[World, float], Awaitable[Figures]]:
             fault = rng.choice([*figures])
             figures[fault] += 1
             period = "5s" if fault == "split" else rng.choice(("off", "5s"))
-            print(f"  {fault} with the lease {period}, primary {primary}", flush=True)
-            await world.command("cluster", "lease", period)
-            await world.until_whole()  # A standby that does not know the lease refuses a failover.
+            at = time.strftime("%H:%M:%S")
+            print(f"  {at} {fault} with the lease {period}, primary {primary}", flush=True)
+            await world.insist("cluster", "lease", period)
             if fault == "partition":
                 world.network.cut()
                 await asyncio.sleep(rng.uniform(1, 12))
@@ -343,6 +356,8 @@ def campaign(seed: int) -> Callable[[World, float], Awaitable[Figures]]:
             primary, standby = standby, primary
             tokens.append(await _token(world, f"token-{len(tokens)}"))
         assert tokens == sorted(set(tokens)), f"fencing tokens did not grow: {tokens}"
+        figures["repeated_commands"] = world.repeated_commands
+        figures["replaced_voters"] = world.replaced_voters
         return figures | await check_nothing_is_missing(world, reports)
 
     return run

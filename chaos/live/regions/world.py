@@ -10,18 +10,21 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import secrets
+import shutil
 import sqlite3
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from datetime import timedelta
+from functools import partial
 from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from chaos.live.network.sockets import TABLE, holds
+from chaos.live.network.sockets import holds, inode_between
 from chaos.live.processes import ROOT, WORKER, Child, NodeAddress, NodeChild, free_ports
 from chaos.live.programs import region_tasks
 from quorate import Client
@@ -29,7 +32,10 @@ from quorate.cli.access.certificates import Pair, issue, make_authority
 from quorate.errors import QuorateError
 from quorate.wire.tenants import Quotas
 
-PATIENCE_S = 60.0
+PATIENCE_S = 180.0  # Only a failed run waits this long. `scenarios.LIMITS` has the goals.
+REPEATS_MAX = 5
+# Refusals that an operator answers by repeating the command.
+TRANSIENT = re.compile(r"try again|repeat the command|no leader at the moment|is not finished")
 TENANT = "red"
 VALID = timedelta(days=90)
 CHUNK_BYTES = 1 << 18
@@ -98,13 +104,18 @@ class Network:
     async def _connect(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int, region: str
     ) -> None:
+        inode = inode_between(*(writer.get_extra_info(n)[1] for n in ("peername", "sockname")))
+        if not inode:  # The dialler has given up already.
+            return
+        is_far = any(
+            holds(pid, inode) for pid, own in self._region_of_pid().items() if own != region
+        )
+        if is_far and not self._whole.is_set():
+            # As in a real partition, the node never sees this attempt to connect.
+            await _until_first(_discard(reader), self._whole.wait())
+            return
         back, forth = await asyncio.open_connection("127.0.0.1", port)
         with closing(forth):
-            inode = _dialling_socket(
-                *(writer.get_extra_info(n)[1] for n in ("peername", "sockname"))
-            )
-            others = [pid for pid, own in self._region_of_pid().items() if own != region]
-            is_far = any(holds(pid, inode) for pid in others)
             carry = self._carry_far if is_far else _carry
             await _until_first(carry(reader, forth), carry(back, writer))
 
@@ -145,7 +156,12 @@ async def _carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
         await writer.drain()
 
 
-async def _until_first(*works: Awaitable[None]) -> None:
+async def _discard(reader: asyncio.StreamReader) -> None:
+    while await reader.read(CHUNK_BYTES):
+        pass
+
+
+async def _until_first(*works: Awaitable[object]) -> None:
     tasks = [asyncio.ensure_future(work) for work in works]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -153,17 +169,6 @@ async def _until_first(*works: Awaitable[None]) -> None:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _dialling_socket(port: int, to: int) -> str:
-    """Return the inode of the socket that connects these ports. Other sockets, also closed ones,
-    may have the same local port."""
-    ends = f"0100007F:{port:04X} 0100007F:{to:04X} "
-    rows = [line.split() for line in TABLE.read_text().splitlines() if ends in line]
-    inode = next((row[9] for row in rows if row[9] != "0"), None)
-    if inode is None:  # The table changes while it is read. The dialler tries again.
-        raise ConnectionAbortedError
-    return inode
 
 
 def _port(address: str) -> int:
@@ -217,7 +222,9 @@ class World:
         self.urls = ",".join(node.url for node in self.nodes)
         self.acks: list[Ack] = []
         self.refusals: list[str] = []
+        self.repeated_commands = self.replaced_voters = 0
         self._moved = count(1)
+        self._fenced_folders: list[Path] = []  # of new voters, for the next `cluster lost`
         self._load: set[asyncio.Task[None]] = set()
         self._feeding: asyncio.Task[None] | None = None
         self._stack = AsyncExitStack()
@@ -322,6 +329,19 @@ class World:
             raise CommandError(f"{' '.join(words)}: {(complaint + printed).decode()[-3000:]}")
         return json.loads(printed.splitlines()[-1]) if printed.startswith(b"{") else None
 
+    async def insist(self, *words: str) -> Any:
+        """Run a command, and repeat it a few times if its refusal says so. Repeats are counted."""
+        for _ in range(REPEATS_MAX):
+            try:
+                return await self.command(*words)
+            except CommandError as error:
+                if not TRANSIENT.search(str(error)):
+                    raise
+                self.repeated_commands += 1
+                print(f"    repeating {str(error).strip()[:300]}", flush=True)
+            await asyncio.sleep(1.0)
+        return await self.command(*words)
+
     async def until(self, what: str, condition: Callable[[], Awaitable[object]]) -> None:
         give_up_at = time.monotonic() + PATIENCE_S
         while True:
@@ -344,7 +364,11 @@ class World:
         return next(node for node in self.nodes if node.node_id == leader_id)
 
     async def until_whole(self) -> None:
-        """Wait until every node is a member that has caught up, and the leader has no warning."""
+        """Wait until every node is a member that has caught up, and has the whole job history."""
+
+        async def has_history(node: NodeChild) -> bool:
+            async with Client(node.url, key=self._admin_key, retry_seconds=0) as client:
+                return not (await client.transport.json("GET", "/v1/cluster/history"))["lacks"]
 
         async def is_whole() -> bool:
             view = await self.status()
@@ -357,6 +381,26 @@ class World:
 
         await self.until("all members to catch up", is_whole)
         await asyncio.sleep(1.0)  # The leader records the last member's region.
+        for node in self.nodes:
+            await self.until(f"the history of {node.name}", partial(has_history, node))
+
+    async def bring_back(self, voter: NodeChild) -> None:
+        """Follow the runbook for a new voter that has missed the end of a failover: start it, and
+        replace its data folder if it is fenced."""
+        await voter.start()
+
+        async def is_decided() -> bool:
+            if not voter.is_running:
+                return (voter.data / "fenced").exists()
+            view, current = await self.status_of(voter), await self.status()
+            return bool(view["epoch"] == current["epoch"])
+
+        await self.until(f"{voter.name} to join or to be fenced", is_decided)
+        if not voter.is_running:
+            self.replaced_voters += 1
+            await self.insist("cluster", "remove", voter.node_id)
+            self._fenced_folders.append(await self.start_empty(voter))
+            await self.insist("cluster", "add", voter.node_id)
 
     async def recover(self, region: str) -> dict[str, Any]:
         """Follow the runbook after a failover: start the old nodes and see them fenced, submit the
@@ -370,20 +414,25 @@ class World:
             return all((node.data / "fenced").exists() and not node.is_running for node in nodes)
 
         await self.until(f"the nodes of {region} to be fenced", are_fenced)
-        folders = [word for node in nodes for word in ("--data", str(node.data))]
-        found: dict[str, Any] = await self.command(
+        paths, self._fenced_folders = [*(node.data for node in nodes), *self._fenced_folders], []
+        folders = [word for path in paths for word in ("--data", str(path))]
+        found: dict[str, Any] = await self.insist(
             "cluster", "lost", *folders, "--resubmit", "--encryption-key-file", self.key_file
         )
         for node in nodes:
-            await self.start_empty(node)
-            await self.command("cluster", "add", node.node_id, "--learner")
+            paths[paths.index(node.data)] = await self.start_empty(node)
+            await self.insist("cluster", "add", node.node_id, "--learner")
         await self.until_whole()
+        for path in paths:  # An hour would leave many gigabytes.
+            await asyncio.to_thread(shutil.rmtree, path)
         return found
 
-    async def start_empty(self, node: NodeChild) -> None:
-        node.data.rename(f"{node.data}.old{next(self._moved)}")
+    async def start_empty(self, node: NodeChild) -> Path:
+        """Start the node with an empty data folder, and return where the old folder is now."""
+        moved = node.data.rename(f"{node.data}.old{next(self._moved)}")
         node.argv = [*node.argv, "--join", "--peers", ",".join(self._peers)]
         await node.start()
+        return moved
 
     # -- the load --------------------------------------------------------------------------------
 
