@@ -4,7 +4,9 @@ It replays the log of the most advanced folder. Every entry that the new generat
 is lost. The jobs that clients submitted in those entries are exported as requests, one per line.
 Jobs that the cluster created itself, such as runs of schedules and steps of workflows, are only
 listed: the new primary creates them again if it has their schedule or workflow. Workflows that
-clients submitted in those entries are listed too, and nothing creates them or their steps again.
+clients submitted in those entries are exported to a second file.
+
+The folders may also be those of a region that failed over, and was fenced by a rival failover.
 
 Prints JSON. Exit codes: 0 on success, 1 if the folders cannot be used.
 """
@@ -20,18 +22,28 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 
 from cluster.actors.payloads.tenant_key_cache import DataKeys, KeyMissing
 from cluster.api.job_rendering import job_answer, time_text
 from cluster.api.jobs.proposal_helpers import ids_of
+from cluster.api.workflows.request_from_plans import request_of
 from cluster.backup import BackupError
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.log.data_folder_lock import FENCED_FILE, FenceMark
+from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.offline_reader import read_folder
-from cluster.consensus.members.regions_and_generations import Founding, generation_of
+from cluster.consensus.members.member_list import config_of
+from cluster.consensus.members.regions_and_generations import (
+    NO_LAYOUT,
+    Founding,
+    generation_of,
+    rivals_in,
+)
+from cluster.consensus.replication.applier import COMMAND
+from cluster.consensus.snapshots.file import read_members
 from cluster.encryption_at_rest import TenantKeys
 from cluster.insight.replay.recorded_log import open_record
 from cluster.machine import views
@@ -43,17 +55,21 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.state import State
+from cluster.machine.workflows import views as views_of_workflows
 from cluster.machine.workflows.commands import SubmitWorkflow
 from cluster.machine.workflows.table import Workflow
 from cluster.raft_state import RaftState
+from quorate.wire.workflows import OVER
 
 ON_CONFLICT = ("return", "return", "replace", "after", "in_order", "in_strict_order")
 # Commands that only record the progress of jobs and workers. The new primary repeats that work.
 ROUTINE = re.compile(
     r"Assign|Complete|Fail|Advance|Postpone|Save|Measure|Expire|Fire|Replan|Renew|Correct|Key|Note"
-    r"|ReleaseJobs|SetReleases|.*Worker$"
+    r"|ReleaseJobs|SetReleases|BeginGeneration|.*Worker$"
 )
 PARENT = re.compile(r"(\d+)\D")  # The key of a child job starts with its parent's id.
+# So does the key of a workflow that a job starts, or it is `job <id>`. A tenant may precede it.
+STARTER = re.compile(r"(?:[^.]+\.)??(?:(\d+)\D|job (\d+)$)")
 COPIED = ("name", "queue", "priority", "max_retries", "retry", "timeout_seconds", "tags", "keys")
 COPIED_TOO = ("expires_at", "total_timeout_seconds", "description", "metadata", "unique_key")
 
@@ -75,13 +91,15 @@ class LostJob(msgspec.Struct):
 
 
 class LostWorkflow(msgspec.Struct):
-    """A workflow that a client submitted after the cut. `job_ids` are the jobs of its steps."""
+    """A workflow that a client submitted after the cut. `job_ids` are the jobs of its steps.
+    `action` is `exported`, `finished`, `recreated` or `manual`, as for a job."""
 
     workflow_id: str
     name: str
     key: str | None
     status: str
     created_at: str | None
+    action: str
     job_ids: list[str] = []
 
 
@@ -95,9 +113,11 @@ class Losses:
         self.jobs: dict[int, LostJob] = {}
         self.requests: dict[int, dict[str, Any]] = {}
         self.workflows: dict[int, LostWorkflow] = {}
+        self.workflow_requests: dict[int, dict[str, Any]] = {}
         self._running: dict[int, Workflow] = {}  # the lost workflows that may still create jobs
         self._times: dict[int, tuple[int, int]] = {}  # each request's run_at and expires_at, in ms
         self._started: set[int] = set()
+        self._parents: dict[int, LostJob] = {}  # the lost job that submitted a job or a workflow
         self.other_changes: Counter[str] = Counter()
         self.entries = self.first_ms = 0
 
@@ -124,13 +144,22 @@ class Losses:
             for workflow_id in ids_of(result):
                 flow = self._state.tables.workflows.by_id.get(workflow_id)
                 if flow is not None and workflow_id >= first_id:
-                    self._running[workflow_id] = flow
-                    self.workflows[workflow_id] = LostWorkflow(
-                        str(workflow_id), flow.name, flow.key or None, "running",
-                        time_text(flow.created_ms),
-                    )  # fmt: skip
+                    self._note_workflow(flow, command)
         elif not isinstance(result, Rejected) and not ROUTINE.match(type(command).__name__):
             self.other_changes[type(command).__name__] += 1
+
+    def _note_workflow(self, flow: Workflow, command: SubmitWorkflow) -> None:
+        action = "manual"
+        if (request := request_of(command, self._data_keys.opened)) is not None:
+            action = "exported"
+            request.setdefault("key", f"lost-{self._generation}-{flow.id}")
+            self.workflow_requests[flow.id] = request
+        if starter := STARTER.match(flow.key):
+            self._note_parent(flow.id, int(starter[1] or starter[2]))
+        self._running[flow.id] = flow
+        self.workflows[flow.id] = LostWorkflow(
+            str(flow.id), flow.name, flow.key or None, "running", time_text(flow.created_ms), action
+        )
 
     def _note_steps(self, first_id: int) -> None:
         """Label the jobs that lost workflows have created in this entry."""
@@ -158,12 +187,9 @@ class Losses:
         )
         parent = PARENT.match(msgspec.json.decode(fields["unique_key"]) or "")
         links = (getattr(group, name, None) for name in ("depends_on", "on_success", "on_failure"))
-        if parent is not None and int(parent[1]) in self.jobs:
-            # Its parent is lost too. If the parent runs again, it submits this job again.
-            is_of_step = self.jobs[int(parent[1])].action == "lost_workflow"
-            action = "lost_workflow" if is_of_step else "recreated"
-        else:
-            action = "manual" if any(links) else "exported"
+        if parent is not None:
+            self._note_parent(job_id, int(parent[1]))
+        action = "manual" if any(links) else "exported"
         self._note_job(view.id, view.spec, view.created_ms, action)
         if action == "exported":
             self.requests[job_id] = self._request(view, group, fields)
@@ -211,18 +237,42 @@ class Losses:
         )  # fmt: skip
 
     def settle(self, *, with_finished: bool, now_ms: int) -> None:
-        """Bring the statuses up to date, and leave out of the export the jobs that have ended."""
-        for job_id, job in self.jobs.items():
+        """Bring the statuses up to date, and leave out of the export what has ended."""
+        for job_id, job in sorted(self.jobs.items()):  # A parent comes before its children.
             if (view := views.job(self._state, job_id)) is not None:
                 job.status = lifecycle.STATUS[view.state]
                 if view.attempt:
                     self._started.add(job_id)
+            job.action = self._action_of_child(job_id) or job.action
             is_over = job.status not in ("pending", "running")
             if is_over and job.action in ("exported", "manual") and not with_finished:
                 job.action = "finished"
-                self.requests.pop(job_id, None)
-            elif job_id in self.requests:
+            if job.action == "exported":
                 self._settle_times(job_id, now_ms)
+            else:
+                self.requests.pop(job_id, None)
+        for workflow_id, lost in self.workflows.items():
+            if (flow := views_of_workflows.workflow(self._state, workflow_id)) is not None:
+                lost.status = flow.status
+            if self._action_of_child(workflow_id):
+                lost.action = "recreated"
+            elif lost.status in OVER and not with_finished:
+                lost.action = "finished"
+            elif lost.status in ("paused", "undoing"):  # A new submission would run its steps.
+                lost.action = "manual"
+            if lost.action != "exported":
+                self.workflow_requests.pop(workflow_id, None)
+
+    def _note_parent(self, child_id: int, parent_id: int) -> None:
+        if parent_id in self.jobs:
+            self._parents[child_id] = self.jobs[parent_id]
+
+    def _action_of_child(self, child_id: int) -> str:
+        """Return the action of a job or workflow that its lost parent will submit again, or ""."""
+        parent = self._parents.get(child_id)
+        if parent is None or parent.action in ("finished", "expired"):
+            return ""
+        return "lost_workflow" if parent.action == "lost_workflow" else "recreated"
 
     def _settle_times(self, job_id: int, now_ms: int) -> None:
         """Remove the times that have passed from a request, because the cluster refuses them."""
@@ -236,34 +286,63 @@ class Losses:
             del self.requests[job_id]
 
 
-def _end_of_log(folder: Path) -> tuple[int, int]:
-    journal = read_folder(folder).journal
-    _, index, term = journal.entries[-1] if journal.entries else (b"", 0, journal.base_term)
-    return term, index or journal.base_index
+class Folder(NamedTuple):
+    """The end of a data folder's log, and the foundings in it. Greater is more advanced."""
+
+    term: int
+    last_index: int
+    path: Path
+    foundings: tuple[Founding, ...]
+
+    @property
+    def lineage(self) -> list[tuple[int, tuple[str, ...]]]:
+        return [(each.generation, each.founders) for each in self.foundings]
 
 
-def _founding_after(folders: Sequence[Path], term: int, known: Sequence[Founding]) -> Founding:
-    """Return the founding that ended the generation of `term`, from a fence mark or from the
-    foundings that the cluster reports."""
+def _read(path: Path) -> Folder:
+    found = read_folder(path)
+    journal, entries = found.journal, found.journal.entries
+    # A founding that no write follows may have failed. Such a log is of the previous generation.
+    written = (term for command, _, term in reversed(entries) if command[:1] == COMMAND)
+    generation = generation_of(next(written, journal.base_term))
+    entries = [entry for entry in entries if generation_of(entry[2]) <= generation]
+    _, index, term = entries[-1] if entries else (b"", journal.base_index, journal.base_term)
+    members = next(filter(None, (config_of(entry[0]) for entry in reversed(entries))), None)
+    if members is None and found.snapshots:
+        members = read_members(FILES, found.snapshots[-1], found.cluster)
+    layout = (members and members.layout) or NO_LAYOUT
+    return Folder(term, index, path, layout.foundings)
+
+
+def _founding_after(best: Folder, folders: Sequence[Path], known: Sequence[Founding]) -> Founding:
+    """Return the first founding that the log in `best` is not part of. The foundings that the
+    cluster reports come before the fence marks, because a mark may be that of a defeated rival."""
     marks = [path for folder in folders if (path := folder / FENCED_FILE).is_file()]
     marked = [msgspec.json.decode(path.read_bytes(), type=FenceMark).founding for path in marks]
-    for founding in (*marked, *known):
-        if founding.generation > generation_of(term):
-            return founding
-    raise BackupError(
-        "no failover has left these folders behind: give the data folders of the old primary's "
-        "nodes, and the address of the new primary in --nodes"
-    )
+    foreign = [
+        founding
+        for founding in (*known, *marked)
+        if founding.generation > generation_of(best.term) or rivals_in(best.foundings, (founding,))
+    ]
+    if not foreign:
+        raise BackupError(
+            "no failover has left these folders behind: give the data folders of the old primary's "
+            "nodes, and the address of the new primary in --nodes"
+        )
+    return min(foreign, key=lambda founding: founding.generation)
 
 
 def find_losses(
     folders: Sequence[Path], known: Sequence[Founding], keys: TenantKeys
 ) -> tuple[Losses, dict[str, Any]]:
     """Replay the most advanced folder. Return its losses, and a summary of the log."""
-    (term, last_index), folder = max((_end_of_log(each), each) for each in folders)
-    founding = _founding_after(folders, term, known)
+    logs = [_read(each) for each in folders]
+    best = max(logs, key=lambda log: log[:3])
+    folder, founding = best.path, _founding_after(best, folders, known)
+    # The log of a rival has nothing in common with the cluster's after its own cut.
+    shared = min(each.cut for each in rivals_in(best.foundings, (founding,)) or (founding,))
     record = open_record(str(folder), folder)
-    earlier = [start for start in record.starts if start.index <= founding.committed]
+    earlier = [start for start in record.starts if start.index <= min(founding.committed, shared)]
     start = earlier[-1] if earlier else record.starts[0]
     state = start.load()
     losses = Losses(state, keys, founding.generation)
@@ -275,16 +354,26 @@ def find_losses(
             losses.apply(batch)
     summary = {
         "generation": founding.generation,
-        "cut_index": founding.cut,
+        "cut_index": shared,
         "folder": str(folder),
-        "last_index": last_index,
-        "complete": start.index <= founding.cut,
+        "last_index": best.last_index,
+        "complete": start.index <= shared,
+        "other_generations": [str(log.path) for log in logs if log.lineage != best.lineage],
         "replayed_from": start.index,
         "entries": losses.entries,
         "from": time_text(losses.first_ms),
         "to": time_text(state.now_ms) if losses.entries else None,
     }
     return losses, summary
+
+
+def _export(path: Path | None, requests: dict[int, dict[str, Any]]) -> None:
+    if path is None:
+        return
+    # The payloads are decrypted, so only the owner may read the file.
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        for number in sorted(requests):
+            file.write(msgspec.json.encode(requests[number]) + b"\n")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -300,6 +389,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         type=Path,
         help="a new file to which the lost jobs' submission requests are written",
     )
+    parser.add_argument("--export-workflows", type=Path, help="the same for the lost workflows")
     parser.add_argument("--with-finished", action="store_true")
     parser.add_argument("--encryption-key-file", type=Path)
     args = parser.parse_args(argv)
@@ -310,12 +400,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         known = msgspec.json.decode(args.foundings, type=list[Founding])
         losses, summary = find_losses(args.folders, known, keys)
         losses.settle(with_finished=args.with_finished, now_ms=int(time.time() * 1000))
-        if args.export is not None:
-            # The payloads are decrypted, so only the owner may read the file.
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-            with os.fdopen(os.open(args.export, flags, 0o600), "wb") as file:
-                for job_id in sorted(losses.requests):
-                    file.write(msgspec.json.encode(losses.requests[job_id]) + b"\n")
+        _export(args.export, losses.requests)
+        _export(args.export_workflows, losses.workflow_requests)
     except KeyMissing as error:
         why = str(error).removeprefix("this node ").partition(":")[0]
         print(f"quorate: this command {why}: give --encryption-key-file", file=sys.stderr)

@@ -18,13 +18,19 @@ import msgspec
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.members.member_list import Standing
-from cluster.consensus.members.regions_and_generations import generation_of
+from cluster.consensus.members.regions_and_generations import (
+    NO_LAYOUT,
+    Founding,
+    Layout,
+    generation_of,
+)
 from cluster.consensus.public_types import ReadError, ReadFailure
 from cluster.consensus.read_only_views import Health, applied_members, health_of, regions_of
 from cluster.consensus_settings import api_url, members_of
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine import splits
 from cluster.machine.apply import Strictness, apply_in_steps
+from cluster.machine.audit.trail import NoteAct
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.command_results import DONE, Rejected
@@ -62,6 +68,13 @@ def _dispose(state: State) -> None:
     functions = state.tables.functions.by_job
     while functions:
         functions.popitem()  # Its scratch files are closed with the last reference.
+
+
+def _describe(founding: Founding, layout: Layout) -> str:
+    """Return the target of a failover's entry in the audit trail."""
+    region = layout.region_of(founding.founders[0])
+    forced = ", not the designated successor" * bool(founding.rank)
+    return f"to {region}{forced}: generation {founding.generation}, after log entry {founding.cut}"
 
 
 class RaftState:
@@ -405,7 +418,17 @@ class RaftState:
 
         life = self.consensus.members().life
         commands = opening(self.state, life, self.levels(), self._clock.now_ms())
+        if is_founding:  # Only one batch opens a generation, so the failover is audited once.
+            commands += self._audit_of_failover()
         self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], opened)
+
+    def _audit_of_failover(self) -> list[NoteAct]:
+        layout = self.consensus.members().layout or NO_LAYOUT
+        return [
+            NoteAct(each.by, "fail over", _describe(each, layout))
+            for each in layout.foundings
+            if each.by and each.generation > generation_of(self.state.epoch)
+        ]
 
     def _skip_lost_numbers(self, term: int) -> None:
         """Propose the first batch after a failover. It keeps the previous epoch and time, so that
@@ -416,8 +439,10 @@ class RaftState:
                 self._skipped_in = term
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
 
-        state = self.state
-        command = after_failover(state, self._clock.now_ms())
+        state, foundings = self.state, (self.consensus.members().layout or NO_LAYOUT).foundings
+        command = after_failover(
+            state, self._clock.now_ms(), foundings[-1].rank if foundings else 0
+        )
         entry = encode_entry(state.epoch, state.now_ms, [command], state.setbacks)
         self.consensus.propose(entry, skipped)
 

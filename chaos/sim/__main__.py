@@ -88,7 +88,7 @@ def _run(world: str, seed: int, options: argparse.Namespace, echo: bool, fast_pa
         )
         return Told(world, seed, raft.failures, summary, raft.tail)
     if world == "regions":
-        run = run_regions(seed, options.seconds / 4, echo)
+        run = run_regions(seed, options.seconds / 4, echo, fast_paths)
         summary = f"trace {run.digest}, {run.acknowledged} acknowledged, {run.counters}"
         return Told(world, seed, run.failures, summary, run.tail)
     minutes = options.minutes * (TIMES_FACTOR if world == "times" else 1)

@@ -23,7 +23,7 @@ from .log.journal import Journal
 from .log.recovery import Recovered, read_journal, settle
 from .log.segments import Batch, SegmentFiles
 from .log.spill_to_disk import LogSpiller, ReadAhead
-from .members.change_request import change_members
+from .members.change_request import RETRY_S, change_members
 from .members.current_configuration import Roster
 from .members.identity import Identity, cluster_id_of, cluster_key, new_identity
 from .members.member_list import NOBODY, MemberList, Standing
@@ -501,17 +501,35 @@ class Consensus:
 
     async def set_lease(self, lease_ms: int, timeout_ms: int) -> None:
         """Set the period of the standby lease, or lift the lease with 0. Only the leader can do
-        this, and it need not hold the lease. Errors are as for `add_member`."""
-        core = self._leading()
+        this, and it need not hold the lease. Errors are as for `add_member`.
+
+        A failover waits for the lease only if one of its voters knows it. So this returns only when
+        a majority of every region has the new period on disk. Lifting the lease does not wait."""
+        core, give_up_at = self._leading(), now() + timeout_ms / 1000
         change = functools.partial(core.regions.set_lease, lease_ms)
         await change_members(core, self.wake, change, timeout_ms)
+        index, term = core.roster.index, core.engine.term
+        while lease_ms and (unaware := core.regions.unaware_of(index)):
+            await asyncio.sleep(RETRY_S)
+            is_leading = core.engine.is_leader and core.engine.term == term and not core.halted
+            if not is_leading or now() > give_up_at:
+                raise MembershipError(
+                    "change_pending",
+                    f"the primary has the lease, but {', '.join(unaware)} did not confirm it, so a "
+                    "failover might not wait for it. Check those members and repeat the command, "
+                    "or run `quorate cluster lease off`",
+                )
 
-    async def fail_over(self, region: str, *, ignore_obstacles: bool = False) -> FailedOver:
+    async def fail_over(
+        self, region: str, *, ignore_obstacles: bool = False, at_ms: int = 0, by: str = ""
+    ) -> FailedOver:
         """Make this node's region the primary without the consent of the voters. Writes that the
-        region has not received are lost. Raises MembershipError."""
+        region has not received are lost. `at_ms` is the wall-clock time, and `by` is the operator
+        for the audit trail. Raises MembershipError."""
         from .regions.failover import fail_over
 
-        return await fail_over(self._leading(), region, ignore_obstacles=ignore_obstacles)
+        core = self._leading()
+        return await fail_over(core, region, ignore_obstacles=ignore_obstacles, at_ms=at_ms, by=by)
 
     def _leading(self) -> Core:
         if self._running is None:

@@ -93,6 +93,14 @@ def _own_region(view: View) -> str | None:
     return next((m.get("region") for m in view["members"] if m["id"] == view["node_id"]), None)
 
 
+def _progress(view: View) -> tuple[int, int]:
+    return view["term"], view["consensus"].get("members_epoch", 0)
+
+
+def _lease_seconds(view: View) -> float:
+    return (view.get("regions") or {}).get("lease_seconds") or 0.0
+
+
 async def fail_over(client: Client, region: str, *, force: bool = False) -> View:
     """Makes the standby in `region` the primary, and returns the node's description of the loss.
     Raises Conflict if that would be unsafe."""
@@ -104,15 +112,16 @@ async def fail_over(client: Client, region: str, *, force: bool = False) -> View
             f"no node of the region {region!r} answers; the members' regions are: "
             f"{', '.join(known) or 'none'}"
         )
-    url, view = max(standby.items(), key=lambda pair: pair[1]["term"])
-    lease_seconds = (view.get("regions") or {}).get("lease_seconds") or 0.0
+    url, view = max(standby.items(), key=lambda pair: _progress(pair[1]))
+    lease_seconds = _lease_seconds(view)
     leaders = [
         each["node_id"]
         for each in views.values()
         if each["is_leader"] and each.get("generation", 0) >= view["generation"]
-        if _own_region(each) != region
+        # The lease stops the primary in time only if both sides know it.
+        if _own_region(each) != region and not (lease_seconds and _lease_seconds(each))
     ]
-    if leaders and not lease_seconds and not force:
+    if leaders and not force:
         raise Conflict(
             f"the primary still answers: {leaders[0]} leads. If it reaches the standby, use "
             f"`quorate cluster switchover --to {region}`. If not, stop its nodes first, or accept "

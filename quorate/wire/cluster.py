@@ -84,7 +84,7 @@ class SwitchoverRequest(Request):
 
 class FailoverRequest(Request):
     """Makes the region `to` the primary. With `force`, it need not be the designated successor,
-    and may lack encryption keys. If two regions fail over, both keep running jobs."""
+    and may lack encryption keys. If two regions fail over, both run jobs until they meet."""
 
     to: Region
     force: bool = False

@@ -21,12 +21,19 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
+from cluster.api.workflows.request_from_plans import request_of
 from cluster.backup.archive_detection import open_bundle
 from cluster.backup.restore import restore
+from cluster.consensus import MembershipError
 from cluster.consensus.members.regions_and_generations import Layout
+from cluster.consensus.read_only_views import regions_of
 from cluster.consensus.regions import failover, lease, switchover_decisions
 from cluster.encryption_at_rest import TenantKeys
 from cluster.lost_jobs import find_losses
+from cluster.machine.audit.trail import Entry
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
+from cluster.machine.workflows.output_conditions import Condition
 from quorate import Client, QuorateError, SyncClient
 from quorate.cli import main
 from quorate.cli.cluster.region_failover import _resubmit
@@ -69,6 +76,12 @@ class Site:
         await self.nodes[-1].start()
         return self.nodes[-1]
 
+    async def require_keys(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Switch access control on, and use the admin's key from now on."""
+        monkeypatch.setenv("QUORATE_KEY", (await self.client.access.init(grace=0)).key)
+        await self.client.close()
+        self.client = Client([node.settings.http for node in self.nodes], retry_seconds=60)
+
     async def command(self, *words: str) -> tuple[int, Any, str]:
         """Run `quorate cluster ...`, and return its exit code, its JSON and its complaints."""
         urls = ",".join(node.settings.http for node in self.nodes)
@@ -91,6 +104,10 @@ async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(60):
         while not condition():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
+
+
+def audited(node: Node, action: str) -> list[Entry]:
+    return [entry for entry in node.raft.state.tables.audit.rows() if entry.action == action]
 
 
 def warnings_of(node: Node) -> str:
@@ -262,7 +279,7 @@ async def test_only_the_successor_fails_over_without_force(site: Site) -> None:
     primary, first, _ = [await site.start(region) for region in ("eu", "us", "ap")]
     assert (await site.command("status"))[1]["regions"]["successor"] == "us"
     await asyncio.gather(primary.stop(), first.stop())
-    with pytest.raises(Conflict, match=r"us is the designated successor.*same job ids"):
+    with pytest.raises(Conflict, match=r"us is the designated successor.*both run jobs"):
         await fail_over(site.client, "ap")
     assert (await fail_over(site.client, "ap", force=True))["failover"]["generation"] == 1
 
@@ -331,8 +348,8 @@ async def test_lost_handles_times_that_have_passed_and_names_workflows(site: Sit
     )
     step, delayed, expiring = report["jobs"]
     assert (code, step["action"], report["other_changes"]) == (0, "lost_workflow", {})
-    assert [(w["name"], w["job_ids"]) for w in report["workflows"]] == [
-        ("report", [step["job_id"]])
+    assert [(w["name"], w["job_ids"], w["action"]) for w in report["workflows"]] == [
+        ("report", [step["job_id"]], "exported")
     ]
     assert delayed["new_job_id"] and expiring["new_job_id"]
     assert "run_at" not in export.read_text() and "expires_at" in export.read_text()
@@ -344,6 +361,172 @@ async def test_lost_handles_times_that_have_passed_and_names_workflows(site: Sit
     )
     assert [job.action for job in losses.jobs.values()] == ["lost_workflow", "exported", "expired"]
     assert list(losses.requests) == [int(delayed["job_id"])]
+
+
+CALLBACK = {"name": "tell", "payload": {"to": "ann"}, "on_failure": {"name": "page"}}
+INNER = [
+    {"id": "x", "name": "t", "payload": {"from": {"$output": "a"}}},
+    {"id": "y", "workflow": [{"id": "z", "name": "t"}], "after": ["x"]},
+]
+STEPS = [
+    {"id": "a", "name": "t", "payload": {"text": "private\n"}, "priority": 1, "tags": ["x"],
+     "max_retries": 7, "retry": {"strategy": "fixed", "base_seconds": 3}, "locks": ["l"],
+     "keys": {"customer": "c1"}, "requires": {"disk": "ssd"}, "metadata": {"order": "7"},
+     "queue_timeout_seconds": 900, "undo": {"name": "refund"}, "on_success": CALLBACK},
+    {"id": "map", "name": "t", "each": "a", "max_parallel": 2, "payload": {"n": {"$item": True}}},
+    {"id": "list", "command": "true", "each": [1, {"private": 2}]},
+    {"id": "if", "name": "t", "after": [{"step": "a", "on": "ended"}]},
+    {"id": "any", "name": "t", "join": "any", "payload": None,
+     "after": [{"step": "map", "at_least": 1}, {"step": "if", "on": "failure"}]},
+    {"id": "event", "wait_for": {"event": "paid", "timeout_seconds": 60, "consume": True}},
+    {"id": "sleep", "wait_for": {"until": "2040-01-01T00:00:00Z"}, "after": ["event"]},
+    {"id": "inner", "workflow": INNER, "after": ["a", "sleep"]},
+    {"id": "last", "name": "t", "after": ["inner"]},
+]  # fmt: skip
+WORKFLOW = {
+    "name": "order", "steps": STEPS, "timeout_seconds": 3600,
+    "traceparent": f"00-{'1' * 32}-{'2' * 16}-01",
+    "logical_time": {"nominal_at": "2026-03-01T00:00:00Z", "timezone": "Europe/Berlin"},
+}  # fmt: skip
+
+
+async def test_lost_submits_a_tenants_encrypted_workflows(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys = site.folder / "keys"
+    keys.write_text(TENANT_KEY.replace("default", "red"))
+    primary, standby = [await site.start(each, encryption_key_file=keys) for each in ("eu", "us")]
+    await site.require_keys(monkeypatch)
+    await site.client.access.encrypt("red")
+    key = (await site.client.access.create("app", "admin", tenant="red")).key
+    await until(lambda: standby.raft.applied_index >= primary.raft.applied_index)
+    await standby.stop()
+    async with Client(site.client.transport.nodes, key=key, retry_seconds=60) as red:
+        post = red.transport.json
+        before = await post("POST", "/v1/workflows", WORKFLOW)
+        pending, ended = await red.submit("t"), await red.submit("t")
+        await red.jobs.cancel(ended.id)
+        orphan = await red.submit("t", key=f"{ended.id}/child")
+        for name in ("paused", "cancelled", f"job {pending.id}", f"job {ended.id}"):
+            request = {"name": name, "key": name, "steps": STEPS[:1]}
+            flow = await post("POST", "/v1/workflows", request)
+            if verb := {"paused": "pause", "cancelled": "cancel"}.get(name):
+                await post("POST", f"/v1/workflows/{flow['id']}/{verb}", {})
+        await primary.stop()
+        await site.run(standby.settings)
+        await fail_over(site.client, "us")
+
+        lost = ("lost", "--data", str(primary.settings.data), "--encryption-key-file", str(keys))
+        export = site.folder / "workflows.ndjson"
+        code, report, _ = await site.command(*lost, "--resubmit", "--export-workflows", str(export))
+        actions = [flow["action"] for flow in report["workflows"]]
+        assert (code, actions) == (0, ["exported", "manual", "finished", "recreated", "exported"])
+        assert export.read_text().count("private") == 3 and "qbox" not in export.read_text()
+        assert next(job for job in report["jobs"] if job["job_id"] == orphan.id)["new_job_id"]
+        after = await post("GET", f"/v1/workflows/{report['workflows'][0]['new_workflow_id']}")
+        for name in ("id", "name", "queue", "after", "status"):
+            assert [step[name] for step in after["steps"]] == [s[name] for s in before["steps"]]
+        assert after["nominal_at"] == before["nominal_at"]
+        first = await red.jobs.get(after["steps"][0]["job_id"])
+        assert (first.payload, first.max_retries) == ({"text": "private\n"}, 7)
+    assert (await site.command(*lost, "--resubmit"))[1]["workflows"] == report["workflows"]
+
+
+def test_a_workflow_that_no_request_describes_is_not_exported() -> None:
+    step = StepPlan("a", JobSpec("t"), (b"1",))
+    branch = replace(step, id="b", after=(Edge(0, when=Condition("/total", ">", 0)),))
+    assert request_of(SubmitWorkflow("flow", (step, branch)), bytes) is not None
+    assert request_of(SubmitWorkflow("flow", (replace(step, told_at=(3,)),)), bytes) is None
+
+
+async def test_a_failover_a_switchover_and_the_lifting_of_an_expired_lease_are_audited(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost, first = await site.start("ap"), await site.start("eu")
+    await site.require_keys(monkeypatch)
+    await until(lambda: first.raft.applied_index >= lost.raft.applied_index)
+    await lost.stop()
+    await fail_over(site.client, "eu")
+    second = await site.start("us")
+    await switch_over(site.client, "us")
+    await second.raft.consensus.set_lease(1_000, 30_000)
+    await first.stop()
+    await until(lambda: second.raft.lacks_lease)
+    assert (await site.command("lease", "off"))[0] == 0
+    (entry,) = audited(second, "fail over")
+    assert entry.by and entry.target.startswith("to eu: generation 1, after log entry")
+    assert json.loads(audited(second, "switch over")[0].target) == {"to": "us"}
+    assert json.loads(audited(second, "set standby lease")[0].target) == {"seconds": 0}
+
+
+async def test_setting_the_lease_waits_until_the_standby_has_it(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary, standby = await site.start("eu"), await site.start("us")
+    consensus, regions = primary.raft.consensus, regions_of(primary.raft.consensus)
+    assert regions is not None
+    await consensus.set_lease(60_000, 30_000)
+    assert standby.raft.consensus.members().layout.lease_ms == 60_000
+    await standby.stop()
+    monkeypatch.setattr(regions.placement, "is_healthy", lambda member: True)  # It just failed.
+    with pytest.raises(MembershipError, match=f"{standby.settings.advertise} did not confirm"):
+        await consensus.set_lease(50_000, 1_000)
+    await consensus.set_lease(0, 30_000)
+
+
+@pytest.mark.parametrize("order", [("us", "ap"), ("ap", "us")])
+async def test_of_two_rival_failovers_the_later_survives_and_lost_returns_the_others_jobs(
+    site: Site, order: tuple[str, str]
+) -> None:
+    """The later region has more of the old primary's log, so the two cuts differ."""
+    nodes = {region: await site.start(region) for region in ("eu", "us", "ap")}
+    primary, loser, winner = nodes["eu"], nodes[order[0]], nodes[order[1]]
+    await until(lambda: len({node.raft.members_epoch for node in site.nodes}) == 1)
+    await loser.stop()
+    shared = [await site.client.submit("t", "shared") for _ in range(20)]
+    await until(lambda: winner.raft.applied_index >= primary.raft.applied_index)
+    await winner.stop()
+    unreplicated = await site.client.submit("t")
+    await primary.stop()
+
+    async def fail_over_alone(node: Node) -> str:
+        running = await site.run(node.settings)
+        async with Client(node.settings.http, retry_seconds=60) as client:
+            await fail_over(client, node.settings.region, force=True)
+            job = await client.submit("t", node.settings.region)
+        if node is loser:
+            await start_and_be_fenced(site, primary)
+            await running.stop()
+        return job.id
+
+    lost_id, kept_id = await fail_over_alone(loser), await fail_over_alone(winner)
+    assert abs(int(lost_id) - int(kept_id)) > 10**10
+    survivor = site.nodes[-1]
+    await start_and_be_fenced(site, loser)
+    assert survivor.raft.is_leader and (await site.client.jobs.get(shared[-1].id))
+
+    folders = [word for node in (loser, primary) for word in ("--data", str(node.settings.data))]
+    code, _, complaint = await site.command("lost", *folders)
+    assert code == 1 and "belong to another generation" in complaint
+    for words, job_id in ((folders[:2], lost_id), (folders[2:], unreplicated.id)):
+        code, report, _ = await site.command("lost", *words, "--resubmit")
+        assert (code, report["other_changes"]) == (0, {})
+        assert [(job["job_id"], job["action"]) for job in report["jobs"]] == [(job_id, "exported")]
+
+    def dialled() -> set[str]:
+        return {*survivor.raft.consensus.members().layout.possible_rivals}
+
+    if order[1] == "ap":
+        assert (await site.command("remove", loser.settings.advertise))[0] == 0
+        assert dialled() == {primary.settings.advertise}
+    else:
+        assert not dialled()
+
+
+async def start_and_be_fenced(site: Site, node: Node) -> None:
+    with suppress(NodeStartError):  # It may be fenced before its start is complete.
+        await (await site.run(node.settings)).ended()
+    assert "is fenced" in (site.nodes[-1].failure or "")
 
 
 async def test_a_refused_job_does_not_hold_back_the_other_lost_jobs(site: Site) -> None:
@@ -413,9 +596,7 @@ async def test_a_failover_fences_the_primary_and_lost_returns_its_jobs(
     copy = await post("GET", f"/v1/jobs/{new_id}")
     assert {name: copy[name] for name in SAME} == {name: original[name] for name in SAME}
 
-    with suppress(NodeStartError):  # It may be fenced before its start is complete.
-        await (await site.run(primary.settings)).ended()
-    assert "is fenced" in (site.nodes[-1].failure or "")
+    await start_and_be_fenced(site, primary)
     with pytest.raises(NodeStartError, match="quorate cluster lost"):
         await Node(primary.settings).start()
     assert (await site.command(*lost))[1]["jobs"] == report["jobs"], "a repeat submits nothing new"

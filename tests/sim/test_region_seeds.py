@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.sim.raft.regions import run_seed
+from chaos.sim.raft.regions import run_rival_seed, run_seed
 from cluster import raft_state
 from cluster.consensus.regions import lease, new_generation_election
 from cluster.machine.commands import RaiseLevel
@@ -17,6 +17,15 @@ def test_regions_keep_their_invariants(seed: int) -> None:
     report = run_seed(seed)
     assert not report.failures, f"replay: python -m chaos.sim --world regions --seed {seed}"
     assert report.acknowledged
+
+
+@pytest.mark.parametrize(
+    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(3, 53))]
+)
+def test_one_of_two_rival_generations_remains(seed: int) -> None:
+    report = run_rival_seed(seed)
+    assert not report.failures
+    assert report.counters["lost"]
 
 
 def test_a_distant_learner_catches_up_although_its_snapshot_takes_long() -> None:

@@ -9,6 +9,7 @@ R3  An acknowledged write is missing exactly if a founding says that it gave the
     `quorate cluster lost` relies on that. So a switchover loses nothing.
 R4  All nodes of a generation have the same state at the same index, and a term has one leader.
 R5  A failover is refused while the primary works, and every old node is fenced after one.
+R6  If two regions fail over side by side, exactly one remains when they meet (`RivalWorld`).
 
 Until the first failover, all invariants of the ordinary Raft simulation are checked as well.
 """
@@ -19,7 +20,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
 from itertools import product
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -36,7 +37,8 @@ from cluster.machine.levels import ISOLATION
 from cluster.machine.locks import AcquireLock
 
 REGIONS = {"eu": ("n1:1", "n2:1", "n3:1"), "us": ("n4:1", "n5:1", "n6:1")}
-SHAPE = Shape(members=3, spares=3, settings=(("heartbeat_ms", 75), ("append_entries_max", 1024)))
+RIVALS = {"eu": ("n1:1",), "us": ("n2:1", "n3:1", "n4:1"), "ap": ("n5:1", "n6:1", "n7:1")}
+SETTINGS = (("heartbeat_ms", 75), ("append_entries_max", 1024))
 ROUNDS = 3
 WITHIN_S = 40.0
 CHANGE_MS = 3_000
@@ -58,13 +60,15 @@ class Write:
 class DigestsByTerm(Digests):
     """Compares states only where their logs end in the same entry, because generations diverge."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, group_of: Callable[[str], str] = lambda node_id: "") -> None:
         super().__init__(world)
-        self._by_entry: dict[tuple[int, int | None], int] = {}
+        self._group_of = group_of
+        self._by_entry: dict[tuple[str, int, int | None], int] = {}
 
     def applied(self, life: Life, index: int, digest: int) -> None:
         term = life.probe.term_at(index) if life.probe is not None else None
-        if term is not None and self._by_entry.setdefault((index, term), digest) != digest:
+        entry = self._group_of(life.id), index, term
+        if term is not None and self._by_entry.setdefault(entry, digest) != digest:
             self._world.fail(f"{life.id} has another state than the others at entry {index}")
 
     def look(self, life: Life) -> None:
@@ -74,26 +78,34 @@ class DigestsByTerm(Digests):
 class RegionWorld(World):
     """One history. An operator plays a few rounds, and restores the standby after each."""
 
-    def __init__(self, loop: NodeLoop, seed: int, echo: bool) -> None:
-        super().__init__(loop, seed, frozenset(), SHAPE, echo)
+    regions: ClassVar[dict[str, tuple[str, ...]]] = REGIONS
+
+    def __init__(self, loop: NodeLoop, seed: int, echo: bool, fast_paths: bool = True) -> None:
+        voters, *standbys = map(len, self.regions.values())
+        settings = (*SETTINGS, ("fast_paths", fast_paths))
+        shape = Shape(members=voters, spares=sum(standbys), settings=settings)
+        super().__init__(loop, seed, frozenset(), shape, echo)
         self.digests = DigestsByTerm(self)
         self.is_calm = self.is_quick = False
-        for region, members in REGIONS.items():
+        for region, members in self.regions.items():
             for member in members:
                 machine = self.machines[member]
                 machine.config = replace(machine.config, meta={"region": region})
                 machine.is_used = True
         nearby, distance_s = self.fabric.latency_s, self.rng.choice((0.005, 0.04, 0.075))
         self.fabric.latency_s = lambda source, target: (  # type: ignore[method-assign]
-            nearby(source, target) + distance_s * (_region(source) != _region(target))
+            nearby(source, target) + distance_s * (self._region(source) != self._region(target))
         )
-        self.primary, self.standby = REGIONS
+        self.primary, self.standby, *_ = self.regions
         self.writes: list[Write] = []
         self.has_failed_over = False
-        self._leased: set[int] = set()  # The generations whose members all know of a lease.
+        self._leased: set[int] = set()  # The generations whose lease is confirmed.
         self._newest_acknowledging = 0
         self._leaders: dict[int, Life] = {}
         self._left_behind: set[str] = set()
+
+    def _region(self, node_id: str) -> str:
+        return next(name for name, members in self.regions.items() if node_id in members)
 
     # What the nodes do ---------------------------------------------------------------------
 
@@ -236,7 +248,7 @@ class RegionWorld(World):
                 return False
             members = leader.consensus.members()
             is_known = all(life.consensus.members() == members for life in self.lives())
-            is_placed = members.voters == REGIONS[self.primary]
+            is_placed = members.voters == self.regions[self.primary]
             return is_known and is_placed and len(_layout(leader).regions) == len(self.machines)
 
         await self._repeat("a complete standby", is_whole, self._repair_one)
@@ -257,7 +269,7 @@ class RegionWorld(World):
                 if self._serving() is leader:
                     self._wipe(machine)
             elif not is_member:
-                is_voter = _region(node_id) == self.primary
+                is_voter = self._region(node_id) == self.primary
                 standing: Any = "joining" if is_voter else "learner"
                 await self._ask(leader, consensus.add_member(node_id, CHANGE_MS, standing))
 
@@ -270,19 +282,18 @@ class RegionWorld(World):
         machine.start()
 
     async def _choose_lease(self, lease_ms: int) -> None:
-        async def attempt() -> None:
-            if (leader := self._serving()) is not None and _layout(leader).lease_ms != lease_ms:
-                await self._ask(leader, leader.consensus.set_lease(lease_ms, CHANGE_MS))
+        """R1 must hold as soon as the leader has confirmed the request."""
+        is_confirmed = False
 
-        def is_known() -> bool:
-            return all(
-                _layout(life).lease_ms == lease_ms and life.probe and life.probe.members_are_durable
-                for life in self.lives()
-            )
+        async def attempt() -> None:
+            nonlocal is_confirmed
+            if (leader := self._serving()) is not None:
+                setting = leader.consensus.set_lease(lease_ms, CHANGE_MS)
+                is_confirmed = not await self._ask(leader, setting)
 
         generation = _layout(self.lives()[0]).generation
         self._leased.discard(generation)
-        await self._repeat(f"a lease of {lease_ms} ms", is_known, attempt)
+        await self._repeat(f"a lease of {lease_ms} ms", lambda: is_confirmed, attempt)
         if lease_ms:
             self._leased.add(generation)
 
@@ -299,7 +310,9 @@ class RegionWorld(World):
 
         def is_done() -> bool:
             leader = self._serving()
-            is_moved = leader is not None and leader.consensus.members().voters == REGIONS[target]
+            is_moved = (
+                leader is not None and leader.consensus.members().voters == self.regions[target]
+            )
             return is_moved and leader is not None and not _layout(leader).moving_to
 
         faults = self.loop.create_task(self._disturb(tuple(self.machines), seconds))
@@ -308,14 +321,14 @@ class RegionWorld(World):
         self.primary, self.standby = self.standby, self.primary
 
     async def _needless(self, seconds: float) -> None:
-        life = self.machines[self.rng.choice(REGIONS[self.standby])].life
+        life = self.machines[self.rng.choice(self.regions[self.standby])].life
         assert life is not None
         error = await self._ask(life, life.consensus.fail_over(self.standby))
         if not isinstance(error, MembershipError) or error.code != "unsafe":
             self.fail(f"R5: a failover beside a working primary ended with {error!r}")
 
     async def _fail_over(self, seconds: float) -> None:
-        rng, old, new = self.rng, REGIONS[self.primary], REGIONS[self.standby]
+        rng, old, new = self.rng, self.regions[self.primary], self.regions[self.standby]
         generation = _layout(self.lives()[0]).generation
         # Only an undisturbed leader keeps acknowledging writes until its lease ends.
         unrest_s = rng.choice((0.0, rng.uniform(0, seconds)))
@@ -360,14 +373,19 @@ class RegionWorld(World):
             await self._repeat("R5: the old nodes' fencing", lambda: self._left_behind >= {*old})
         self.primary, self.standby = self.standby, self.primary
 
-    async def _disturb(self, victims: tuple[str, ...], seconds: float) -> None:
-        """Kill, pause or cut off one node at a time, preferably one that leads or is founding."""
+    async def _disturb(
+        self, victims: tuple[str, ...], seconds: float, peers: tuple[str, ...] = ()
+    ) -> None:
+        """Kill, pause or cut off one node at a time, preferably one that leads or is founding. It
+        is cut off from some of `peers`, by default of all nodes."""
         rng, until = self.rng, self.loop.time() + seconds
         while self.loop.time() < until:
             await self._until(lambda: any(map(self._is_founding, victims)), rng.uniform(0, 1.5))
             busy = [each for each in victims if self._is_founding(each) or self._leads(each)]
             machine = self.machines[rng.choice(busy if busy and rng.random() < 0.7 else victims)]
-            others = [each for each in self.machines if each != machine.id and rng.random() < 0.7]
+            others = [
+                each for each in peers or self.machines if each != machine.id and rng.random() < 0.7
+            ]
             links = [(machine.id, each) for each in others]
             fault = rng.choice(("kill", "power_off", "pause", "cut"))
             if fault == "cut":
@@ -399,8 +417,77 @@ class RegionWorld(World):
         )
 
 
-def _region(node_id: str) -> str:
-    return "eu" if node_id in REGIONS["eu"] else "us"
+class RivalWorld(RegionWorld):
+    """Three regions are cut off from each other, and both standbys fail over by force."""
+
+    regions = RIVALS
+
+    def __init__(self, loop: NodeLoop, seed: int, echo: bool) -> None:
+        super().__init__(loop, seed, echo)
+        self.digests = DigestsByTerm(self, self._region)  # Rivals use the same terms.
+
+    def moved(self, life: Life) -> None:
+        if not self.has_failed_over:
+            super().moved(life)
+
+    async def run(self, seconds: float) -> None:
+        rng = self.rng
+        for machine in self.machines.values():
+            machine.start()
+        self.adopt(self.loop.create_task(self._write_forever(0.1)))
+        await self._restore_standby()
+        pairs = product(self.machines, repeat=2)
+        links = [(one, other) for one, other in pairs if self._region(one) != self._region(other)]
+        for link in rng.sample(links, len(links)):
+            self.fabric.cut(*link)
+            await asyncio.sleep(rng.choice((0.0, 0.0, 0.05)))
+        self.has_failed_over = True
+        await asyncio.gather(self._force("us", seconds), self._force("ap", seconds))
+        for link in rng.sample(links, len(links)):
+            self.fabric.heal(*link)
+            await asyncio.sleep(rng.choice((0.0, 0.05)))
+        await asyncio.sleep(seconds)
+        await self._repeat("R6: one region to remain", lambda: len(self._remaining()) == 1)
+        (region,), written = self._remaining(), len(self.writes)
+        await self._repeat("a write in the end", lambda: len(self.writes) > written)
+        await self._repeat("a leader in the end", lambda: self._leader_in(region) is not None)
+        self._judge_rivals(region)
+
+    def _remaining(self) -> set[str]:
+        return {self._region(each) for each in self.machines if each not in self._left_behind}
+
+    def _leader_in(self, region: str) -> Life | None:
+        leaders = (life for life in self.lives() if life.raft.is_leader)
+        return next((life for life in leaders if self._region(life.id) == region), None)
+
+    async def _force(self, region: str, seconds: float) -> None:
+        rng, members = self.rng, self.regions[region]
+        await asyncio.sleep(rng.uniform(0, seconds))
+        faults = self.loop.create_task(self._disturb(members, rng.choice((0.0, seconds)), members))
+
+        async def attempt() -> None:
+            if (life := self.machines[rng.choice(members)].life) is not None and life.is_started:
+                at_ms = life.clock.now_ms()
+                forced = life.consensus.fail_over(region, ignore_obstacles=True, at_ms=at_ms)
+                await self._ask(life, forced)
+
+        await self._repeat(f"{region} to lead", lambda: bool(self._leader_in(region)), attempt)
+        await faults
+
+    def _judge_rivals(self, region: str) -> None:
+        leader = self._leader_in(region)
+        assert leader is not None
+        founding, locks = _layout(leader).foundings[-1], leader.raft.state.tables.locks.by_name
+        ids: dict[bool, set[int]] = {True: set(), False: set()}
+        for write in self.writes:
+            is_own = f"{write.name.partition('-')[2]}:1" in founding.founders
+            is_kept = is_own or founding.inherits(write.index, write.term)
+            if is_kept != (write.name in locks):
+                self.fail(f"R3: {write} is {'missing' if is_kept else 'there'} after {founding}")
+            ids[is_own].add(write.next_job_id // 10**9)
+        if ids[True] & ids[False]:
+            self.fail("R2: the rivals issue the same job ids")
+        self.counters["lost"] = sum(write.name not in locks for write in self.writes)
 
 
 def _layout(life: Life) -> Layout:
@@ -421,6 +508,13 @@ def _raw(command: object) -> msgspec.Raw:
     return msgspec.Raw(msgspec.msgpack.encode(command))
 
 
-def run_seed(seed: int, seconds: float = 3.0, echo: bool = False) -> Report:
+def run_seed(
+    seed: int, seconds: float = 3.0, echo: bool = False, fast_paths: bool = True
+) -> Report:
     """Simulate one history. The report lists the violated invariants."""
-    return live_in(RegionWorld(NodeLoop(), seed, echo), seconds)
+    return live_in(RegionWorld(NodeLoop(), seed, echo, fast_paths), seconds)
+
+
+def run_rival_seed(seed: int, seconds: float = 3.0, echo: bool = False) -> Report:
+    """Simulate one history in which two regions fail over."""
+    return live_in(RivalWorld(NodeLoop(), seed, echo), seconds)

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.actors.services_for_api import NotLeader, Services
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.api.access.auth_middleware import TARGET_MAX
 from cluster.api.access.role_permissions import ADMIN, Need
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.job_rendering import time_field
+from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.nodes.members import CHANGE_MS, failover_view, regions_view
 from cluster.consensus import MembershipError
+from cluster.consensus.members.change_request import RETRY_S
 from cluster.consensus.regions.region_coordinator import NO_REGIONS
+from cluster.machine.audit.trail import NoteAct
 from quorate.wire.cluster import (
     LEASE_SECONDS_MIN,
     FailoverAnswer,
@@ -25,6 +30,8 @@ from quorate.wire.cluster import (
 log = logging.getLogger("quorate.regions")
 
 routes = Routes("cluster")
+
+SET_LEASE = "set standby lease"
 
 
 def _regions(services: Services) -> RegionsView:
@@ -82,7 +89,10 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     replicated_ms = raft.state.now_ms
     log.warning("%s asks for a failover to %s", SIGNER.get() or "an operator", request.to)
     try:
-        done = await raft.consensus.fail_over(request.to, ignore_obstacles=request.force)
+        done = await raft.consensus.fail_over(
+            request.to, ignore_obstacles=request.force, at_ms=services.clock.now_ms(),
+            by=SIGNER.get(),
+        )  # fmt: skip
     except MembershipError as error:
         code = "failover_unfinished" if error.code == "unknown" else "region_refused"
         raise ProblemError(code, str(error)) from None
@@ -96,22 +106,37 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     "POST",
     "/v1/cluster/lease",
     "Set the standby lease, or lift it",
-    need=Need(("admin",), noted="set standby lease"),
+    need=Need(("admin",), noted=SET_LEASE),
     local=True,  # A leader whose lease has expired takes no forwarded requests.
     problems=("region_refused", "change_pending", "no_quorum"),
 )
 async def set_lease(call: Call[LeaseRequest, Query]) -> RegionsView:
     """Only the elected leader accepts this request. With a lease, the primary stops when a majority
     of the standby is that far behind, and a failover waits that long. Two regions then never start
-    jobs at the same time."""
+    jobs at the same time. The response waits until a majority of the standby knows the lease."""
     services, seconds = call.services, call.body.seconds
     if 0 < seconds < LEASE_SECONDS_MIN:
         text = f"a lease must last at least {LEASE_SECONDS_MIN:g} seconds; 0 lifts it"
         raise ProblemError("validation", text, pointer="/seconds")
     _regions(services)
+    was_stopped = not services.raft.is_leader
     try:
         await services.raft.consensus.set_lease(round(seconds * 1000), CHANGE_MS)
     except MembershipError as error:
         raise _problem(services, error) from None
     log.warning("%s has set the standby lease to %g s", SIGNER.get() or "an operator", seconds)
+    if was_stopped and (by := SIGNER.get()):
+        await _audit_late(services, NoteAct(by, SET_LEASE, call.raw.decode()[:TARGET_MAX]))
     return _regions(services)
+
+
+async def _audit_late(services: Services, act: NoteAct) -> None:
+    """Record a request that the middleware could not, because the expired lease had stopped all
+    writes. The request has succeeded, so a failure here is only logged."""
+    try:
+        async with asyncio.timeout(CHANGE_MS / 1000):
+            while not services.raft.is_leader:  # noqa: ASYNC110  (for one round of consensus)
+                await asyncio.sleep(RETRY_S)
+            await propose(services, act)
+    except (TimeoutError, NotLeader, OutcomeUnknown, Overloaded, ProblemError) as error:
+        log.warning("the change of the lease is not in the audit trail: %r", error)

@@ -46,6 +46,7 @@ class Roster:
         self.quorum = majority(len(voters))
         # Members of an older configuration may be needed until the newer one is committed.
         known = {peer for _, members in self._log for peer in members.ids}
+        known.update(self.current.layout.possible_rivals if self.current.layout else ())
         self.links = tuple(sorted(known - {self._node_id}))
 
     def is_majority(self, peers: set[str] | frozenset[str]) -> bool:

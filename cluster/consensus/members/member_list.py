@@ -154,11 +154,14 @@ def adding(old: MemberList, node_id: str, standing: Standing) -> MemberList:
         raise MembershipError("already_member", f"{node_id} is a member already")
     if len(old.members) >= MEMBERS_MAX:
         raise MembershipError("too_many", f"a cluster has at most {MEMBERS_MAX} members")
-    return _next(old, (*old.members, Member(node_id, standing)))
+    return _next(_without_rival(old, node_id), (*old.members, Member(node_id, standing)))
 
 
 def removing(old: MemberList, node_id: str) -> MemberList:
+    """Return the configuration without a member, or without a possible rival."""
     member = old.find(node_id)
+    if node_id in (old.layout or NO_LAYOUT).possible_rivals:
+        return _next(_without_rival(old, node_id), old.members)
     if member is None:
         known = ", ".join(old.ids)
         raise MembershipError("not_a_member", f"{node_id} is not a member; the members are {known}")
@@ -172,6 +175,14 @@ def removing(old: MemberList, node_id: str) -> MemberList:
         removed = (*removed, (member.id, member.folder))[-REMOVED_KEPT:]
     rest = tuple(other for other in old.members if other.id != node_id)
     return MemberList(old.epoch + 1, rest, removed, old.life, _layout_of(old, rest))
+
+
+def _without_rival(old: MemberList, node_id: str) -> MemberList:
+    if old.layout is None:
+        return old
+    rest = tuple(each for each in old.layout.possible_rivals if each != node_id)
+    layout = msgspec.structs.replace(old.layout, possible_rivals=rest)
+    return msgspec.structs.replace(old, layout=layout)
 
 
 def promoting(old: MemberList, node_id: str) -> MemberList:
@@ -195,7 +206,12 @@ def founded(old: MemberList, founding: Founding) -> MemberList:
         Member(m.id, "voter", m.folder) for m in old.members if m.id in founding.founders
     )
     before = _layout_of(old, voters) or NO_LAYOUT
-    layout = Layout(before.regions, foundings=(*before.foundings, founding)[-FOUNDINGS_KEPT:])
+    left_out = [each for each in old.ids if founding.rank and each not in founding.founders]
+    layout = Layout(
+        before.regions,
+        foundings=(*before.foundings, founding)[-FOUNDINGS_KEPT:],
+        possible_rivals=(*before.possible_rivals, *left_out)[-MEMBERS_MAX:],
+    )
     return MemberList(old.epoch + 1, voters, old.removed, old.life, layout)
 
 

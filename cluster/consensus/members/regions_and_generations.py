@@ -33,6 +33,10 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
 
     The founder knew that the entries up to `committed` were committed. `tail` identifies the later
     ones: it has a (first index, term) pair for each of their terms.
+
+    The operator `by` asked for it at the wall-clock time `at_ms`. `rank` is 0 if the founders were
+    the designated successor. Otherwise another region may found the same generation, and `rank` is
+    the position of the founders' region among all regions, counted from 1.
     """
 
     term: Annotated[int, msgspec.Meta(ge=0, le=TERM_MAX)]
@@ -40,17 +44,41 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
     committed: int
     cut: int
     tail: tuple[tuple[int, int], ...] = ()
+    at_ms: int = 0
+    by: str = ""
+    rank: int = 0
 
     @property
     def generation(self) -> int:
         return generation_of(self.term)
 
     def inherits(self, index: int, term: int) -> bool:
-        """Return whether the new generation has this committed entry of the previous one."""
+        """Return whether the new generation has this committed entry of the previous one, or of a
+        rival."""
+        if generation_of(term) >= self.generation:
+            return False
         if index <= self.committed:
             return True
         terms = [own for first, own in self.tail if first <= index]
         return index <= self.cut and terms[-1:] == [term]
+
+    def is_rival_of(self, other: Founding) -> bool:
+        """Return whether two regions have founded the same generation. Two attempts of one region
+        are no rivals, because Raft commits only one of them."""
+        return self.generation == other.generation and not {*self.founders} & {*other.founders}
+
+
+def rivals_in(
+    own: tuple[Founding, ...], theirs: tuple[Founding, ...]
+) -> tuple[Founding, Founding] | None:
+    """Return the first founding of each history at which the two histories differ, or None."""
+    return next(((one, other) for one in own for other in theirs if one.is_rival_of(other)), None)
+
+
+def precedence(history: tuple[Founding, ...], rival: Founding) -> tuple[int, int, tuple[str, ...]]:
+    """Return the key by which the greatest of rival histories survives. Clients never return to a
+    lower generation, and the later failover has issued the larger fencing tokens."""
+    return history[-1].generation, rival.at_ms, rival.founders
 
 
 class Layout(msgspec.Struct, frozen=True, array_like=True):
@@ -59,7 +87,8 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
     `regions` has a (member id, region) pair for each member that has a region and has caught up
     once. `moving_to` is the target of a switchover in progress. `lease_ms` is 0 without a lease.
     `foundings` are oldest first. `successor` is the only region that may fail over without force;
-    it is "" while the cluster has one region.
+    it is "" while the cluster has one region. `possible_rivals` are the nodes that a forced
+    failover left out. All members keep dialling them, because rivals would otherwise never meet.
     """
 
     regions: tuple[tuple[str, str], ...] = ()
@@ -67,6 +96,7 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
     lease_ms: int = 0
     foundings: tuple[Founding, ...] = ()
     successor: str = ""
+    possible_rivals: tuple[str, ...] = ()
 
     @property
     def generation(self) -> int:

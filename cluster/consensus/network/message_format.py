@@ -207,10 +207,13 @@ class SurveyReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
 
 
 class FoundNow(msgspec.Struct, tag=42, array_like=True, frozen=True):
-    """Tells a member to found a generation with the members of `region`."""
+    """Tells a member to found a generation with the members of `region`. The operator `by` asked
+    for that at the wall-clock time `at_ms`."""
 
     new_term: Natural
     region: str
+    at_ms: Natural = 0
+    by: str = ""
 
 
 class FoundingAsk(msgspec.Struct, tag=43, array_like=True, frozen=True):

@@ -15,8 +15,8 @@ A standby is a set of learners in another region. `Regions` connects the parts:
 Invariants:
 
 * Under a lease, at most one generation acknowledges writes at any time.
-* Only one region, the successor, fails over without force. Nothing reconciles two generations that
-  were founded side by side, so force voids the other invariants if two regions fail over.
+* Only one region, the successor, fails over without force. If two regions fail over, both
+  acknowledge writes until they meet, even under a lease. Exactly one of them is then fenced.
 * A node whose log has entries that the newest generation lacks never joins that generation.
 * A cluster without regions sends none of these messages, and writes no `Layout`.
 """

@@ -45,8 +45,11 @@ class FailedOver(NamedTuple):
     absent: tuple[str, ...]
 
 
-async def fail_over(core: Core, region: str, *, ignore_obstacles: bool = False) -> FailedOver:
+async def fail_over(
+    core: Core, region: str, *, ignore_obstacles: bool, at_ms: int, by: str
+) -> FailedOver:
     """Make the members of `region`, which include this node, the voters of a new generation.
+    `at_ms` is the wall-clock time of this call, and `by` is the operator.
 
     Raises MembershipError. Its code is "unsafe" if nothing was changed, and "unknown" if the
     founding was started and should be repeated.
@@ -57,6 +60,7 @@ async def fail_over(core: Core, region: str, *, ignore_obstacles: bool = False) 
             "unsafe", f"this node is not in {region}: send the request to one of its members"
         )
     before, heard_at = _applied(core), now() - core.regions.lease.silent_s()
+    began_at = now()
 
     def is_done() -> bool:
         return _applied(core) != before and core.engine.leader() is not None
@@ -71,13 +75,18 @@ async def fail_over(core: Core, region: str, *, ignore_obstacles: bool = False) 
         if replies and not attempt:
             heard_at = now() - min(reply.silent_ms for reply in replies.values()) / 1000
         if replies:
-            _order_founding(core, region, replies, by_commit=attempt % 2 == 1)
+            order = FoundNow(_next_term(replies), region, at_ms + _ms_since(began_at), by)
+            _order_founding(core, order, replies, by_commit=attempt % 2 == 1)
         if await _until(is_done, FOUNDING_S):
             break
         if attempt + 1 == FOUNDINGS_MAX:
             raise _unfinished(f"the members of {region} elected no leader")
     absent = tuple(peer for peer in core.roster.voters if not core.network.epoch(peer))
     return FailedOver(_applied(core)[-1], now() - heard_at, absent)
+
+
+def _ms_since(at: float) -> int:
+    return round((now() - at) * 1000)
 
 
 def _applied(core: Core) -> tuple[Founding, ...]:
@@ -163,8 +172,8 @@ def _rival(region: str, own: Replies) -> str:
         f"{successor} is the designated successor, so it could fail over too, or may have done so. "
         f"Run `quorate cluster failover --to {successor}` instead. If {successor} is lost, make "
         f"sure that the nodes of all regions except {region} are stopped, and pass --force. If two "
-        "regions fail over, both keep running jobs and issue the same job ids, even after the "
-        "network is back"
+        "regions fail over, both run jobs until the network is back. The region that failed over "
+        "first is then fenced, and its jobs must be recovered with `quorate cluster lost`"
     )
 
 
@@ -173,7 +182,12 @@ def _obstacle(own: Replies) -> str:
     return f"{'; '.join(found)}. Correct that, or fail over with --force" if found else ""
 
 
-def _order_founding(core: Core, region: str, own: Replies, *, by_commit: bool) -> None:
+def _next_term(own: Replies) -> int:
+    first_term = (max(reply.generation for reply in own.values()) + 1) * TERMS_PER_GENERATION
+    return max(first_term, *(reply.own_term + 1 for reply in own.values()))
+
+
+def _order_founding(core: Core, order: FoundNow, own: Replies, *, by_commit: bool) -> None:
     """Tell the member with the most complete log to found. After a change of leader, the log with
     the latest term may lack an entry that another member knows to be committed. That member then
     refuses its vote, so every second attempt chooses by the commit index."""
@@ -183,8 +197,6 @@ def _order_founding(core: Core, region: str, own: Replies, *, by_commit: bool) -
         commit = reply.commit_index if by_commit else 0
         return reply.generation, commit, reply.last_term, reply.last_index, peer
 
-    first_term = (max(reply.generation for reply in own.values()) + 1) * TERMS_PER_GENERATION
-    order = FoundNow(max(first_term, *(reply.own_term + 1 for reply in own.values())), region)
     best = max(own, key=completeness)
     if best != core.config.node_id:
         core.send_queue.send(best, order)

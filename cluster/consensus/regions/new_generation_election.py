@@ -16,7 +16,7 @@ from collections.abc import Callable
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.members.member_list import MemberList, config_entry, founded
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Founding, generation_of
-from cluster.consensus.network.message_format import FoundingAsk, FoundingVote
+from cluster.consensus.network.message_format import FoundingAsk, FoundingVote, FoundNow
 from cluster.consensus.safety_guards import majority
 from cluster.consensus.shared_dependencies import Shared, Side
 
@@ -51,18 +51,20 @@ class Founder(Side):
         self._proposed: MemberList | None = None
         self._votes: set[str] = set()
 
-    def begin(self, term: int, founders: tuple[str, ...]) -> None:
-        """Stand as the candidate in `term`, if this node may. Success shows in the roster."""
+    def begin(self, order: FoundNow, founders: tuple[str, ...], rank: int) -> None:
+        """Stand as the candidate, if this node may. Success shows in the roster."""
         node_id, journal, current = self._config.node_id, self._journal, self._roster.current
+        term = order.new_term
         if node_id not in founders or not self._may_vote_in(term):
             return
         commit, tail = self._engine.commit_index, dict[int, int]()
         for index in range(commit + 1, journal.last_index + 1):
             tail.setdefault(journal.term_at(index) or 0, index)
         firsts = tuple((index, of) for of, index in tail.items())
-        self._proposed = founded(
-            current, Founding(term, founders, commit, journal.last_index, firsts)
+        founding = Founding(
+            term, founders, commit, journal.last_index, firsts, order.at_ms, order.by, rank
         )
+        self._proposed = founded(current, founding)
         self._engine.vote_in(term, node_id)
         self._votes = set()
         ask = FoundingAsk((self._proposed.layout or NO_LAYOUT).foundings)

@@ -6,18 +6,34 @@ marks its data folder as fenced and stops. Its log is kept for `quorate cluster 
 
 Any other node of an earlier generation, such as a founder that was down or an empty node that
 joins, moves to the new generation.
+
+With force, two regions can found the same generation. A region that was not the successor therefore
+keeps dialling the nodes that it left out. When the rivals meet, both compute the same `precedence`
+from the same two histories, and the lesser one is fenced.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
-from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Founding
+from cluster.consensus.members.regions_and_generations import (
+    NO_LAYOUT,
+    Founding,
+    precedence,
+    rivals_in,
+)
 from cluster.consensus.network.message_format import Founded
 from cluster.consensus.shared_dependencies import Shared, Side
 
 from .new_generation_election import has_more_than, later_than
 
+logger = logging.getLogger("quorate.consensus.fencing")
+
+RIVAL = (
+    "another failover made %s the voters of a rival generation %d. Those nodes are being fenced. "
+    "Recover their jobs with `quorate cluster lost`"
+)
 FENCED = (
     "this node is fenced: a failover made {} the voters of generation {}, after log entry {}. "
     "Recover the jobs that only this node has with `quorate cluster lost --data {}`. Then move "
@@ -59,6 +75,14 @@ class Fencing(Side):
 
     def on_founded(self, peer: str, message: Founded) -> None:
         node_id, current, engine = self._config.node_id, self._roster.current, self._engine
+        history = (current.layout or NO_LAYOUT).foundings
+        if rivals := rivals_in(history, message.foundings):
+            own, theirs = rivals
+            if precedence(history, own) < precedence(message.foundings, theirs):
+                self._fence(theirs, message)
+            else:
+                logger.warning(RIVAL, ", ".join(theirs.founders), theirs.generation)
+            return
         later = later_than(current, message.foundings)
         if not later:
             return
@@ -66,9 +90,12 @@ class Fencing(Side):
         was_member = current.has_bound(node_id, self._network.folder(node_id))
         is_left_out = was_member and any(node_id not in each.founders for each in later)
         if is_left_out or has_more_than(self._journal, engine.commit_index, later[0]):
-            why = fenced_text(later[0], self._config.data_dir, node_id)
-            self.mark_folder(later[0], why)
-            self._tell_all(message)
-            self._fail(why)
+            self._fence(later[0], message)
         elif engine.term < later[-1].term:
             engine.adopt_term(later[-1].term)
+
+    def _fence(self, founding: Founding, news: Founded) -> None:
+        why = fenced_text(founding, self._config.data_dir, self._config.node_id)
+        self.mark_folder(founding, why)
+        self._tell_all(news)
+        self._fail(why)

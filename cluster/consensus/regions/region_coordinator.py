@@ -62,6 +62,7 @@ class Regions(Side):
     ) -> None:
         super().__init__(shared)
         self._membership = membership
+        self._replicator = replicator
         self._has_region = REGION in shared.config.meta
         self.is_allowed: Callable[[], bool] = lambda: False
         self.obstacle = ""
@@ -170,7 +171,10 @@ class Regions(Side):
         return reply.obstacle if reply is not None and reply.obstacle != self.obstacle else ""
 
     def found(self, message: FoundNow) -> None:
-        self.founder.begin(message.new_term, self.layout.members_in(message.region))
+        layout, region = self.layout, message.region
+        if region in layout.names:
+            rank = 0 if layout.successor in ("", region) else layout.names.index(region) + 1
+            self.founder.begin(message, layout.members_in(region), rank)
 
     # On request ----------------------------------------------------------------------------
 
@@ -244,6 +248,20 @@ class Regions(Side):
                     "cannot be reached or lag behind",
                 )
         self._change(replace(layout, lease_ms=lease_ms), callback)
+
+    def unaware_of(self, index: int) -> list[str]:
+        """Return the members that lack this entry, of each region in which no majority has it."""
+        found = []
+        for region in self.layout.names:
+            members = self.layout.members_in(region)
+            lacking = [each for each in members if self._durable_index(each) < index]
+            if 2 * len(lacking) >= len(members):
+                found += lacking
+        return found
+
+    def _durable_index(self, member: str) -> int:
+        is_own = member == self._config.node_id
+        return self._journal.durable_index if is_own else self._replicator.acked(member)
 
     def _change(self, layout: Layout, callback: ProposalCallback) -> None:
         self._membership.change(with_layout(self._roster.current, layout), callback)

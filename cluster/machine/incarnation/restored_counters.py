@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster.machine.cluster_commands import BeginFencedLife, BeginGeneration
+from cluster.machine.cluster_commands import IDS_SKIPPED_MAX, BeginFencedLife, BeginGeneration
 from cluster.machine.commands import BeginLife, Command, RaiseLevel
 from cluster.machine.levels import COMMAND_LEVELS, ISOLATION, Common, MemberLevels
 from cluster.machine.state import State
@@ -37,6 +37,7 @@ TOKEN_MAX = 1 << 52  # the most that an operator may ask for, which leaves as ma
 # What a failover skips at least. The old primary may go on for long, if only the network is cut.
 FAILOVER_IDS, FAILOVER_VERSIONS = 10**10, 10**6
 FAILOVER_ATTEMPTS, FAILOVER_TOKENS = 100, 10**6
+SKIPS_PER_RANK = 4  # A leader that fails at the wrong time makes the next one skip again.
 
 
 def await_life(state: State) -> None:
@@ -71,14 +72,16 @@ def opening(
     return commands
 
 
-def after_failover(state: State, clock_ms: int) -> Command:
+def after_failover(state: State, clock_ms: int, rank: int = 0) -> Command:
     """Return the command with which a new generation skips the numbers that the previous one may
-    have issued without replicating them. A state has only one successor, so no chance is needed."""
+    have issued without replicating them. Regions that fail over side by side differ in `rank`,
+    so that a job id of one region does not name another job in the other."""
+    skips = min(1 + SKIPS_PER_RANK * rank, IDS_SKIPPED_MAX // FAILOVER_IDS)
     clock_ms = clock_ms if 0 < clock_ms < CLOCK_MAX_MS else 0
     attempts = _attempts_from(state, clock_ms, FAILOVER_VERSIONS)
     attempts = min(max(attempts, state.attempts_from + FAILOVER_ATTEMPTS), ATTEMPTS_FROM_MAX)
     tokens = max(_tokens_from(state, clock_ms, FAILOVER_IDS), state.next_token + FAILOVER_TOKENS)
-    return BeginGeneration(FAILOVER_IDS, FAILOVER_VERSIONS, attempts, tokens)
+    return BeginGeneration(skips * FAILOVER_IDS, skips * FAILOVER_VERSIONS, attempts, tokens)
 
 
 def _attempts_from(state: State, clock_ms: int, random_skip: int) -> int:

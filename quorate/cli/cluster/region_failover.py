@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from argparse import Namespace
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ...errors import QuorateError, Unavailable
+from ...errors import AccessDenied, QuorateError, Unavailable
 from ...launch import command_of
 from ..command_helpers import Shown, ask, done
 from ..options import Commands, UsageError, leaf, option, seconds, with_client
@@ -27,8 +28,14 @@ ACTIONS = {
     "expired": "had not started, and their start deadline has passed: they are not exported",
     "runs_again": "ended there, but not in the new primary, which may run them again",
     "recreated": "came from a schedule, a workflow or another job, which creates them again",
-    "lost_workflow": "belong to a lost workflow, and nothing creates them again",
+    "lost_workflow": "belong to a lost workflow: they run again only if that workflow is submitted",
     "manual": "have dependencies or follow-up jobs, and are not exported: submit them yourself",
+}
+WORKFLOW_ACTIONS = {
+    "exported": "had not finished: submit it again, which also repeats its completed steps",
+    "finished": "finished there; the new primary does not know it",
+    "recreated": "was started by a lost job, which starts it again",
+    "manual": "is not exported: if you need it, submit it again yourself",
 }
 
 
@@ -49,7 +56,7 @@ def add(verbs: Commands) -> None:
         action="store_true",
         help="fail over although the region is not the designated successor, lacks encryption "
         "keys, or this command still reaches the primary and there is no lease; if two regions "
-        "fail over, both keep running jobs until you stop one",
+        "fail over, both run jobs until the network is back",
     )
     lease = ask(verbs, "lease", run_lease, "stop the primary whenever the standby falls behind")
     lease.add_argument("period", help="how far the standby may fall behind, e.g. 30s; or off")
@@ -62,11 +69,14 @@ def add(verbs: Commands) -> None:
         help="the data folder of a node of the old primary; repeat it for every such folder",
     )
     lost.add_argument("--export", metavar="FILE", help="write the jobs to a new file, one per line")
-    lost.add_argument("--resubmit", action="store_true", help="submit the jobs to the cluster")
+    text = "write the workflows to a new file, one per line"
+    lost.add_argument("--export-workflows", metavar="FILE", help=text)
+    text = "submit the jobs and the workflows to the cluster"
+    lost.add_argument("--resubmit", action="store_true", help=text)
     lost.add_argument(
         "--with-finished",
         action="store_true",
-        help="also export and submit the jobs that the old primary had finished",
+        help="also export and submit the jobs and workflows that the old primary had finished",
     )
     option(lost, "--encryption-key-file", help="the nodes' file of keys, for encrypted payloads")
 
@@ -144,10 +154,15 @@ def run_lost(args: Namespace) -> int:
         arguments += ["--encryption-key-file", args.encryption_key_file]
     if not any((Path(folder) / "fenced").is_file() for folder in args.data):
         arguments += ["--foundings", json.dumps(with_client(args, _foundings))]
+    elif args.resubmit:  # The folders may have been fenced by a rival that has lost since.
+        with suppress(AccessDenied):  # A key may be allowed to submit, and not to read the status.
+            arguments += ["--foundings", json.dumps(with_client(args, _foundings))]
     with OwnFolder("quorate-lost-") as scratch:
         export = Path(args.export or scratch / "jobs.ndjson")
+        flows = Path(args.export_workflows or scratch / "workflows.ndjson")
+        arguments += ["--export", str(export), "--export-workflows", str(flows)]
         # Unlike the analyses of the log, a recovery does not run at a low priority.
-        command = command_of("cluster.lost_jobs", *arguments, "--export", str(export))
+        command = command_of("cluster.lost_jobs", *arguments)
         ended = subprocess.run(command, stdout=subprocess.PIPE, check=False)
         if ended.returncode:
             return ended.returncode
@@ -156,6 +171,8 @@ def run_lost(args: Namespace) -> int:
         if args.resubmit:
             exported = [job for job in found["jobs"] if job["action"] == "exported"]
             refused = with_client(args, lambda client: _resubmit(client, export, exported))
+            if wanted := [flow for flow in found["workflows"] if flow["action"] == "exported"]:
+                refused += with_client(args, lambda c: _resubmit_workflows(c, flows, wanted))
     if not wants_json(args) and found["jobs"]:
         print_records(found["jobs"])
     print_done(args, _losses_text(found, args), found)
@@ -163,6 +180,11 @@ def run_lost(args: Namespace) -> int:
         refused.append(
             f"the list is incomplete, because {found['folder']} has no log before entry "
             f"{found['replayed_from']}: try the folder of another node"
+        )
+    if others := found["other_generations"]:
+        refused.append(
+            f"{', '.join(others)} belong to another generation than {found['folder']}, and were "
+            "not replayed: run the command again with only those folders"
         )
     for text in refused:
         complain(text)
@@ -191,6 +213,27 @@ async def _resubmit(client: Client, export: Path, jobs: list[View]) -> list[str]
             end, size = end + 1, size + len(lines[end])
         refused += await _submit_batch(client, lines[start:end], jobs[start:end])
         start = end
+    return refused
+
+
+async def _resubmit_workflows(client: Client, export: Path, flows: list[View]) -> list[str]:
+    """Submits the exported workflows, and notes each new id in `flows`. Returns the refusals."""
+    import asyncio
+
+    from ...wire.parsing import secret_references_in_requests as markers
+
+    lines, refused = (await asyncio.to_thread(export.read_bytes)).splitlines(), []
+    for flow, line in zip(flows, lines, strict=True):
+        try:
+            response = await client.transport.request(
+                "POST", "/v1/workflows", line, headers={markers.HEADER: markers.VERBATIM}
+            )
+            flow["new_workflow_id"] = response.json()["id"]
+        except QuorateError as error:
+            if isinstance(error, Unavailable) or error.status == 401:
+                raise
+            flow["new_workflow_id"] = None
+            refused.append(f"workflow {flow['workflow_id']} was not submitted again: {error}")
     return refused
 
 
@@ -239,8 +282,7 @@ def _losses_text(found: View, args: Namespace) -> str:
     lines += [f"{counts[name]} jobs {text}." for name, text in ACTIONS.items() if counts[name]]
     lines += [
         f"The workflow {flow['workflow_id']} ({flow['name']!r}, submitted {flow['created_at']}, "
-        f"last status {flow['status']}) is lost and is not exported: if you need it, submit it "
-        "again yourself."
+        f"last status {flow['status']}) {WORKFLOW_ACTIONS[flow['action']]}."
         for flow in found["workflows"]
     ]
     if others := found["other_changes"]:
@@ -248,7 +290,8 @@ def _losses_text(found: View, args: Namespace) -> str:
         lines.append(f"These other changes are lost, and are not exported: {named}.")
     if args.resubmit:
         submitted = sum(bool(job.get("new_job_id")) for job in found["jobs"])
-        lines.append(f"{submitted} jobs were submitted again.")
-    elif counts["exported"]:
+        flows = sum(bool(flow.get("new_workflow_id")) for flow in found["workflows"])
+        lines.append(f"{submitted} jobs and {flows} workflows were submitted again.")
+    elif any(each["action"] == "exported" for each in (*found["jobs"], *found["workflows"])):
         lines.append("Nothing was submitted. Repeat the command with --resubmit to do that.")
     return "\n".join(lines)
