@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import replace
+
 import pytest
 
-from chaos.sim.raft.regions import run_rival_seed, run_seed
+from chaos.sim.raft.loop import NodeLoop
+from chaos.sim.raft.regions import RegionWorld, run_rival_seed, run_seed
+from chaos.sim.raft.world import live_in
 from cluster import raft_state
 from cluster.consensus.regions import lease, new_generation_election
 from cluster.machine.commands import RaiseLevel
@@ -28,9 +33,30 @@ def test_one_of_two_rival_generations_remains(seed: int) -> None:
     assert report.counters["lost"]
 
 
+class LateLearner(RegionWorld):
+    """A learner returns to a busy primary whose state has grown in the meantime."""
+
+    async def run(self, seconds: float) -> None:
+        for machine in self.machines.values():
+            machine.config = replace(machine.config, trailing_entries=0)
+            machine.start()
+        await self._restore_standby()
+        self.machines["n6:1"].kill()
+        self.adopt(self.loop.create_task(self._write_forever(0.03)))
+        await asyncio.sleep(seconds)
+        self.machines["n6:1"].start()
+
+        def is_level() -> bool:
+            applied = [life.consensus.applied_index for life in self.lives()]
+            return max(applied) - min(applied) < 20
+
+        await self._repeat("the learner to catch up", is_level)
+
+
 def test_a_distant_learner_catches_up_although_its_snapshot_takes_long() -> None:
-    """The leader used to compact the log behind each transfer, so the learner needed another."""
-    assert not run_seed(238).failures
+    """This seed has a long round trip, small chunks and a short log. The leader used to compact the
+    log behind each transfer, so a learner received one snapshot after another."""
+    assert not live_in(LateLearner(NodeLoop(), 238, False), 16.0).failures
 
 
 MUTANTS = {
