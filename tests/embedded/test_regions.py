@@ -15,7 +15,7 @@ from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -25,8 +25,9 @@ from cluster.api.workflows.request_from_plans import request_of
 from cluster.backup.archive_detection import open_bundle
 from cluster.backup.restore import restore
 from cluster.consensus import MembershipError
-from cluster.consensus.members.regions_and_generations import Layout
-from cluster.consensus.read_only_views import regions_of
+from cluster.consensus.members.member_list import config_entry, founded
+from cluster.consensus.members.regions_and_generations import Founding, Layout
+from cluster.consensus.read_only_views import applied_members, regions_of
 from cluster.consensus.regions import failover, lease, switchover_decisions
 from cluster.encryption_at_rest import TenantKeys
 from cluster.lost_jobs import find_losses
@@ -449,6 +450,8 @@ async def test_a_failover_a_switchover_and_the_lifting_of_an_expired_lease_are_a
     await fail_over(site.client, "eu")
     second = await site.start("us")
     await switch_over(site.client, "us")
+    placement = regions_of(second.raft.consensus).placement
+    monkeypatch.setattr(placement, "is_healthy", lambda member: True)
     await second.raft.consensus.set_lease(1_000, 30_000)
     await first.stop()
     await until(lambda: second.raft.lacks_lease)
@@ -465,13 +468,58 @@ async def test_setting_the_lease_waits_until_the_standby_has_it(
     primary, standby = await site.start("eu"), await site.start("us")
     consensus, regions = primary.raft.consensus, regions_of(primary.raft.consensus)
     assert regions is not None
-    await consensus.set_lease(60_000, 30_000)
-    assert standby.raft.consensus.members().layout.lease_ms == 60_000
-    await standby.stop()
-    monkeypatch.setattr(regions.placement, "is_healthy", lambda member: True)  # It just failed.
+    monkeypatch.setattr(regions.placement, "is_healthy", lambda member: True)
+    await consensus.set_lease(600_000, 60_000)
+    assert standby.raft.consensus.members().layout.lease_ms == 600_000
+    await standby.stop()  # It fails so late that the leader still takes it for healthy.
+    setting = asyncio.create_task(consensus.set_lease(500_000, 60_000))
+    await until(lambda: applied_members(consensus).layout.lease_ms == 500_000)
+    await consensus.set_lease(0, 60_000)  # Lifting the lease does not wait.
+    assert not setting.done()
+    await primary.stop()
     with pytest.raises(MembershipError, match=f"{standby.settings.advertise} did not confirm"):
-        await consensus.set_lease(50_000, 1_000)
-    await consensus.set_lease(0, 30_000)
+        await setting
+
+
+@pytest.mark.parametrize("unaware", ["eu", "us"])
+async def test_a_lease_that_one_side_lacks_does_not_permit_a_failover(
+    monkeypatch: pytest.MonkeyPatch, unaware: str
+) -> None:
+    """The regions are cut off from each other, and the command reaches both."""
+    members = [{"id": region, "region": region} for region in ("eu", "us")]
+    common = {"members": members, "term": 1, "generation": 0, "consensus": {}}
+    views = {
+        region: common
+        | {"node_id": region, "is_leader": region == "eu"}
+        | {"regions": {"lease_seconds": None if region == unaware else 5.0}}
+        for region in ("eu", "us")
+    }
+    monkeypatch.setattr("quorate.clients.region_failover.node_views", AsyncMock(return_value=views))
+    with pytest.raises(Conflict, match="the primary still answers"):
+        await fail_over(Mock(), "us")
+
+
+async def test_lost_reads_the_folder_of_a_voter_whose_own_founding_failed(site: Site) -> None:
+    """The member with the longest log begins the founding and fails. The others then succeed."""
+    primary, *others, ahead = [await site.start(region) for region in ("eu", "us", "us", "us")]
+    await until(lambda: len({node.raft.members_epoch for node in site.nodes}) == 1)
+    await asyncio.gather(*(node.stop() for node in others))
+    job = await site.client.submit("t")
+    await until(lambda: ahead.raft.applied_index >= primary.raft.applied_index)
+    await primary.stop()
+    consensus, core = ahead.raft.consensus, ahead.raft.consensus._core
+    founders, last = consensus.members().layout.members_in("us"), core.journal.last_index
+    core.engine.vote_in(10**10, ahead.settings.advertise)
+    core.engine.append(
+        config_entry(founded(consensus.members(), Founding(10**10, founders, last, last)))
+    )
+    await ahead.stop()
+    for node in others:
+        await site.run(node.settings)
+    await fail_over(site.client, "us")
+    folders = [word for node in (primary, ahead) for word in ("--data", str(node.settings.data))]
+    code, report, _ = await site.command("lost", *folders)
+    assert (code, [each["job_id"] for each in report["jobs"]]) == (0, [job.id])
 
 
 @pytest.mark.parametrize("order", [("us", "ap"), ("ap", "us")])

@@ -1,6 +1,6 @@
 """Converts a stored `SubmitWorkflow` back into the request that submits it again.
 
-The log has only the plans that `intake` built, so this module is the inverse of `intake` and
+The log has only the plans that `plans_of` built, so this module is the inverse of that and of
 `nested`. It checks its result by building the plans again. A workflow with a feature that this
 module does not know is therefore reported as not convertible, and never submitted with changes.
 """
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_text
 from cluster.api.schedules.follow_ups_and_requirements import callback_answer
-from cluster.api.workflows.intake import plans_of
+from cluster.api.workflows.validate_and_plan_steps import plans_of
 from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.jobs.creator_tag import split_tags
 from cluster.machine.jobs.links.commands import Callback
