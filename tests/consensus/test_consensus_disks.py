@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from random import Random
-from random import Random
 
 import pytest
 from consensus_helpers import ListMachine, free_addresses, running, until
