@@ -1,4 +1,4 @@
-"""Fixtures: a fake cluster of three nodes, and workers that are always ended."""
+"""Fixtures: nodes for clients and workers to talk to, and workers that are always ended."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from fake_cluster import FakeCluster, StartProcess, StartWorker
-from fake_node import FakeNode
+from observed_nodes import ObservedCluster, ObservedNode
 
 from quorate import Scheduler, Worker
 from quorate.cli.access.certificates import issue, make_authority
@@ -46,14 +46,25 @@ def own_certificate(tmp_path_factory: pytest.TempPathFactory) -> ssl.SSLContext:
 
 
 @pytest.fixture
+def cluster() -> ObservedCluster:
+    """The simulated cluster. Decorate the test with `observed_nodes.simulation`."""
+    return ObservedCluster()
+
+
+@pytest.fixture
+async def observed(tmp_path: Path) -> AsyncIterator[ObservedNode]:
+    """A real node on a loopback port."""
+    node = ObservedNode()
+    async with node.running(tmp_path / "node"):
+        yield node
+
+
+@pytest.fixture
 async def fake() -> AsyncIterator[FakeCluster]:
-    cluster = FakeCluster()
-    nodes = [FakeNode(cluster) for _ in range(3)]
-    for node in nodes:
-        await node.start()
-    yield cluster
-    for node in nodes:
-        await node.stop()
+    """A scripted peer for workers that need real threads, signals or processes."""
+    peer = FakeCluster()
+    async with peer.serving():
+        yield peer
 
 
 @pytest.fixture

@@ -1,24 +1,25 @@
-"""A cluster of interchangeable nodes in one process that speaks the public protocol.
+"""A scripted peer for workers that need real threads, signals or processes.
 
-Keeps jobs in a dict, no consensus: it exists to lose answers, drop links and move leadership at the
-worst moment. Everything a test may wait for is an awaitable, nothing sleeps.
+It speaks just enough of a node's protocol to hand out jobs and to record what the worker reports.
+It has no leader changes, validation, delays or failure detection, and it assigns a job whether or
+not the worker knows the task. To test how a worker or a client gets along with a cluster, use
+`observed_nodes` instead.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from asyncio.subprocess import Process
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
 
 import msgspec
-from aiohttp import web
+from aiohttp import WSMsgType, web
+from aiohttp.typedefs import Handler
 
 from quorate import Worker
-
-if TYPE_CHECKING:
-    from fake_node import FakeNode
 
 StartWorker = Callable[..., Awaitable[Worker]]
 StartProcess = Callable[..., Awaitable[Process]]
@@ -27,85 +28,82 @@ pack = msgspec.msgpack.encode
 unpack = msgspec.msgpack.decode
 
 
-def problem(status: int, code: str, detail: str = "", **more: Any) -> web.Response:
-    body = {"type": f"urn:quorate:problem:{code}", "status": status, "code": code, **more}
+def problem(status: int, code: str, detail: str = "") -> web.Response:
+    body = {"type": f"urn:quorate:problem:{code}", "status": status, "code": code}
     body["detail"] = detail or code
-    headers = {"Retry-After": "0.05"} if status in (429, 503) else {}
-    return web.json_response(
-        body, status=status, content_type="application/problem+json", headers=headers
-    )
+    return web.json_response(body, status=status, content_type="application/problem+json")
 
 
 class Link:
-    """One worker as the leader sees it."""
+    """One worker's connection, and the frames that the worker has sent on it."""
 
-    def __init__(self, worker_id: str, hello: dict[str, Any]) -> None:
+    def __init__(
+        self, worker_id: str, hello: dict[str, Any], socket: web.WebSocketResponse
+    ) -> None:
         self.worker_id = worker_id
         self.hello = hello
         self.credit = 0
-        self.socket: web.WebSocketResponse | None = None
+        self.socket: web.WebSocketResponse | None = socket
         self.frames: list[list[Any]] = []
-        self.cancel: list[dict[str, Any]] = []
-        self.stop: list[dict[str, Any]] = []
-        self.drain = False
 
 
 class FakeCluster:
-    """Shared state of all nodes."""
+    """The peer. It keeps jobs in a dict, and `until` waits for a change without sleeping."""
 
     def __init__(self) -> None:
-        self.nodes: list[FakeNode] = []
-        self.leader = 0
-        self.asked: list[int] = []  # which node got each request
+        self.urls: list[str] = []
         self.jobs: dict[int, dict[str, Any]] = {}
         self.workers: dict[str, Link] = {}
-        self.schedules: dict[str, dict[str, Any]] = {}
+        self.schedules: dict[str, dict[str, Any]] = {}  # They are stored, and never run.
         self.requests: list[tuple[str, str, Any]] = []
-        self.members: dict[str, str] = {"n:1": "voter", "n:2": "voter", "n:3": "voter"}
-        self.named: dict[str, str] = {}  # the members' addresses, as far as they are told
-        self.epoch = 0  # of the members
-        self.holds = True  # a request for other members waits for them
-        self.held = 0  # how many did
-        self.at_risk: list[int] = []  # log entries of which only the leaving member has the jobs
-        self.can_fetch = True  # by the others, so that it passes
-        self.catching_up = 0  # so many looks at the members until who joins votes
-        self.levels: list[tuple[str, str | None]] = []  # path and asked consistency
-        self.answers: dict[str, Any] = {}
-        self.lose_answers = 0  # apply, then cut the connection
-        self.refuse: list[tuple[int, str]] = []  # answer these instead of working
-        self.acking = True
-        self.held_acks: list[Callable[[], Any]] = []
-        self.keep_jobs = False  # do not assign
+        self.levels: list[tuple[str, str | None]] = []  # The path and consistency of each request.
         self.ttl_seconds = 5.0
-        self.silent = False  # heartbeats are not answered
-        self.speaks: list[str] = []  # of what the nodes can read
-        self.commit_seconds = 0.0  # what a drain takes
-        self.refuse_workers: tuple[str, str] | None = None
-        self.changed = asyncio.Condition()
+        self._batches: dict[str, list[str]] = {}  # The job ids by idempotency key.
+        self._changed = asyncio.Condition()
 
-    @property
-    def urls(self) -> list[str]:
-        return [node.url for node in self.nodes]
+    @contextlib.asynccontextmanager
+    async def serving(self) -> AsyncIterator[None]:
+        app = web.Application(middlewares=[self._record])
+        app.add_routes(
+            [
+                web.post("/v1/jobs/batch", self._submit),
+                web.get("/v1/jobs/{id}", self._get),
+                web.post("/v1/jobs/{id}/cancel", self._cancel),
+                web.put("/v1/jobs/{id}/{verb:fail|release}", self._report_of_watchdog),
+                web.get("/v1/workers/stream", self._stream),
+                web.post("/v1/workers/{id}/heartbeat", self._heartbeat_of_watchdog),
+                web.post("/v1/schedules", self._store_schedule),
+                web.put("/v1/schedules/{id}", self._store_schedule),
+                web.get("/v1/{view:cluster|stats|jobs|workers|schedules}", self._view),
+            ]
+        )
+        runner = web.AppRunner(app, shutdown_timeout=0.1)
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        self.urls = [f"http://127.0.0.1:{runner.addresses[0][1]}"]
+        try:
+            yield
+        finally:
+            await runner.cleanup()
+
+    # -- for tests -------------------------------------------------------------------------------
 
     async def until(self, condition: Callable[[], Any], timeout: float = 60.0) -> Any:
-        """Waits until `condition()` is true after some change; its value."""
-        async with asyncio.timeout(timeout), self.changed:
+        """Waits until `condition()` is true after some change, and returns its value."""
+        async with asyncio.timeout(timeout), self._changed:
             while not (value := condition()):
-                await self.changed.wait()
+                await self._changed.wait()
             return value
 
-    async def notify(self) -> None:
-        async with self.changed:
-            self.changed.notify_all()
-
     def add(self, name: str, payload: Any = None, **fields: Any) -> int:
+        """Adds a job. It is assigned with the worker's next frame, or by `dispatch`."""
         job_id = len(self.jobs) + 1
         self.jobs[job_id] = {
             "job_id": str(job_id),
             "id": str(job_id),
             "name": name,
             "payload": payload,
-            "queue": fields.pop("queue", "default"),
+            "queue": "default",
             "status": "pending",
             "attempt": 0,
             "failures": 0,
@@ -119,109 +117,187 @@ class FakeCluster:
         return str(self.jobs[int(job_id)]["status"])
 
     async def dispatch(self) -> None:
-        """Pushes ready jobs against credits."""
-        if not self.keep_jobs:
-            for link in self.workers.values():
-                if link.socket is not None and link.credit > 0:
-                    await self._push(link)
-        await self.notify()
+        """Sends pending jobs to the workers that have credit."""
+        for link in [*self.workers.values()]:
+            if link.socket is not None and (rows := self._assign(link)):
+                await link.socket.send_bytes(pack(["jobs", rows]))
+        await self._notify()
 
-    def assign(self, link: Link, most: int) -> list[dict[str, Any]]:
-        taken: list[dict[str, Any]] = []
-        for job in self.jobs.values():
-            if len(taken) == most:
-                break
-            if job["status"] == "pending" and job["queue"] in link.hello["queues"]:
-                job |= {"status": "running", "attempt": job["attempt"] + 1}
-                job["worker_id"] = link.worker_id
-                taken.append(job)
-        return taken
+    async def stop(self, job_id: int) -> None:
+        """Asks the worker to end a running attempt and to report how it ended."""
+        await self._send_about(self.jobs[job_id], "stop")
 
-    async def _push(self, link: Link) -> None:
-        rows = [
-            [
-                int(job["job_id"]),
-                job["attempt"],
-                job["name"],
-                job["queue"],
-                json.dumps(job["payload"]).encode(),
-                round(job["timeout_seconds"] * 1000),
-                0,
-                job["failures"],
-                job["max_retries"],
-            ]
-            for job in self.assign(link, link.credit)
-        ]
-        if rows and link.socket is not None:
-            link.credit -= len(rows)
-            await link.socket.send_bytes(pack(["jobs", rows]))
+    # -- jobs ------------------------------------------------------------------------------------
 
-    def finish(self, kind: str, item: list[Any]) -> bool:
-        """False when the attempt is stale."""
-        job = self.jobs.get(int(item[0]))
-        if job is None or job["attempt"] != item[1] or job["status"] != "running":
+    async def _notify(self) -> None:
+        async with self._changed:
+            self._changed.notify_all()
+
+    def _assign(self, link: Link) -> list[list[Any]]:
+        rows = []
+        for job_id, job in self.jobs.items():
+            is_wanted = job["status"] == "pending" and job["queue"] in link.hello["queues"]
+            if is_wanted and link.credit > 0:
+                link.credit -= 1
+                job.update(status="running", attempt=job["attempt"] + 1, worker_id=link.worker_id)
+                payload, timeout_ms = json.dumps(job["payload"]), job["timeout_seconds"] * 1000
+                rows.append([
+                    job_id, job["attempt"], job["name"], job["queue"], payload.encode(),
+                    round(timeout_ms), 0, job["failures"], job["max_retries"],
+                ])  # fmt: skip
+        return rows
+
+    def _is_running(self, job_id: int, attempt: int) -> bool:
+        job = self.jobs.get(job_id)
+        return job is not None and (job["attempt"], job["status"]) == (attempt, "running")
+
+    def _finish(self, kind: str, item: list[Any]) -> bool:
+        """Records the result of an attempt. Returns False if the attempt is stale."""
+        if not self._is_running(item[0], item[1]):
             return False
+        job = self.jobs[item[0]]
         if kind == "done":
-            job |= {"status": "completed", "output": None}
-            if item[2] is not None:
-                job["output"] = json.loads(item[2])
+            job.update(status="completed", output=json.loads(item[2] or "null"))
             job["log"] = item[3] if len(item) > 3 else None
         elif kind == "released":
-            job |= {"status": "pending", "released": job.get("released", 0) + 1}
+            job.update(status="pending", released=job.get("released", 0) + 1)
         else:
             again = item[4] and job["failures"] < job["max_retries"]
-            job |= {"status": "pending" if again else "failed", "failures": job["failures"] + 1}
-            job |= {"error_type": item[2], "error_message": item[3], "retryable": item[4]}
+            job.update(status="pending" if again else "failed", failures=job["failures"] + 1)
+            job.update(error_type=item[2], error_message=item[3], retryable=item[4])
             job["log"] = item[5] if len(item) > 5 else None
         return True
 
-    async def name(self, named: dict[str, str]) -> None:
-        """These are the members now, at these addresses."""
-        self.members = dict.fromkeys(named, "voter")
-        self.named, self.epoch = named, self.epoch + 1
-        for link in self.workers.values():
-            if link.socket is not None and "members" in link.hello["speaks"]:
-                await link.socket.send_bytes(pack(["members", [*named.items()]]))
-        await self.notify()
-
-    async def move_leader(self, to: int) -> None:
-        """The old leader says so and closes; nothing that was unacknowledged is known."""
-        self.leader = to
-        for link in self.workers.values():
-            if link.socket is not None:
-                await link.socket.send_bytes(pack(["moved", self.nodes[to].url]))
-                await link.socket.close()
-
-    async def cancel(self, job_id: int) -> None:
-        job = self.jobs[job_id]
-        was_running = job["status"] == "running"
-        job["status"] = "cancelled"
+    async def _send_about(self, job: dict[str, Any], kind: str) -> None:
         link = self.workers.get(job.get("worker_id", ""))
-        if was_running and link is not None:
-            if link.socket is not None:
-                await link.socket.send_bytes(pack(["cancel", [[job_id, job["attempt"]]]]))
-            else:
-                link.cancel.append({"job_id": str(job_id), "attempt": job["attempt"]})
-        await self.notify()
+        if link is not None and link.socket is not None:
+            await link.socket.send_bytes(pack([kind, [[int(job["id"]), job["attempt"]]]]))
 
-    async def stop(self, job_id: int) -> None:
-        """Ask for an end; the worker says how it came."""
-        job = self.jobs[job_id]
-        link = self.workers[job["worker_id"]]
-        if link.socket is not None:
-            await link.socket.send_bytes(pack(["stop", [[job_id, job["attempt"]]]]))
+    # -- HTTP ------------------------------------------------------------------------------------
+
+    @web.middleware
+    async def _record(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.path == "/v1/workers/stream":
+            return await handler(request)
+        self.requests.append((request.method, request.path, await request.read()))
+        self.levels.append((request.path, request.query.get("consistency")))
+        response = await handler(request)
+        await self._notify()
+        response.headers["X-Quorate-Leader"] = self.urls[0]
+        return response
+
+    async def _submit(self, request: web.Request) -> web.Response:
+        key, jobs = request.headers.get("Idempotency-Key", ""), await request.json()
+        if not key or key not in self._batches:
+            self._batches[key] = [str(self.add(**job)) for job in jobs]
+        await self.dispatch()
+        return web.json_response({"ids": self._batches[key], "errors": []}, status=201)
+
+    async def _get(self, request: web.Request) -> web.Response:
+        job = self.jobs.get(int(request.match_info["id"]))
+        if job is None:
+            return problem(404, "unknown_job", "there is no such job")
+        if wait := float(request.query.get("wait", 0)):
+            with contextlib.suppress(TimeoutError):
+                await self.until(lambda: job["status"] not in ("pending", "running"), wait)
+        return web.json_response(job)
+
+    async def _cancel(self, request: web.Request) -> web.Response:
+        job = self.jobs[int(request.match_info["id"])]
+        job["status"] = "cancelled"
+        await self._send_about(job, "cancel")
+        return web.json_response(job)
+
+    async def _report_of_watchdog(self, request: web.Request) -> web.Response:
+        body, job_id = await request.json(), int(request.match_info["id"])
+        if request.match_info["verb"] == "release":
+            is_taken = self._finish("released", [job_id, body["attempt"]])
         else:
-            link.stop.append({"job_id": str(job_id), "attempt": job["attempt"]})
+            error = body.get("error_type", "error"), body["error"], body.get("retryable", True)
+            is_taken = self._finish("failed", [job_id, body["attempt"], *error, body.get("log")])
+        await self.dispatch()
+        return web.json_response(self.jobs[job_id]) if is_taken else problem(409, "stale_attempt")
+
+    async def _heartbeat_of_watchdog(self, request: web.Request) -> web.Response:
+        if request.match_info["id"] not in self.workers:
+            return problem(404, "unknown_worker")
+        return web.json_response({"cancel": [], "stop": [], "drain": False})
+
+    async def _store_schedule(self, request: web.Request) -> web.Response:
+        body = await request.json()
+        schedule_id = request.match_info.get("id") or body["id"]
+        self.schedules[schedule_id] = {"schedule_id": schedule_id, "outcome": "created", **body}
+        return web.json_response(self.schedules[schedule_id], status=201)
+
+    async def _view(self, request: web.Request) -> web.Response:
+        """Answers the reads of the command line, and the worker's question who leads."""
+        node = {"id": "n1", "http": self.urls[0]}
+        workers = [
+            {"worker_id": link.worker_id, "name": link.hello["name"], "status": "active"}
+            for link in self.workers.values()
+        ]
+        views = {
+            "cluster": {"term": 3, "node_id": "n1", "leader": node, "members": [node]},
+            "stats": {"queue_length": 0, "jobs_by_status": {}, "queues": {}},
+            "jobs": {"items": [*self.jobs.values()][: int(request.query.get("limit", 100))]},
+            "workers": {"items": workers},
+            "schedules": {"items": [*self.schedules.values()]},
+        }
+        return web.json_response(views[request.match_info["view"]])
+
+    # -- the worker stream -----------------------------------------------------------------------
+
+    async def _stream(self, request: web.Request) -> web.StreamResponse:
+        socket = web.WebSocketResponse(protocols=("quorate.msgpack.v1",))
+        await socket.prepare(request)
+        _, hello = unpack((await socket.receive()).data)
+        worker_id = hello["worker_id"] or f"w{len(self.workers) + 1}"
+        link = self.workers[worker_id] = Link(worker_id, hello, socket)
+        stale = [key for key in hello["running"] if not self._is_running(*key)]
+        await socket.send_bytes(pack(["registered", worker_id, self.ttl_seconds, stale, []]))
+        await self._notify()
+        async for message in socket:
+            if message.type is not WSMsgType.BINARY:
+                break
+            link.frames.append(frame := unpack(message.data))
+            if (answer := self._take(link, frame)) is not None:
+                await socket.send_bytes(pack(answer))
+            await self.dispatch()
+            if frame[0] == "bye":
+                break
+        link.socket = None
+        await self._notify()
+        return socket
+
+    def _take(self, link: Link, frame: list[Any]) -> list[Any] | None:
+        """Handles a worker's frame, and returns the frame that answers it."""
+        match frame[0]:
+            case "credit":
+                link.credit += frame[1]
+            case "done" | "failed" | "released":
+                link.credit += frame[3]
+                stale = [item[0] for item in frame[2] if not self._finish(frame[0], item)]
+                return ["ack", frame[1], stale]
+            case "progress":
+                for job_id, _, fraction, text in frame[1]:
+                    self.jobs[job_id]["progress"] = {"fraction": fraction, "message": text}
+            case "heartbeat":
+                return ["heartbeat"]
+            case "drain":
+                link.credit = -1_000_000
+            case "bye":
+                del self.workers[link.worker_id]
+        return None
 
 
 async def finished(fake: FakeCluster, job_id: int | str) -> dict[str, Any]:
-    """The job once it has ended."""
+    """Returns the job once it has ended."""
     job = fake.jobs[int(job_id)]
     await fake.until(lambda: job["status"] in ("completed", "failed", "cancelled", "skipped"))
     return job
 
 
 async def ended(process: Process) -> str:
-    """What it wrote until its end."""
+    """Waits for the process to end, and returns its standard error."""
     _, err = await process.communicate()
     return err.decode()

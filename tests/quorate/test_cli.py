@@ -8,12 +8,17 @@ import os
 import signal
 import sys
 from asyncio.subprocess import PIPE, Process
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 from fake_cluster import FakeCluster, StartWorker
+from observed_nodes import ObservedNode, Request
 
+from cluster.actors.history.member_removal_check import Risk
+from cluster.consensus import MembershipError
+from cluster.machine.levels import HIGHEST_LEVEL
 from quorate import Client, JobRequest
 from quorate.cli import main
 from quorate.cli.cluster import upgrade
@@ -200,61 +205,97 @@ async def test_cluster_views(fake: FakeCluster, start_worker: StartWorker) -> No
     assert cancelled.json[0]["every_seconds"] == 300
 
 
-async def test_members_come_and_go(fake: FakeCluster, capsys: pytest.CaptureFixture[str]) -> None:
-    fake.catching_up = 2
-    added = await typed(capsys, fake.urls, "cluster", "add", "n:4")
+@pytest.fixture
+def at_risk(observed: ObservedNode, monkeypatch: pytest.MonkeyPatch) -> list[Risk]:
+    """Gives the node three peers. The list has what the next checks before a removal find."""
+    node, risks = observed.api.node, list[Risk]()
+    for number in (1, 2, 3):
+        node.log.add_peer(f"n:{number}")
+
+    async def risk_without(member_id: str) -> Risk | None:
+        return risks.pop(0) if risks else None
+
+    monkeypatch.setattr(node.services.holders, "risk_without", risk_without)
+    monkeypatch.setattr("cluster.api.nodes.members.HISTORY_WAIT_S", 0.0)
+    return risks
+
+
+def catches_up(observed: ObservedNode, *member_ids: str) -> None:
+    """These nodes become voters once a client has seen them as joining."""
+    log = observed.api.node.log
+
+    def promote(request: Request) -> None:
+        for member_id in member_ids if request.method == "GET" else ():
+            if log.standings.get(member_id) == "joining":
+                log.add_peer(member_id)
+
+    observed.on_answered = promote
+
+
+@pytest.mark.usefixtures("at_risk")
+async def test_members_come_and_go(
+    observed: ObservedNode, capsys: pytest.CaptureFixture[str]
+) -> None:
+    log, cluster = observed.api.node.log, partial(typed, capsys, observed.urls, "cluster")
+    catches_up(observed, "n:4", "n:6")
+    added = await cluster("add", "n:4")
     assert (added.code, added.json) == (0, [{"id": "n:4", "standing": "voter"}])
-    assert (await typed(capsys, fake.urls, "cluster", "add", "n:4")).code == 0  # it is one already
-    learner = await typed(capsys, fake.urls, "cluster", "add", "n:5", "--learner")
-    assert (learner.code, fake.members["n:5"]) == (0, "learner")
-    replaced = await typed(capsys, fake.urls, "cluster", "replace", "n:1", "n:6")
+    log.refusals = [MembershipError("already_member", "n:4 is a member")]
+    assert (await cluster("add", "n:4")).code == 0
+    learner = await cluster("add", "n:5", "--learner")
+    assert (learner.code, log.standings["n:5"]) == (0, "learner")
+    replaced = await cluster("replace", "n:1", "n:6")
     assert replaced.json == [{"added": "n:6", "removed": "n:1"}]
-    assert (
-        await typed(capsys, fake.urls, "cluster", "replace", "n:1", "n:6")
-    ).code == 0  # as after a Ctrl-C
-    removed = await typed(capsys, fake.urls, "cluster", "remove", "n:2")
-    assert (removed.code, set(fake.members)) == (0, {"n:3", "n:4", "n:5", "n:6"})
-    gone = await typed(capsys, fake.urls, "cluster", "remove", "n:2")
-    assert (gone.code, "unknown_member" in gone.err) == (1, True)
-    listed = await typed(capsys, fake.urls, "cluster", "members")
-    assert [row["standing"] for row in listed.json] == ["voter", "voter", "learner", "voter"]
-    fake.catching_up = 10_000
-    stuck = await typed(capsys, fake.urls, "cluster", "replace", "n:3", "n:7", "--timeout", "0.2")
-    assert (stuck.code, "--join" in stuck.err, "n:3" in fake.members) == (1, True, True)
-    assert (await typed(capsys, fake.urls, "cluster", "add", "n:8", "--timeout", "soon")).code == 2
+    log.refusals = [MembershipError("already_member", "n:6 is a member")]
+    assert (await cluster("replace", "n:1", "n:6")).code == 0  # as after a Ctrl-C
+    removed = await cluster("remove", "n:2")
+    assert (removed.code, set(log.standings)) == (0, {"n:3", "n:4", "n:5", "n:6"})
+    gone = await cluster("remove", "n:2")
+    assert (gone.code, "n:2 is not a member" in gone.err) == (1, True)
+    listed = {row["id"]: row["standing"] for row in (await cluster("members")).json}
+    assert listed == {observed.api.node.raft.node_id: "voter", **log.standings}
+    stuck = await cluster("replace", "n:3", "n:7", "--timeout", "0.2")
+    assert (stuck.code, "--join" in stuck.err, "n:3" in log.standings) == (1, True, True)
+    assert (await cluster("add", "n:8", "--timeout", "soon")).code == 2
 
 
 async def test_a_member_stays_until_the_others_have_its_finished_jobs(
-    fake: FakeCluster, capsys: pytest.CaptureFixture[str]
+    observed: ObservedNode, at_risk: list[Risk], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    fake.at_risk = [200, 200, 150, 50]
-    removed = await typed(capsys, fake.urls, "cluster", "remove", "n:1")
-    assert (removed.code, fake.at_risk) == (0, [])
-    assert removed.err.splitlines() == [
-        "quorate: waiting: only it has them",
+    log, cluster = observed.api.node.log, partial(typed, capsys, observed.urls, "cluster")
+    observed.on_answered = lambda _: log.add_peer("n:4")  # It votes at once, within any timeout.
+    at_risk += [Risk([(1, last)], answers=True) for last in (200, 200, 150, 50)]
+    removed = await cluster("remove", "n:1")
+    assert (removed.code, at_risk) == (0, [])
+    waiting, *progress = removed.err.splitlines()
+    assert waiting.startswith("quorate: waiting: only n:1 has the jobs")
+    assert progress == [
         "quorate: the other nodes have fetched 25 % of the history",
         "quorate: the other nodes have fetched 75 % of the history",
     ]
-    fake.at_risk = [200] * 1_000
-    slow = await typed(capsys, fake.urls, "cluster", "replace", "n:2", "n:4", "--timeout", "0.2")
-    assert (slow.code, "only it has them" in slow.err, "n:2" in fake.members) == (1, True, True)
-    fake.can_fetch = False
-    lost = await typed(capsys, fake.urls, "cluster", "remove", "n:2")
-    assert (lost.code, lost.err, "n:2" in fake.members) == (1, "quorate: only it has them\n", True)
-    forced = await typed(capsys, fake.urls, "cluster", "replace", "n:2", "n:4", "--force")
-    assert (forced.code, "n:2" in fake.members) == (0, False)
-    assert forced.err == "quorate: the node was removed by force: only it has them\n"
+    at_risk += [Risk([(1, 200)], answers=True)] * 1_000
+    slow = await cluster("replace", "n:2", "n:4", "--timeout", "0.2")
+    assert (slow.code, "only n:2 has" in slow.err, "n:2" in log.standings) == (1, True, True)
+    at_risk[:] = [Risk([(1, 200)], answers=False)] * 2
+    lost = await cluster("remove", "n:2")
+    assert (lost.code, lost.err.count("\n"), "n:2" in log.standings) == (1, 1, True)
+    assert lost.err.startswith("quorate: n:2 does not answer")
+    forced = await cluster("replace", "n:2", "n:4", "--force")
+    assert (forced.code, "n:2" in log.standings) == (0, False)
+    assert forced.err.startswith("quorate: the node was removed by force: n:2 does not answer")
 
 
 async def test_the_feature_level_is_raised(
-    fake: FakeCluster, capsys: pytest.CaptureFixture[str]
+    observed: ObservedNode, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    raised = await typed(capsys, fake.urls, "cluster", "upgrade")
-    assert raised.json == [{"before": 2, "level": 3, "dry_run": False}]
-    trial = await typed(capsys, fake.urls, "cluster", "upgrade", "--to", "4", "--dry-run")
+    raise_level = partial(typed, capsys, observed.urls, "cluster", "upgrade")
+    observed.api.node.set_level(2)
+    trial = await raise_level("--to", "4", "--dry-run")
     assert trial.json == [{"before": 2, "level": 4, "dry_run": True}]
-    refused = await typed(capsys, fake.urls, "cluster", "upgrade", "--to", "9")
-    assert (refused.code, "b supports only feature levels up to 3" in refused.err) == (1, True)
+    raised = await raise_level()
+    assert raised.json == [{"before": 2, "level": HIGHEST_LEVEL, "dry_run": False}]
+    refused = await raise_level("--to", "99")
+    assert (refused.code, "supports only feature levels up to" in refused.err) == (1, True)
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from fake_cluster import FakeCluster, StartWorker
+from observed_nodes import ObservedNode
 
 from quorate import Scheduler
 from quorate.cli import main
@@ -50,11 +51,11 @@ async def test_a_result_is_printed_with_escapes(
 
 
 async def test_schedules_are_applied_and_listed(
-    fake: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "schedules.toml"
     file.write_text('id = "nightly"\nname = "Grüße"\nschedule = "@daily"\n', "utf-8")
-    nodes = ("--nodes", fake.urls[0])
+    nodes = ("--nodes", observed.urls[0])
     await run(monkeypatch, Terminal, "schedules", "apply", "--file", str(file), *nodes)
     assert "Gr\\xfc\\xdfe" in await run(monkeypatch, Terminal, "schedules", "list", *nodes)
     row = json.loads(await run(monkeypatch, io.TextIOWrapper, "schedules", "list", *nodes))

@@ -11,7 +11,7 @@ from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
-from fake_cluster import FakeCluster
+from observed_nodes import ObservedNode
 
 from quorate import BatchRefused, Client, Handle, QueueFull
 from quorate.cli import main
@@ -21,23 +21,27 @@ from quorate.cli.jobs import submit
 ROOT = Path(__file__).parents[2]
 
 
-async def cli(fake: FakeCluster, *argv: str) -> int:
-    return await asyncio.to_thread(main, [*argv, "--nodes", ",".join(fake.urls)])
+def job_count(observed: ObservedNode) -> int:
+    return observed.api.node.raft.state.totals.submitted
+
+
+async def cli(observed: ObservedNode, *argv: str) -> int:
+    return await asyncio.to_thread(main, [*argv, "--nodes", ",".join(observed.urls)])
 
 
 async def test_more_jobs_than_fit_into_memory_are_submitted_in_slices(
-    fake: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert await cli(fake, "submit", "refused", "--count", "100000000000") == 1
+    assert await cli(observed, "submit", "t", "--delay", "100000d", "--count", "100000000000") == 1
     assert capsys.readouterr().err.startswith("quorate: 5000 of 5000 jobs were refused; job 0: ")
     monkeypatch.setattr(submit, "SLICE_JOBS", 3)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    assert await cli(fake, "submit", "simulate", "--count", "7") == 0
-    assert (len(fake.jobs), capsys.readouterr().out) == (7, "submitted 7 jobs: 1 .. 7\n")
+    assert await cli(observed, "submit", "simulate", "--count", "7") == 0
+    assert (job_count(observed), capsys.readouterr().out) == (7, "submitted 7 jobs: 1 .. 7\n")
 
 
 async def test_what_was_submitted_before_an_error_is_told(
-    fake: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     batches: list[int] = []
 
@@ -47,32 +51,32 @@ async def test_what_was_submitted_before_an_error_is_told(
             raise BatchRefused(["9", None, None], {1: QueueFull("full"), 2: QueueFull("full")})
         return [Handle(client, str(len(batches) * 3 + n)) for n in range(len(requests))]
 
-    client = Client(fake.urls)
+    client = Client(observed.urls)
     monkeypatch.setattr(Client, "submit_many", submit_many)
     monkeypatch.setattr(submit, "SLICE_JOBS", 3)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    assert await cli(fake, "submit", "simulate", "--count", "100") == 1
+    assert await cli(observed, "submit", "simulate", "--count", "100") == 1
     printed = capsys.readouterr()
     assert printed.out == "submitted 7 jobs: 3 .. 9\n"
     assert printed.err == "quorate: 2 of 3 jobs were refused; job 1: full\n"
 
 
 async def test_a_wait_for_a_task_that_nobody_has_can_end(
-    fake: FakeCluster, capsys: pytest.CaptureFixture[str]
+    observed: ObservedNode, capsys: pytest.CaptureFixture[str]
 ) -> None:
     waiting = ("submit", "simualte", "--wait", "--wait-timeout")
-    assert await cli(fake, *waiting, "0.01") == 1
+    assert await cli(observed, *waiting, "0.01") == 1
     assert capsys.readouterr().err.startswith("quorate: job 1 is still pending")
-    assert await cli(fake, *waiting, "soon") == 2
-    assert await cli(fake, "submit", "simulate", "--wait-timeout", "5") == 2
-    assert len(fake.jobs) == 1
+    assert await cli(observed, *waiting, "soon") == 2
+    assert await cli(observed, "submit", "simulate", "--wait-timeout", "5") == 2
+    assert job_count(observed) == 1
 
 
 async def test_too_many_jobs_to_wait_for_are_refused(
-    fake: FakeCluster, capsys: pytest.CaptureFixture[str]
+    observed: ObservedNode, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert await cli(fake, "submit", "simulate", "--wait", "--count", "100001") == 2
-    assert (fake.jobs, "--wait can follow" in capsys.readouterr().err) == ({}, True)
+    assert await cli(observed, "submit", "simulate", "--wait", "--count", "100001") == 2
+    assert (job_count(observed), "--wait can follow" in capsys.readouterr().err) == (0, True)
 
 
 @pytest.mark.parametrize("command", COMMANDS)

@@ -6,116 +6,153 @@ import asyncio
 import gc
 import logging
 import weakref
-from collections.abc import AsyncIterator
+from contextlib import suppress
 from itertools import pairwise
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished
+from aiohttp import web
+from observed_nodes import ObservedCluster, simulation
 
+from cluster.api.endpoint_framework import SERVICES
+from cluster.api.errors import ProblemError
 from quorate import Client, Unavailable
+from quorate.clients.connection.member_discovery import HOLD_MAX_SECONDS
 from quorate.worker.connection_failure_logging import OutageLog
 
 
+class Members:
+    """Scripts the list of members that the nodes report, because the members of the simulated
+    cluster never change."""
+
+    def __init__(self, cluster: ObservedCluster) -> None:
+        self.cluster = cluster
+        self.urls: dict[str, str] = {}
+        self.epoch = 0
+        self.can_hold = True  # Earlier releases have no long poll.
+        self.held = 0  # The number of long polls so far.
+        self.refused = 0  # The number of long polls that were refused.
+        self._changed = asyncio.Event()
+        cluster.scripted["/v1/cluster/members"] = self._answer
+
+    def id_of(self, index: int) -> str:
+        return f"127.0.1.{index + 1}:7001"
+
+    def become(self, *indexes: int) -> None:
+        self.urls = {self.id_of(index): self.cluster.urls[index] for index in indexes}
+        self.epoch += 1
+        self._changed.set()
+        self._changed.clear()
+
+    async def _answer(self, request: web.Request) -> web.Response:
+        if "wait" in request.query and not self.can_hold:
+            self.refused += 1
+            return ProblemError("validation", "there is no parameter `wait`").response(request)
+        if request.query.get("epoch") == str(self.epoch):
+            self.held += 1
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._changed.wait(), float(request.query["wait"]))
+        rows = [{"id": name, "standing": "voter", "http": url} for name, url in self.urls.items()]
+        return web.json_response({"epoch": self.epoch, "members": rows})
+
+
+@pytest.fixture(autouse=True)
+def only_own_requests() -> None:
+    """Replaces the fixture that keeps clients from discovering members."""
+
+
 @pytest.fixture
-async def following(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
-    """A client that was given the first of three nodes."""
-    monkeypatch.setattr("quorate.clients.connection.member_discovery.FIRST_SECONDS", 0.0)
-    monkeypatch.setattr("quorate.clients.connection.member_discovery.PAUSE_FIRST_SECONDS", 0.01)
-    async with Client(fake.urls[0], retry_seconds=20) as client:
-        yield client
+def members(cluster: ObservedCluster) -> Members:
+    return Members(cluster)
 
 
-def named(fake: FakeCluster, *numbers: int) -> dict[str, str]:
-    return {f"n:{number}": fake.urls[number - 1] for number in numbers}
-
-
-async def until_known(client: Client, urls: list[str]) -> None:
-    async with asyncio.timeout(60):
-        while client.transport.nodes != urls:  # noqa: ASYNC110  (nobody signals what it learns)
-            await asyncio.sleep(0.01)
-
-
+@simulation(nodes=3)
 async def test_an_idle_client_learns_who_the_members_are(
-    fake: FakeCluster, following: Client
+    cluster: ObservedCluster, members: Members
 ) -> None:
-    await fake.name(named(fake, 1, 2))
-    await following.submit("simulate")
-    await until_known(following, fake.urls[:2])
-    await fake.until(lambda: fake.held)
-    fake.leader = 2
-    await fake.name(named(fake, 2, 3))
-    await until_known(following, fake.urls)
-    await fake.name(named(fake, 3))
-    await until_known(following, [fake.urls[0], fake.urls[2]])
-    await fake.nodes[0].stop()
-    await fake.nodes[1].stop()
-    await following.submit("simulate")
-    assert len(fake.jobs) == 2
+    urls = cluster.urls
+    members.become(0, 1)
+    async with Client(urls[0]) as client:
+        await client.submit("simulate")
+        await cluster.until(lambda: client.transport.nodes == urls[:2] and members.held)
+        await cluster.move_leader(2)
+        members.become(1, 2)
+        await cluster.until(lambda: client.transport.nodes == urls)
+        members.become(2)
+        await cluster.until(lambda: client.transport.nodes == [urls[0], urls[2]])
+        cluster.hide(0)
+        cluster.hide(1)
+        await client.submit("simulate")
+    assert cluster.submitted == 2
 
 
+@simulation(nodes=3)
 async def test_a_node_that_cannot_tell_is_followed_by_another_at_once(
-    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The others may be replaced within seconds, too."""
-    monkeypatch.setattr("quorate.clients.connection.member_discovery.FIRST_SECONDS", 0.0)
-    monkeypatch.setattr("quorate.clients.connection.member_discovery.PAUSE_FIRST_SECONDS", 600.0)
-    await fake.name(named(fake, 1, 2, 3))
-    await fake.nodes[0].stop()
-    await fake.nodes[1].stop()
-    fake.leader = 2
-    async with Client(fake.urls, retry_seconds=20) as client:
+    monkeypatch.setattr("quorate.clients.connection.member_discovery.PAUSE_FIRST_SECONDS", 6000.0)
+    await cluster.move_leader(2)
+    async with Client(cluster.urls) as client:
         await client.stats()
-        await fake.until(lambda: ("GET", "/v1/cluster/members", b"") in fake.requests)
+        cluster.hide(0)
+        cluster.hide(1)
+        await cluster.until(lambda: cluster.to("/v1/cluster/members"))
 
 
-async def test_an_idle_client_costs_one_request_that_is_held(
-    fake: FakeCluster, following: Client
-) -> None:
-    await fake.name(named(fake, 1))
-    await following.stats()
-    await fake.until(lambda: fake.held)
-    asked = len(fake.asked)
-    for _ in range(100):
-        await asyncio.sleep(0)
-    assert len(fake.asked) == asked
+@simulation()
+async def test_an_idle_client_costs_one_request_that_is_held(cluster: ObservedCluster) -> None:
+    async with Client(cluster.urls) as client:
+        await client.stats()
+        await asyncio.sleep(80)  # The polls have become as long as they get.
+        asked = len(cluster.requests)
+        await asyncio.sleep(HOLD_MAX_SECONDS)
+        assert len(cluster.requests) == asked + 1
 
 
+@simulation(nodes=3)
 async def test_a_release_that_holds_no_request_is_asked_all_the_same(
-    fake: FakeCluster, following: Client
+    cluster: ObservedCluster, members: Members
 ) -> None:
-    fake.holds = False
-    await fake.name(named(fake, 1, 2))
-    await following.stats()
-    await until_known(following, fake.urls[:2])
-    await fake.name(named(fake, 1, 3))
-    await until_known(following, [fake.urls[0], fake.urls[2]])
+    urls, members.can_hold = cluster.urls, False
+    members.become(0, 1)
+    async with Client(urls[0]) as client:
+        await client.stats()
+        await cluster.until(lambda: client.transport.nodes == urls[:2])
+        members.become(0, 2)
+        await cluster.until(lambda: client.transport.nodes == [urls[0], urls[2]])
+        await asyncio.sleep(30)
+    assert members.refused == 1
 
 
+@simulation(nodes=3)
 async def test_an_address_where_another_node_answers_is_not_used(
-    fake: FakeCluster, following: Client
+    cluster: ObservedCluster, members: Members
 ) -> None:
-    await fake.name({"n:1": fake.urls[0], "n:2": fake.urls[2], "n:4": "http://127.0.0.1:1"})
-    await following.stats()
-    await fake.until(lambda: fake.held)
-    assert following.transport.nodes == fake.urls[:1]
-    assert 2 in fake.asked
+    members.become(0)
+    members.urls |= {members.id_of(1): cluster.urls[2], members.id_of(3): "http://127.0.1.4:8001"}
+    async with Client(cluster.urls[0]) as client:
+        await client.stats()
+        await cluster.until(lambda: members.held)
+        assert client.transport.nodes == cluster.urls[:1]
+    assert 2 in cluster.asked
 
 
+@simulation(nodes=3)
 async def test_a_client_that_shall_ask_certain_nodes_asks_no_others(
-    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: ObservedCluster,
 ) -> None:
-    monkeypatch.setattr("quorate.clients.connection.member_discovery.FIRST_SECONDS", 0.0)
-    await fake.name(named(fake, 1, 2))
-    async with Client(fake.urls[0], retry_seconds=0.1, follow_members=False) as client:
+    async with Client(cluster.urls[0], retry_seconds=5, follow_members=False) as client:
         await client.stats()
         assert "quorate-members" not in {task.get_name() for task in asyncio.all_tasks()}
-        await fake.nodes[0].stop()
+        await asyncio.sleep(5)
+        cluster.hide(0)
         with pytest.raises(Unavailable):
             await client.stats()
 
 
-async def test_a_client_that_nobody_closes_can_be_forgotten(fake: FakeCluster) -> None:
-    client = Client(fake.urls)
+@simulation()
+async def test_a_client_that_nobody_closes_can_be_forgotten(cluster: ObservedCluster) -> None:
+    client = Client(cluster.urls)
     await client.stats()
     session, transport = client.transport.session(), weakref.ref(client.transport)
     del client
@@ -127,35 +164,22 @@ async def test_a_client_that_nobody_closes_can_be_forgotten(fake: FakeCluster) -
     await session.close()
 
 
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@simulation(nodes=3)
 async def test_a_worker_finds_members_that_it_was_not_given(
-    fake: FakeCluster, start_worker: StartWorker
+    cluster: ObservedCluster, protocol: str
 ) -> None:
-    first = fake.nodes[0]
-    nodes, fake.nodes = fake.nodes, [first]  # what the worker is given
-    await start_worker()
-    fake.nodes = nodes
-    await fake.name(named(fake, 2, 3))
-    fake.leader = 2
-    await first.stop()
-    job = fake.add("simulate", {"duration_ms": 1})
-    assert (await finished(fake, job))["status"] == "completed"
+    async def without_members(request: web.Request) -> web.Response:
+        raft = request.app[SERVICES].raft
+        return web.json_response({"node_id": raft.node_id, "leader": raft.leader_http})
 
-
-async def test_a_worker_that_polls_finds_them_too(
-    fake: FakeCluster, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("quorate.clients.connection.member_discovery.FIRST_SECONDS", 0.0)
-    first = fake.nodes[0]
-    nodes, fake.nodes = fake.nodes, [first]
-    await start_worker(protocol="poll")
-    fake.nodes = nodes
-    await fake.name(named(fake, 1, 2, 3))
-    fake.held = 0
-    await fake.until(lambda: {1, 2} <= {*fake.asked} and fake.held)
-    fake.leader = 2
-    await first.stop()
-    job = fake.add("simulate", {"duration_ms": 1})
-    assert (await finished(fake, job))["status"] == "completed"
+    # The worker must learn of members that join after it has looked for the leader.
+    cluster.scripted["/v1/cluster"] = without_members
+    await cluster.start_worker(nodes=cluster.urls[:1], protocol=protocol)
+    await asyncio.sleep(5)
+    cluster.kill(0)
+    handle = await cluster.app.submit("simulate")
+    assert (await handle.wait(60)).status == "completed"
 
 
 def test_a_worker_says_again_and_again_that_it_finds_nobody(

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster
+from observed_nodes import ObservedNode
 
 from quorate.cli import main
 from quorate.clients.schedule_options import schedule_fields
@@ -23,19 +23,19 @@ ONE = '[[schedules]]\nid = "b1"\nname = "t"\nschedule = "0 9 * * *"\ntags = ["f�
 
 
 @pytest.fixture
-def cli(fake: FakeCluster, capsys: pytest.CaptureFixture[str]) -> Cli:
+def cli(observed: ObservedNode, capsys: pytest.CaptureFixture[str]) -> Cli:
     """Runs one command in a thread; exit code and all it printed."""
 
     async def run(*argv: str) -> tuple[int, str]:
-        code = await asyncio.to_thread(main, [*argv, "--nodes", ",".join(fake.urls)])
+        code = await asyncio.to_thread(main, [*argv, "--nodes", ",".join(observed.urls)])
         printed = capsys.readouterr()
         return code, printed.out + printed.err
 
     return run
 
 
-def bodies(fake: FakeCluster) -> list[Any]:
-    return [json.loads(body) for method, _, body in fake.requests if method != "GET" and body]
+def bodies(observed: ObservedNode) -> list[Any]:
+    return [request.json for request in observed.writes if request.body]
 
 
 @pytest.mark.parametrize(
@@ -48,16 +48,16 @@ def bodies(fake: FakeCluster) -> list[Any]:
     ],
 )
 async def test_schedules_are_read_however_they_were_saved(
-    fake: FakeCluster, cli: Cli, tmp_path: Path, name: str, encoding: str, line_end: str
+    observed: ObservedNode, cli: Cli, tmp_path: Path, name: str, encoding: str, line_end: str
 ) -> None:
     path = tmp_path / name
     path.write_bytes(ONE.replace("\n", line_end).encode(encoding))
     assert (await cli("schedules", "apply", "--file", str(path)))[0] == 0
-    assert fake.schedules["b1"]["tags"] == ["für"]
+    assert (await observed.schedule("b1"))["tags"] == ["für"]
 
 
 async def test_texts_in_a_file_have_the_spellings_of_flags(
-    fake: FakeCluster, cli: Cli, tmp_path: Path
+    observed: ObservedNode, cli: Cli, tmp_path: Path
 ) -> None:
     path = tmp_path / "s.toml"
     path.write_text(
@@ -67,21 +67,23 @@ async def test_texts_in_a_file_have_the_spellings_of_flags(
         'retry = { base_seconds = "2s" }\n'
     )
     assert (await cli("schedules", "apply", "--file", str(path)))[0] == 0
-    stored = fake.schedules["a"]
+    stored = await observed.schedule("a")
     assert (stored["every_seconds"], stored["jitter_seconds"]) == (600, 5)
     assert stored["start_at"] == "2037-03-29T01:00:00.000Z"
     assert stored["payload"] == {"at": "noon", "wait_seconds": "soon"}
-    assert stored["retry"] == {"base_seconds": 2}
+    assert stored["retry"]["base_seconds"] == 2
     path.write_text('id = "a"\nname = "t"\nevery_seconds = "1M"\n')
     code, out = await cli("schedules", "apply", "--file", str(path))
     assert (code, f"{path} are invalid: '1M' may be minutes or months" in out) == (2, True)
 
 
-async def test_json_is_known_by_its_beginning(fake: FakeCluster, cli: Cli, tmp_path: Path) -> None:
+async def test_json_is_known_by_its_beginning(
+    observed: ObservedNode, cli: Cli, tmp_path: Path
+) -> None:
     path = tmp_path / "schedules"
     path.write_text('\ufeff [{"id": "a", "name": "t", "schedule": "@daily"}]', encoding="utf-8")
     assert (await cli("schedules", "apply", "--file", str(path)))[0] == 0
-    assert "a" in fake.schedules
+    assert (await observed.schedule("a"))["schedule"] == "@daily"
 
 
 @pytest.mark.parametrize(
@@ -99,19 +101,19 @@ async def test_json_is_known_by_its_beginning(fake: FakeCluster, cli: Cli, tmp_p
     ],
 )
 async def test_a_file_that_would_count_in_part_is_refused_whole(
-    fake: FakeCluster, cli: Cli, tmp_path: Path, name: str, content: str | bytes, told: str
+    observed: ObservedNode, cli: Cli, tmp_path: Path, name: str, content: str | bytes, told: str
 ) -> None:
     path = tmp_path / name
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
     code, out = await cli("schedules", "apply", "--file", str(path))
     assert (code, told in out) == (2, True), out
-    assert bodies(fake) == []
+    assert bodies(observed) == []
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("command", ["submit t", "schedules create t --every 1h"])
 async def test_a_payload_is_read_from_what_was_saved(
-    fake: FakeCluster,
+    observed: ObservedNode,
     cli: Cli,
     monkeypatch: pytest.MonkeyPatch,
     encoding: str,
@@ -121,51 +123,55 @@ async def test_a_payload_is_read_from_what_was_saved(
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=raw))
     assert (await cli(*command.split(), "--payload", "-"))[0] == 0
     assert '"title":"Müller"' in json.dumps(
-        bodies(fake)[-1], ensure_ascii=False, separators=(",", ":")
+        bodies(observed)[-1], ensure_ascii=False, separators=(",", ":")
     )
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 async def test_a_secret_is_read_from_what_was_saved(
-    fake: FakeCluster, cli: Cli, tmp_path: Path, encoding: str
+    observed: ObservedNode, cli: Cli, tmp_path: Path, encoding: str
 ) -> None:
     path = tmp_path / "password.txt"
     path.write_bytes("schön\r\n".encode(encoding))
     await cli("secrets", "set", "db", "--file", str(path))
-    assert bodies(fake)[-1] == {"value": "schön"}
+    assert bodies(observed)[-1] == {"value": "schön"}
 
 
 async def test_a_secret_that_is_no_text_is_refused(
-    fake: FakeCluster, cli: Cli, tmp_path: Path
+    observed: ObservedNode, cli: Cli, tmp_path: Path
 ) -> None:
     """A key of random bytes may look like UTF-16 without a mark."""
     path = tmp_path / "key.bin"
     path.write_bytes(b"a\0\xe4\xf6")
     assert (await cli("secrets", "set", "db", "--file", str(path)))[0] == 2
-    assert bodies(fake) == []
+    assert bodies(observed) == []
 
 
 async def test_a_payload_in_an_old_code_page_names_it(
-    fake: FakeCluster, cli: Cli, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode, cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     raw = io.BytesIO('{"title": "Müller"}'.encode("cp1252"))
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=raw))
     code, out = await cli("submit", "t", "--payload", "-")
     assert (code, "0xfc in line 1, column 13" in out, "Windows-1252" in out) == (2, True, True)
-    assert bodies(fake) == []
+    assert bodies(observed) == []
 
 
 @pytest.mark.parametrize(("word", "is_paused"), [("y", True), ("ON\r", True), ('"no"', None)])
 async def test_a_switch_in_a_variable_knows_all_words(
-    fake: FakeCluster, cli: Cli, monkeypatch: pytest.MonkeyPatch, word: str, is_paused: bool | None
+    observed: ObservedNode,
+    cli: Cli,
+    monkeypatch: pytest.MonkeyPatch,
+    word: str,
+    is_paused: bool | None,
 ) -> None:
     monkeypatch.setenv("QUORATE_SCHEDULE_PAUSED", word)
     assert (await cli("schedules", "create", "t", "--cron", "@daily"))[0] == 0
-    assert bodies(fake)[-1].get("paused") == is_paused
+    assert bodies(observed)[-1].get("paused") == is_paused
 
 
 async def test_a_word_that_is_no_switch_is_refused_where_it_matters(
-    fake: FakeCluster, cli: Cli, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode, cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QUORATE_SCHEDULE_PAUSED", "maybe")
     code, out = await cli("schedules", "create", "t", "--cron", "@daily")
@@ -177,22 +183,22 @@ async def test_a_word_that_is_no_switch_is_refused_where_it_matters(
     monkeypatch.setenv("QUORATE_JSON", "pretty")
     code, out = await cli("submit", "t")
     assert (code, "QUORATE_JSON is invalid: 'pretty'" in out) == (2, True)
-    assert bodies(fake) == []
+    assert bodies(observed) == []
 
 
 async def test_flags_take_every_spelling_of_times_and_durations(
-    fake: FakeCluster, cli: Cli, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode, cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QUORATE_RETRY_SECONDS", "PT5S")
     zoned = "2037-03-29T03:00:00+02:00[Europe/Berlin]"
     assert (await cli("submit", "t", "--run-at", zoned, "--timeout", "5 minutes"))[0] == 0
-    sent = json.dumps(bodies(fake)[-1])
+    sent = json.dumps(bodies(observed)[-1])
     assert "2037-03-29T01:00:00.000Z" in sent and "300.0" in sent
     blackout = f"{zoned}/2037-04-01T00:00:00+02:00[Europe/Berlin]"
     made = await cli("schedules", "create", "t", "--every", "10min", "--blackout", blackout)
     assert made[0] == 0
-    assert bodies(fake)[-1]["every_seconds"] == 600
-    assert bodies(fake)[-1]["blackouts"][0]["from"] == zoned
+    assert bodies(observed)[-1]["every_seconds"] == 600
+    assert bodies(observed)[-1]["blackouts"][0]["from"] == zoned
     code, out = await cli("schedules", "create", "t", "--every", "1M")
     assert (code, "minutes or months" in out) == (2, True)
 
@@ -248,13 +254,13 @@ AS_SENT = [
 
 
 async def test_windows_are_texts_wherever_they_are_said(
-    fake: FakeCluster, cli: Cli, tmp_path: Path
+    observed: ObservedNode, cli: Cli, tmp_path: Path
 ) -> None:
     """As the manual shows them."""
     file = tmp_path / "s.toml"
     file.write_text(f"id = 'x'\nname = 't'\nschedule = '@daily'\nwindows = {WINDOWS}\n")
     assert (await cli("schedules", "apply", "--file", str(file)))[0] == 0
-    assert bodies(fake)[-1]["windows"] == AS_SENT
+    assert bodies(observed)[-1]["windows"] == AS_SENT
     assert schedule_fields({"windows": WINDOWS})["windows"] == AS_SENT
     assert schedule_fields({"windows": WINDOWS[0]})["windows"] == AS_SENT[:1]
     moments = "2037-01-01T00:00:00Z/2037-01-02T00:00:00+01:00[Europe/Berlin]"

@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
-import json
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime, time, timedelta
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster
+from observed_nodes import ObservedNode
 
 from quorate import Conflict, NotFound, Scheduler, SyncClient, TaskDefinitionError
 
 NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
+HOLIDAYS = {"name": "de", "days": ["2027-03-27"]}  # In Berlin, summer time begins on the next day.
+BEFORE_HOLIDAY = datetime(2027, 3, 26, 12, tzinfo=UTC)
 
 
-def sent(fake: FakeCluster, method: str) -> Any:
+@pytest.fixture
+async def app(observed: ObservedNode) -> AsyncIterator[Scheduler]:
+    scheduler = Scheduler(observed.urls, retry_seconds=5)
+    yield scheduler
+    await scheduler.close()
+
+
+def sent(observed: ObservedNode, method: str) -> Any:
     """The body of the last request of this method."""
-    return json.loads([body for verb, _, body in fake.requests if verb == method][-1])
+    return [request for request in observed.requests if request.method == method][-1].json
 
 
-async def test_every_option_reaches_the_wire(fake: FakeCluster, app: Scheduler) -> None:
+async def test_every_option_reaches_the_wire(observed: ObservedNode, app: Scheduler) -> None:
+    await observed.api("POST", "/v1/calendars", HOLIDAYS)
     await app.client.schedules.create(
         "report",
         "30 2 * * *",
@@ -47,7 +57,7 @@ async def test_every_option_reaches_the_wire(fake: FakeCluster, app: Scheduler) 
         timeout="5m",
         tags=["x"],
     )
-    assert sent(fake, "POST") == {
+    assert sent(observed, "POST") == {
         "name": "report",
         "schedule": "30 2 * * *",
         "id": "nightly",
@@ -94,10 +104,10 @@ async def test_every_option_reaches_the_wire(fake: FakeCluster, app: Scheduler) 
     ],
 )  # fmt: skip
 async def test_triggers_reach_the_wire(
-    when: dict[str, Any], body: dict[str, Any], fake: FakeCluster, app: Scheduler
+    when: dict[str, Any], body: dict[str, Any], observed: ObservedNode, app: Scheduler
 ) -> None:
     await app.client.schedules.create("t", **when)
-    assert sent(fake, "POST") == {"name": "t", **body}
+    assert sent(observed, "POST") == {"name": "t", **body}
 
 
 async def test_what_makes_no_sense_is_refused_before_it_is_sent(app: Scheduler) -> None:
@@ -116,72 +126,84 @@ async def test_what_makes_no_sense_is_refused_before_it_is_sent(app: Scheduler) 
         await schedules.create("t", at=datetime(2027, 1, 1))
 
 
-async def test_put_and_change_tell_what_they_did(fake: FakeCluster, app: Scheduler) -> None:
+async def test_put_and_change_tell_what_they_did(observed: ObservedNode, app: Scheduler) -> None:
     schedules = app.client.schedules
     made = await schedules.put("x", "t", "@daily", queue="q")
     again = await schedules.put("x", "t", "@daily", queue="q")
     assert (made.outcome, again.outcome, again.version) == ("created", "unchanged", 1)
     changed = await schedules.change("x", queue=None, jitter="1m", windows=None)
-    assert sent(fake, "PATCH") == {"queue": None, "jitter_seconds": 60.0, "windows": None}
-    assert [(c.field, c.before, c.after) for c in changed.changes][:2] == [
-        ("queue", "q", None),
-        ("jitter_seconds", None, 60.0),
-    ]
+    assert sent(observed, "PATCH") == {"queue": None, "jitter_seconds": 60.0, "windows": None}
+    assert {c.field: (c.before, c.after) for c in changed.changes} == {
+        "queue": ("q", "default"),
+        "jitter_seconds": (0.0, 60.0),
+    }
     assert (await schedules.change("x", overlap="allow_all", if_version=2)).version == 3
     with pytest.raises(Conflict) as refused:
         await schedules.change("x", overlap="skip", if_version=2)
     assert refused.value.code == "version_mismatch"
 
 
-async def test_what_will_run_comes_with_its_reasons(fake: FakeCluster, app: Scheduler) -> None:
+async def test_what_will_run_comes_with_its_reasons(observed: ObservedNode, app: Scheduler) -> None:
     schedules = app.client.schedules
-    await schedules.create("t", "30 2 * * *", id="x")
-    following = await schedules.next("x", 1, after=NOON)
+    await observed.api("POST", "/v1/calendars", HOLIDAYS)
+    berlin: dict[str, Any] = {"timezone": "Europe/Berlin", "calendars": ["de"]}
+    await schedules.create("t", "30 2 * * *", id="x", **berlin)
+    following = await schedules.next("x", 1, after=BEFORE_HOLIDAY)
     (night,) = following.next
-    assert (night.notes[0].code, night.utc.hour, following.explanation) == ("gap", 1, "at night")
-    both = await schedules.preview("30 2 * * *", timezone="Europe/Berlin", omitted=True, count=2)
+    assert (night.notes[0].code, night.utc.hour) == ("gap", 1)
+    assert "02:30" in following.explanation
+    both = await schedules.preview(
+        "30 2 * * *", omitted=True, count=2, after=BEFORE_HOLIDAY, **berlin
+    )
     assert [(each.runs, each.reason) for each in both.next] == [(False, "holiday"), (True, None)]
-    assert sent(fake, "POST") == {
-        "schedule": "30 2 * * *", "timezone": "Europe/Berlin", "count": 2, "omitted": True,
+    assert sent(observed, "POST") == {
+        "schedule": "30 2 * * *", "count": 2, "omitted": True, **berlin,
+        "after": "2027-03-26T12:00:00.000Z",
     }  # fmt: skip
     diff = await schedules.diff("x", 5, schedule="0 3 * * *")
-    assert ([o.note for o in diff.removed], len(diff.added)) == (["Christmas"], 1)
+    assert {each.utc.minute for each in diff.removed} == {30}
+    assert {each.utc.minute for each in diff.added} == {0}
 
 
-async def test_runs_beside_the_plan(fake: FakeCluster, app: Scheduler) -> None:
+async def test_runs_beside_the_plan(observed: ObservedNode, app: Scheduler) -> None:
     schedules = app.client.schedules
     await schedules.create("t", "@daily", id="x")
-    assert await schedules.trigger("x", payload=[1], priority="high", timeout="1m") == "8"
-    assert sent(fake, "POST") == {"payload": [1], "priority": "high", "timeout_seconds": 60.0}
+    assert await schedules.trigger("x", payload=[1], priority="high", timeout="1m") == "1"
+    assert sent(observed, "POST") == {"payload": [1], "priority": "high", "timeout_seconds": 60.0}
     assert await schedules.trigger("x", overlap="skip") is None
-    planned = await schedules.backfill("x", NOON, NOON + timedelta(days=1), dry_run=True)
+    (run,) = (await schedules.runs("x")).items
+    assert (await schedules.runs("x", nominal=run.nominal_at)).items == [run]
+    assert (await schedules.runs("x", nominal=NOON)).items == []
+    skipped = [event for event in await schedules.timeline("x") if event.kind == "skipped"]
+    assert [(event.count, event.reason) for event in skipped] == [(1, "overlap")]
+    past = NOON.replace(year=2026)
+    planned = await schedules.backfill("x", past, past + timedelta(days=1), dry_run=True)
     assert (planned.backfill_id, planned.count) == (None, 1)
-    started = await schedules.backfill("x", NOON, "2027-01-02T00:00:00Z", per_minute=6)
-    assert started.backfill_id == 3
-    assert sent(fake, "POST")["per_minute"] == 6
+    started = await schedules.backfill("x", past, "2026-01-10T12:00:00Z", per_minute=6)
+    assert started.backfill_id == 1
+    assert sent(observed, "POST")["per_minute"] == 6
     (progress,) = await schedules.backfills("x")
-    assert (progress.launched, progress.total) == (2, 9)
-    await schedules.stop_backfill("x", 3)
+    assert (progress.launched, progress.total) == (0, 9)
+    await schedules.stop_backfill("x", 1)
     with pytest.raises(NotFound):
-        await schedules.stop_backfill("x", 4)
-    runs = await schedules.runs("x", nominal=NOON)
-    assert runs.items[0].nominal_at == NOON
-    (event,) = await schedules.timeline("x")
-    assert (event.kind, event.count, event.reason) == ("skipped", 3, "overlap")
+        await schedules.stop_backfill("x", 2)
     await schedules.pause("x", "holiday")
     assert (await schedules.get("x")).note == "holiday"
+    observed.api.node.wall.advance(2 * 86_400_000)
     resumed = await schedules.resume("x")
     assert (resumed.paused, resumed.left_out) == (False, 2)
 
 
-async def test_all_pages_are_listed(fake: FakeCluster, app: Scheduler) -> None:
+async def test_all_pages_are_listed(observed: ObservedNode, app: Scheduler) -> None:
     for name in "edcba":
         await app.client.schedules.create("t", "@daily", id=name)
+    observed.page_size = 2
     assert [view.schedule_id for view in await app.client.schedules.list()] == [*"abcde"]
+    assert len(observed.requests) == 5 + 3
 
 
 async def test_declared_schedules_are_stored_once_and_follow_the_code(
-    fake: FakeCluster, app: Scheduler
+    observed: ObservedNode, app: Scheduler
 ) -> None:
     @app.every("90s", id="often", payload={"a": 1}, overlap="allow_all", timeout="1h")
     @app.cron("*/5 * * * *", timezone="Europe/Berlin", windows="off_peak")
@@ -189,18 +211,19 @@ async def test_declared_schedules_are_stored_once_and_follow_the_code(
     async def sweep(payload: dict[str, int] | None = None) -> None: ...
 
     await app.sync_schedules()
-    swept, often = fake.schedules["sweep"], fake.schedules["often"]
+    swept, often = (await observed.schedule("sweep")), (await observed.schedule("often"))
     assert (swept["schedule"], swept["timezone"]) == ("*/5 * * * *", "Europe/Berlin")
     assert (swept["queue"], swept["timeout_seconds"]) == ("mail", 300.0)
     assert (often["every_seconds"], often["overlap"]) == (90, "allow_all")
     assert (often["queue"], often["timeout_seconds"]) == ("mail", 3600.0)
-    swept["run_count"] = 4
-    often |= {"run_count": 5, "every_seconds": 30, "paused": True}
+    await app.client.schedules.trigger("often")
+    await app.client.schedules.change("often", every=30)
+    await app.client.schedules.pause("often")
     views = await app.sync_schedules()
-    assert [view.run_count for view in views] == [4, 5]
-    assert fake.schedules["often"]["every_seconds"] == 90
-    assert fake.schedules["often"]["paused"] is True
-    assert fake.schedules["sweep"]["version"] == 1
+    assert [view.run_count for view in views] == [0, 1]
+    often = await observed.schedule("often")
+    assert (often["every_seconds"], often["paused"]) == (90, True)
+    assert (await observed.schedule("sweep"))["version"] == 1
 
 
 def test_a_declaration_with_a_typing_error_fails_where_it_stands() -> None:
@@ -211,17 +234,17 @@ def test_a_declaration_with_a_typing_error_fails_where_it_stands() -> None:
         app.every("5m", jitter="soon")
 
 
-async def test_the_twin_without_a_loop_does_the_same(fake: FakeCluster) -> None:
+async def test_the_twin_without_a_loop_does_the_same(observed: ObservedNode) -> None:
     import asyncio
 
     def use() -> tuple[str, int, list[str]]:
-        with SyncClient(fake.urls) as client:
+        with SyncClient(observed.urls) as client:
             client.schedules.put("x", "t", "@daily")
             forecast = client.schedules.next("x")
             listed = [view.schedule_id for view in client.schedules.iterate()]
-            return client.schedules.change("x", note="n").outcome, len(forecast.next), listed
+            return client.schedules.change("x", queue="q").outcome, len(forecast.next), listed
 
-    assert await asyncio.to_thread(use) == ("changed", 1, ["x"])
+    assert await asyncio.to_thread(use) == ("changed", 10, ["x"])
 
 
 def test_a_declared_workflow_has_the_steps_that_are_added_later() -> None:

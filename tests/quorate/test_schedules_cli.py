@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster
+from aiohttp import web
+from observed_nodes import ObservedNode
 
+from cluster.actors.services_for_api import AttemptError
 from quorate.cli import main
 from quorate.cli.schedules.commands import strip, when
 
@@ -20,13 +22,13 @@ Cli = Callable[..., Awaitable[tuple[int, str]]]
 
 @pytest.fixture
 def cli(
-    fake: FakeCluster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Cli:
     """Runs one command in a thread, at a terminal unless `json`; exit code and all it printed."""
 
     async def run(*argv: str, json: bool = False) -> tuple[int, str]:
         monkeypatch.setattr(sys.stdout, "isatty", lambda: not json)
-        nodes = ["--nodes", ",".join(fake.urls)]
+        nodes = ["--nodes", ",".join(observed.urls)]
         code = await asyncio.to_thread(main, ["schedules", *argv, *nodes])
         printed = capsys.readouterr()
         return code, printed.out + printed.err
@@ -34,13 +36,15 @@ def cli(
     return run
 
 
-def sent(fake: FakeCluster) -> tuple[str, str, Any]:
+def sent(observed: ObservedNode) -> tuple[str, str, Any]:
     """The last request that was no GET."""
-    method, path, body = [row for row in fake.requests if row[0] != "GET"][-1]
-    return method, path, json.loads(body or b"null")
+    request = observed.writes[-1]
+    return request.method, request.path, request.json
 
 
-async def test_flags_say_what_the_api_takes(fake: FakeCluster, cli: Cli) -> None:
+async def test_flags_say_what_the_api_takes(observed: ObservedNode, cli: Cli) -> None:
+    for name in ("de", "bank"):
+        await observed.api("POST", "/v1/calendars", {"name": name, "days": ["2027-03-27"]})
     code, out = await cli(
         "create", "report", "--id", "nightly", "--cron", "30 2 * * *", "--timezone",
         "Europe/Berlin", "--dst-gap", "skip", "--calendar", "de", "--calendar", "bank",
@@ -51,8 +55,8 @@ async def test_flags_say_what_the_api_takes(fake: FakeCluster, cli: Cli) -> None
         "--catchup-max-runs", "7", "--payload", '{"a": 1}', "--queue", "q", "--priority", "high",
         "--max-retries", "0", "--timeout", "90s", "--tag", "x", "--paused", "--note", "not yet",
     )  # fmt: skip
-    assert (code, "created schedule nightly: now and then" in out) == (0, True)
-    assert sent(fake) == (
+    assert (code, "created schedule nightly: At 02:30" in out) == (0, True)
+    assert sent(observed) == (
         "POST",
         "/v1/schedules",
         {
@@ -88,26 +92,28 @@ async def test_flags_say_what_the_api_takes(fake: FakeCluster, cli: Cli) -> None
     )
 
 
-async def test_apply_and_change(fake: FakeCluster, cli: Cli) -> None:
+async def test_apply_and_change(observed: ObservedNode, cli: Cli) -> None:
     assert await cli("apply", "x", "t", "--every", "5m", "--window", "off_peak") == (
         0,
-        "created schedule x: it is new\n",
+        "created schedule x: the first run is 2026-11-18T22:00:00.000Z\n",
     )
-    assert sent(fake)[2] == {"name": "t", "every_seconds": 300.0, "windows": "off_peak"}
+    assert sent(observed)[2] == {"name": "t", "every_seconds": 300.0, "windows": "off_peak"}
     code, out = await cli("apply", "x", "t", "--every", "5m", "--window", "off_peak")
     assert (code, out) == (0, "unchanged schedule x: nothing changed\n")
     code, _ = await cli("change", "x", "--cron", "@daily", "--unset", "windows", "--name", "u")
-    assert (code, sent(fake)) == (
+    assert (code, sent(observed)) == (
         0,
         ("PATCH", "/v1/schedules/x", {"schedule": "@daily", "windows": None, "name": "u"}),
     )
     assert (await cli("change", "x", "--queue", "q", "--if-version", "2"))[0] == 0
     code, out = await cli("change", "x", "--queue", "r", "--if-version", "2")
-    assert (code, "version_mismatch" in out) == (1, True)
+    assert (code, "version 3" in out) == (1, True)
 
 
 @pytest.mark.parametrize("kind", ["toml", "json"])
-async def test_files_are_applied(fake: FakeCluster, cli: Cli, tmp_path: Path, kind: str) -> None:
+async def test_files_are_applied(
+    observed: ObservedNode, cli: Cli, tmp_path: Path, kind: str
+) -> None:
     path = tmp_path / f"schedules.{kind}"
     several = [
         {"id": "a", "name": "t", "schedule": "@daily", "dst": {"gap": "skip"}},
@@ -125,11 +131,11 @@ async def test_files_are_applied(fake: FakeCluster, cli: Cli, tmp_path: Path, ki
         0,
         ["created", "created"],
     )
-    assert fake.schedules["a"]["dst"] == {"gap": "skip"}
+    assert (await observed.schedule("a"))["dst"]["gap"] == "skip"
     assert (await cli("apply", "--file", str(path), "--queue", "q"))[0] == 2
     path.write_text(json.dumps(several[1]) if kind == "json" else 'id = "b"\nname = "t"\n')
     assert (await cli("apply", "--file", str(path), "--every", "7"))[0] == 0
-    assert sent(fake)[2]["every_seconds"] == 7
+    assert sent(observed)[2]["every_seconds"] == 7
 
 
 @pytest.mark.parametrize(
@@ -154,69 +160,85 @@ async def test_wrong_usage_is_code_2(cli: Cli, argv: tuple[str, ...], text: str)
     assert (code, text in out) == (2, True), out
 
 
-async def test_what_will_run_is_read_at_a_glance(fake: FakeCluster, cli: Cli) -> None:
-    await cli("apply", "x", "t", "--cron", "30 2 * * *")
-    code, out = await cli("next", "x", "--count", "2", "--omitted")
-    assert (code, out) == (
+async def test_what_will_run_is_read_at_a_glance(observed: ObservedNode, cli: Cli) -> None:
+    await observed.api("POST", "/v1/calendars", {"name": "de", "days": ["2027-03-27"]})
+    berlin = ("--cron", "30 2 * * *", "--timezone", "Europe/Berlin")
+    await cli("apply", "x", "t", *berlin, "--calendar", "de")
+    after = ("--after", "2027-03-26T12:00:00Z")
+    assert await cli("next", "x", "--count", "2", "--omitted", *after) == (
         0,
-        "at night\n"
-        "UTC                       LOCAL                      RUNS  NOTE\n"
-        "2026-12-25T01:30:00.000Z  2027-03-28T03:00:00+02:00  no    Christmas\n"
-        "2027-03-28T01:00:00.000Z  2027-03-28T03:00:00+02:00        "
+        "At 02:30, not on holidays of de (Europe/Berlin).\n"
+        "UTC                       LOCAL                                     RUNS  NOTE\n"
+        "2027-03-27T01:30:00.000Z  2027-03-27T02:30:00+01:00[Europe/Berlin]  no    "
+        "2027-03-27 is a holiday: skipped\n"
+        "2027-03-28T01:00:00.000Z  2027-03-28T03:00:00+02:00[Europe/Berlin]        "
         "02:30 does not exist on 2027-03-28, runs at 03:00\n",
     )
-    code, out = await cli("preview", "--cron", "30 2 * * *", "--timezone", "Europe/Berlin")
-    assert (code, "the search was cut short" in out) == (0, True)
-    assert sent(fake)[2] == {"schedule": "30 2 * * *", "timezone": "Europe/Berlin", "count": 10}
-    code, out = await cli("diff", "x", "--cron", "0 3 * * *", "--unset", "timezone")
-    assert out.splitlines() == [
-        "now:   before",
-        "then:  after",
-        "- 2026-12-25T01:30:00.000Z  2027-03-28T03:00:00+02:00  Christmas",
-        "+ 2027-03-28T01:00:00.000Z  2027-03-28T03:00:00+02:00  "
-        "02:30 does not exist on 2027-03-28, runs at 03:00",
+    _, out = await cli("diff", "x", "--cron", "0 1 * * *", "--unset", "timezone", "--count", "2")
+    assert out.splitlines()[:2] == [
+        "now:   At 02:30, not on holidays of de (Europe/Berlin).",
+        "then:  At 01:00, not on holidays of de (UTC).",
     ]
+    assert "- 2026-11-19T01:30:00.000Z  2026-11-19T02:30:00+01:00[Europe/Berlin]\n" in out
+    assert "+ 2026-11-19T01:00:00.000Z  2026-11-19T01:00:00+00:00[UTC]\n" in out
+
+    async def cut_short(request: web.Request) -> web.Response:
+        return web.json_response({"explanation": "At night.", "next": [], "complete": False})
+
+    observed.scripted["/v1/schedules/preview"] = cut_short
+    code, out = await cli("preview", *berlin)
+    assert (code, "the search was cut short" in out) == (0, True)
+    assert sent(observed)[2] == {"schedule": "30 2 * * *", "timezone": "Europe/Berlin", "count": 10}
 
 
-async def test_runs_beside_the_plan(fake: FakeCluster, cli: Cli) -> None:
+async def test_runs_beside_the_plan(observed: ObservedNode, cli: Cli) -> None:
     await cli("apply", "x", "t", "--cron", "30 2 * * *")
     assert await cli("trigger", "x", "--payload", "[1]", "--overlap", "allow_all") == (
         0,
-        "submitted job 8\n",
+        "submitted job 1\n",
     )
-    assert sent(fake)[2] == {"payload": [1], "overlap": "allow_all"}
+    assert sent(observed)[2] == {"payload": [1], "overlap": "allow_all"}
     assert "skipped" in (await cli("trigger", "x", "--overlap", "skip"))[1]
-    span = ("2026-01-01T00:00:00.000Z", "2026-02-01T00:00:00.000Z")
+    span = ("2026-01-01T00:00:00.000Z", "2026-01-04T00:00:00.000Z")
     code, out = await cli("backfill", "x", *span, "--dry-run")
-    assert (code, out.splitlines()[-1]) == (0, "2027-03-28T01:00:00.000Z")
+    assert (code, out.splitlines()[-1]) == (0, "2026-01-03T02:30:00.000Z")
     code, out = await cli("backfill", "x", *span, "--per-minute", "6", "--overlap", "skip")
-    assert out == "backfill 3 of schedule x: 1 runs\n"
-    assert sent(fake)[2] == {"from": span[0], "to": span[1], "overlap": "skip", "per_minute": 6}
+    assert out == "backfill 1 of schedule x: 3 runs\n"
+    assert sent(observed)[2] == {"from": span[0], "to": span[1], "overlap": "skip", "per_minute": 6}
     assert "running" in (await cli("backfills", "x"))[1]
-    assert (await cli("stop-backfill", "x", "3"))[0] == 0
-    assert "left out: overlap" in (await cli("timeline", "x"))[1]
-    assert "7 " in (await cli("runs", "x", "--nominal", "2026-11-18T11:06:00Z"))[1]
+    assert (await cli("stop-backfill", "x", "1"))[0] == 0
+    assert "left out: another run was still active" in (await cli("timeline", "x"))[1]
+    assert "\n1 " in (await cli("runs", "x", "--nominal", "2026-11-18T11:06:40Z"))[1]
     await cli("pause", "x", "--note", "why")
+    observed.api.node.wall.advance(2 * 86_400_000)
     assert "the pause left out 2 runs" in (await cli("resume", "x"))[1]
-    assert await cli("delete", "x") == (0, "deleted schedule x\n")
+    code, out = await cli("delete", "x")
+    assert (code, out.splitlines()[0]) == (0, "deleted schedule x")
 
 
 async def test_a_list_shows_triggers_and_how_the_last_runs_went(
-    fake: FakeCluster, cli: Cli
+    observed: ObservedNode, cli: Cli
 ) -> None:
     for name in "abc":
         await cli("apply", name, "t", "--every", "5m")
-    recent = [{"job_id": "1", "outcome": o} for o in ("completed", "failed", "cancelled")]
-    fake.schedules["b"] |= {"recent": recent, "running": 1, "timezone": "UTC"}
+    api, worker = observed.api, await observed.api.worker()
+    for job_id in (1, 2, 3, 4):
+        await cli("trigger", "b", "--overlap", "allow_all")
+        assert [job.job_id for job in await worker.take()] == [job_id]
+    await api.node.registry.complete(worker.id, [1], [1], None, None)
+    await api.node.registry.fail(worker.id, [AttemptError(2, 1, "Broken", "no", retryable=False)])
+    await api("POST", "/v1/jobs/3/cancel")
+    await api.node.registry.fail(worker.id, [AttemptError(3, 1, "cancelled", "", retryable=False)])
+    observed.page_size = 2
     code, out = await cli("list")
-    assert (code, len(out.splitlines())) == (0, 4)  # more than a page of the fake cluster
-    assert ("every 300 s" in out, ".Fc>" in out) == (True, True)
+    assert (code, len(out.splitlines())) == (0, 4)
+    assert ("every 300 s" in out, ".Fc>" in out) == (True, True), out
     shown = (await cli("show", "b"))[1]
     assert ".Fc>" in shown
     assert "F failed" in shown
     listed = [json.loads(line) for line in (await cli("list", json=True))[1].splitlines()]
     assert [row["schedule_id"] for row in listed] == [*"abc"]
-    assert listed[1]["recent"] == recent
+    assert [run["outcome"] for run in listed[1]["recent"]] == ["completed", "failed", "cancelled"]
 
 
 def test_cells() -> None:
@@ -227,15 +249,15 @@ def test_cells() -> None:
 
 
 async def test_a_workflow_comes_from_a_template_or_a_file(
-    fake: FakeCluster, cli: Cli, tmp_path: Path
+    observed: ObservedNode, cli: Cli, tmp_path: Path
 ) -> None:
     nightly = ("apply", "etl", "--cron", "@daily")
     await cli(*nightly, "--template", "t", "--param", "n=3", "--param", "d={{ quorate.run_date }}")
     parameters = {"n": 3, "d": "{{ quorate.run_date }}"}
-    assert sent(fake)[2] == {"schedule": "@daily", "template": "t", "parameters": parameters}
+    assert sent(observed)[2] == {"schedule": "@daily", "template": "t", "parameters": parameters}
     workflow = {"name": "etl", "steps": [{"id": "a", "name": "t"}]}
     (path := tmp_path / "etl.json").write_text(json.dumps(workflow))
     await cli(*nightly, "--workflow", str(path), "--keep-runs", "5")
-    assert sent(fake)[2] == {"schedule": "@daily", "workflow": workflow, "keep_runs": 5}
+    assert sent(observed)[2] == {"schedule": "@daily", "workflow": workflow, "keep_runs": 5}
     code, out = await cli(*nightly)
     assert (code, "--template or --workflow" in out) == (2, True)

@@ -8,7 +8,9 @@ import sys
 import threading
 
 import pytest
+from api_fakes import until
 from fake_cluster import FakeCluster
+from observed_nodes import ObservedNode
 
 from quorate import (
     ClientClosed,
@@ -20,16 +22,16 @@ from quorate import (
 def _nothing() -> None: ...
 
 
-async def test_the_blocking_client_does_the_same(fake: FakeCluster) -> None:
+async def test_the_blocking_client_does_the_same(observed: ObservedNode) -> None:
     def work() -> tuple[str, str, list[str]]:
-        with SyncClient(fake.urls, retry_seconds=5) as client:
+        with SyncClient(observed.urls, retry_seconds=5) as client:
             handle = client.submit("simulate")
             handle.cancel()
             client.submit("simulate")
             ids = [job.job_id for job in client.jobs.iterate(limit=1)]
             return handle.status(), client.jobs.get("2").status, ids
 
-    assert await asyncio.to_thread(work) == ("cancelled", "pending", ["1", "2"])
+    assert await asyncio.to_thread(work) == ("cancelled", "pending", ["2", "1"])
 
 
 async def test_submit_sync_works_without_a_loop(fake: FakeCluster, app: Scheduler) -> None:
@@ -79,13 +81,13 @@ async def test_many_threads_may_use_submit_sync_for_the_first_time_at_once(
 
 
 async def test_a_call_under_way_ends_when_another_thread_closes_the_client(
-    fake: FakeCluster,
+    observed: ObservedNode,
 ) -> None:
-    client = SyncClient(fake.urls)
+    client = SyncClient(observed.urls)
     handle = client.handle("1")
     await asyncio.to_thread(client.submit, "simulate")
     waiting = asyncio.create_task(asyncio.to_thread(handle.wait))
-    await fake.until(lambda: [path for _, path, _ in fake.requests if path == "/v1/jobs/1"])
+    await until(lambda: observed.to("/v1/jobs/1"))
     await asyncio.to_thread(client.close)
     with pytest.raises(ClientClosed):
         await asyncio.wait_for(waiting, 30)

@@ -109,36 +109,6 @@ async def test_a_watchdog_that_never_lives_is_not_started_for_ever(
     assert started == 1 + RENEWALS_MAX
 
 
-async def test_text_that_utf_8_cannot_hold_is_escaped_wherever_a_task_leaves_it(
-    fake: FakeCluster,
-    app: Scheduler,
-    start_worker: StartWorker,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    """As the names of old files are."""
-
-    @app.task(max_retries=0)
-    async def names(ctx: Context, fails: bool) -> dict[str, str]:
-        ctx.log("caf\udce9.txt")
-        ctx.progress(0.5, "at caf\udce9.txt")
-        if fails:
-            raise ValueError("no caf\udce9.txt")
-        return {"caf\udce9": "caf\udce9.txt"}
-
-    for protocol in ("stream", "poll"):
-        worker = await start_worker(app, protocol=protocol)
-        done = await finished(fake, (await names.submit(False)).id)
-        failed = await finished(fake, (await names.submit(True)).id)
-        assert done["output"] == {r"caf\udce9": r"caf\udce9.txt"}
-        assert done["log"] == r"caf\udce9.txt"
-        assert failed["error_message"] == r"no caf\udce9.txt"
-        assert failed["log"].startswith("caf\\udce9.txt\nTraceback")
-        worker.stop()
-        await worker.task  # type: ignore[attr-defined]
-    assert caplog.text.count("ValueError: no caf\\udce9.txt") == 4  # message and traceback, twice
-    assert caplog.text.isascii()
-
-
 async def test_a_function_that_raises_stop_iteration_fails_as_others_do(
     fake: FakeCluster, app: Scheduler, start_worker: StartWorker
 ) -> None:
@@ -369,3 +339,35 @@ async def test_a_worker_says_what_it_runs(
 
     await start_worker(app)
     assert "runs send from default, mail" in caplog.text
+
+
+async def test_an_unknown_task_is_final_and_names_what_is_known(
+    fake: FakeCluster, start_worker: StartWorker
+) -> None:
+    await start_worker()
+    job_id = fake.add("nonsense")
+    await fake.dispatch()
+    job = await finished(fake, job_id)
+    assert (job["error_type"], job["retryable"]) == ("unknown_task", False)
+    assert "this worker knows: command, http, simulate" in str(job["error_message"])
+    assert "renamed, declare it with @app.task(name='" in str(job["error_message"])
+
+
+async def test_a_thread_sees_its_cancellation_as_a_flag(
+    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+) -> None:
+    loop = asyncio.get_running_loop()
+    started, stopped = asyncio.Event(), asyncio.Event()
+
+    @app.task()
+    def slow(ctx: Context) -> None:
+        loop.call_soon_threadsafe(started.set)
+        while not ctx.cancelled:
+            pass
+        loop.call_soon_threadsafe(stopped.set)
+
+    await start_worker(app)
+    handle = await slow.submit()
+    await started.wait()
+    await handle.cancel()
+    await stopped.wait()

@@ -11,9 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, StartProcess, StartWorker, ended, finished
-
-from quorate import Scheduler
+from fake_cluster import FakeCluster, StartProcess, ended, finished
 
 APP = """
 import multiprocessing, os, re, time
@@ -242,22 +240,3 @@ async def test_a_drained_worker_obeys_a_signal(fake: FakeCluster, start: StartPr
     await ended(process)
     assert process.returncode == 0
     assert (fake.status(job_id), fake.jobs[job_id]["released"]) == ("pending", 1)
-
-
-@pytest.mark.parametrize("protocol", ["stream", "poll"])
-async def test_a_result_that_is_nested_too_deeply_fails_its_job_alone(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, protocol: str
-) -> None:
-    @app.task()
-    async def nest(levels: int) -> list[Any]:
-        value: list[Any] = []
-        for _ in range(levels - 1):
-            value = [value]
-        return value
-
-    await start_worker(app, protocol=protocol, slots=4)
-    jobs = [await nest.submit(levels) for levels in (400, 700, 50_000, 1)]
-    ended = [await finished(fake, job.id) for job in jobs]
-    assert [job["status"] for job in ended] == ["completed", "failed", "failed", "completed"]
-    assert [job.get("attempt") for job in ended] == [1] * 4
-    assert "500 levels" in ended[1]["error_message"]

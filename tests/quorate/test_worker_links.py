@@ -6,12 +6,19 @@ import asyncio
 
 import msgspec
 import pytest
-from fake_cluster import FakeCluster, StartWorker, pack, unpack
+from fake_cluster import pack, unpack
+from observed_nodes import ObservedCluster, simulation
 
-from quorate import QuorateError, Scheduler, Worker, WorkerRefused
+from cluster.api.errors import ProblemError
+from quorate import QuorateError, Scheduler, WorkerRefused
 from quorate.wire.frames import from_node
 from quorate.worker import frame_decoding
 from quorate.worker.report_queue import FRAME_BYTES_MAX, ReportQueue
+
+
+@pytest.fixture
+def app(cluster: ObservedCluster) -> Scheduler:
+    return cluster.app
 
 
 def test_frames_of_a_later_release_are_read() -> None:
@@ -113,28 +120,26 @@ async def test_a_flood_of_live_log_is_cut() -> None:
     assert 500_000 < size < 1_200_000
 
 
-async def test_a_silent_node_is_left(fake: FakeCluster, start_worker: StartWorker) -> None:
-    fake.ttl_seconds = 0.3
-    fake.silent = True
-    await start_worker()
-    first = fake.workers["w1"]
-    await fake.until(lambda: fake.workers["w1"] is not first)
-    fake.silent = False
-    assert fake.workers["w1"].hello["worker_id"] == "w1"
+@simulation()
+async def test_a_silent_node_is_left(cluster: ObservedCluster) -> None:
+    await cluster.start_worker()
+    cluster.streams[0].is_silent = True
+    await cluster.until(lambda: len(cluster.streams) == 2 and cluster.streams[1].frames)
+    assert cluster.streams[1].offer["worker_id"] == "w1"
 
 
-async def test_an_idle_worker_beats_its_heart(fake: FakeCluster, start_worker: StartWorker) -> None:
-    fake.ttl_seconds = 2.0  # a busy machine stands still for less
-    await start_worker()
-    link = fake.workers["w1"]
-    await fake.until(lambda: link.frames.count(["heartbeat"]) >= 4)
-    assert fake.workers["w1"] is link
+@simulation()
+async def test_an_idle_worker_beats_its_heart(cluster: ObservedCluster) -> None:
+    await cluster.start_worker()
+    link = cluster.streams[-1]
+    await cluster.until(lambda: len(link.sent("heartbeat")) >= 8)  # twice as long as the TTL
+    assert (cluster.streams, cluster.workers) == ([link], [1])
 
 
+@simulation()
 async def test_a_drain_by_the_cluster_ends_the_worker(
-    fake: FakeCluster,
+    cluster: ObservedCluster,
     app: Scheduler,
-    start_worker: StartWorker,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     gate = asyncio.Event()
@@ -144,70 +149,69 @@ async def test_a_drain_by_the_cluster_ends_the_worker(
         await gate.wait()
         return "done"
 
-    worker = await start_worker(app, grace=0)  # a drain waits for jobs, whatever the grace
+    worker = await cluster.start_worker(grace=0)  # a drain waits for jobs, whatever the grace
     handle = await work.submit()
-    link = fake.workers["w1"]
-    await fake.until(lambda: fake.status(int(handle.id)) == "running")
-    assert link.socket is not None
-    await link.socket.send_bytes(pack(["drain", "its key has expired"]))
-    await fake.until(lambda: ["drain"] in link.frames)
+    link = cluster.streams[-1]
+    await cluster.until_running(handle)
+    await link.connection._socket.send_bytes(pack(["drain", "its key has expired"]))
+    await cluster.until(lambda: ["drain"] in link.frames)
     assert "this worker gets no more jobs: its key has expired" in caplog.text
     gate.set()
     async with asyncio.timeout(60):
-        await worker.task  # type: ignore[attr-defined]
+        await worker.task
     assert await handle.result(60) == "done"
     assert link.frames[-1] == ["bye"]
 
 
-async def test_a_refused_registration_ends_the_worker(fake: FakeCluster) -> None:
-    fake.refuse_workers = ("validation", "slots is too large")
-    with pytest.raises(WorkerRefused, match="slots is too large"):
-        async with asyncio.timeout(60):
-            await Worker(nodes=fake.urls).run()
-
-
-async def test_a_worker_waits_for_a_cluster_that_is_not_there_yet(
-    fake: FakeCluster, start_worker: StartWorker, app: Scheduler
+@simulation()
+async def test_a_refused_registration_ends_the_worker(
+    cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for node in fake.nodes:
-        await node.stop()
-    worker = Worker(app, nodes=fake.urls)
-    async with worker:
-        for node in fake.nodes:
-            await node.start()
-        async with asyncio.timeout(60):
-            await worker.registered.wait()
-    assert fake.workers == {}
+    def refuse(queues: object) -> None:
+        raise ProblemError("forbidden", "this key may not serve the queue")
+
+    monkeypatch.setattr("cluster.api.workers.stream.offered", refuse)
+    with pytest.raises(WorkerRefused, match="this key may not serve the queue"):
+        await cluster.start_worker()
 
 
-async def test_leaving_with_results_that_nobody_took_is_an_error(
-    fake: FakeCluster, app: Scheduler, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("quorate.worker.DELIVER_SECONDS", 0.2)
-    monkeypatch.setattr("quorate.worker.websocket_link.LEAVE_SECONDS", 0.2)
-    worker = Worker(app, nodes=fake.urls)
-    task = asyncio.ensure_future(worker.run())
+@simulation()
+async def test_a_worker_waits_for_a_cluster_that_is_not_there_yet(cluster: ObservedCluster) -> None:
+    cluster.kill(0)
+    worker = cluster.spawn_worker()
+    await asyncio.sleep(10)
+    assert not worker.registered.is_set()
+    cluster.restart(0)
     await worker.registered.wait()
-    fake.acking = False
+    worker.stop()
+    await worker.task
+    assert cluster.workers == []
+
+
+@simulation()
+async def test_leaving_with_results_that_nobody_took_is_an_error(
+    cluster: ObservedCluster, app: Scheduler
+) -> None:
+    worker = await cluster.start_worker()
+    link = cluster.streams[-1]
+    link.is_losing_results = True
     await app.submit("simulate")
-    link = fake.workers["w1"]
-    await fake.until(lambda: [frame for frame in link.frames if frame[0] == "done"])
+    await cluster.until(lambda: link.results)
     worker.stop()
     with pytest.raises(QuorateError, match="1 results could not be delivered"):
-        async with asyncio.timeout(60):
-            await task
+        await worker.task
 
 
+@simulation()
 async def test_a_program_with_a_worker_inside_ends_well_when_the_cluster_ends_first(
-    fake: FakeCluster, app: Scheduler, caplog: pytest.LogCaptureFixture
+    cluster: ObservedCluster, app: Scheduler, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As all copies of a service do that carry their own nodes."""
-    fake.acking = False
-    async with Worker(app, nodes=fake.urls, grace=0) as worker:
+    async with cluster.new_worker(grace=0) as worker:
         await worker.registered.wait()
+        link = cluster.streams[-1]
+        link.is_losing_results = True
         await app.submit("simulate")
-        link = fake.workers["w1"]
-        await fake.until(lambda: [frame for frame in link.frames if frame[0] == "done"])
-        for node in fake.nodes:
-            await node.stop()
+        await cluster.until(lambda: link.results)
+        cluster.kill(0)
     assert "1 results could not be delivered before leaving: their jobs run again" in caplog.text

@@ -3,39 +3,41 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import threading
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished
+from observed_nodes import ObservedCluster, simulation
 
 from quorate import Context, Scheduler
-from quorate.worker import long_poll_link as poll
 from quorate.worker.report_queue import ReportQueue
 
 
-async def test_jobs_run_and_every_end_is_reported(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
-) -> None:
+@pytest.fixture
+def app(cluster: ObservedCluster) -> Scheduler:
+    return cluster.app
+
+
+@simulation()
+async def test_jobs_run_and_every_end_is_reported(cluster: ObservedCluster, app: Scheduler) -> None:
     @app.task()
     async def greet(name: str, ctx: Context) -> str:
         ctx.progress(0.5, "half")
         await asyncio.sleep(0)
         return f"hello {name}"
 
-    await start_worker(app, protocol="poll", slots=2)
+    await cluster.start_worker(protocol="poll", slots=2)
     good = await greet.submit("ada")
     bad = await app.submit("simulate", {"fail_rate": 1}, max_retries=1)
     assert await good.result(60) == "hello ada"
-    assert (await bad.wait(60)).status == "failed"
-    assert fake.jobs[int(bad.id)]["failures"] == 2
-    await fake.until(lambda: fake.jobs[int(good.id)].get("progress"))
-    assert fake.jobs[int(good.id)]["progress"]["message"] == "half"
+    failed = await bad.wait(60)
+    assert (failed.status, failed.failures) == ("failed", 2)
+    assert [request.json["message"] for request in cluster.to("/progress")] == ["half"]
 
 
+@simulation(nodes=3)
 async def test_a_result_survives_lost_answers_and_dead_nodes(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     gate = asyncio.Event()
 
@@ -44,18 +46,19 @@ async def test_a_result_survives_lost_answers_and_dead_nodes(
         await gate.wait()
         return 7
 
-    await start_worker(app, protocol="poll", slots=1)
+    await cluster.start_worker(protocol="poll", slots=1)
     handle = await wait.submit()
-    await fake.until(lambda: fake.status(int(handle.id)) == "running")
-    await fake.nodes[0].stop()
-    fake.refuse = [(503, "no_quorum")] * 2
-    fake.lose_answers = 1
+    await cluster.until_running(handle)
+    cluster.kill(0)
+    cluster.refuse = ["no_quorum"] * 2
+    cluster.lose_answers = 1
     gate.set()
     assert await handle.result(60) == 7
 
 
+@simulation()
 async def test_a_result_that_is_not_kept_fails_its_job_alone(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     """Without any result the job would be handed out again and again."""
     gate = asyncio.Event()
@@ -66,10 +69,10 @@ async def test_a_result_that_is_not_kept_fails_its_job_alone(
         await gate.wait()
         return "x" * 100
 
-    await start_worker(app, protocol="poll", slots=1)
+    await cluster.start_worker(protocol="poll", slots=1)
     handle = await wait.submit()
-    await fake.until(lambda: fake.status(int(handle.id)) == "running")
-    fake.refuse = [(413, "payload_too_large")]
+    await cluster.until_running(handle)
+    cluster.refuse = ["payload_too_large"]
     gate.set()
     ended = await handle.wait(60)
     assert (ended.status, ended.error_type) == ("failed", "output_too_large")
@@ -77,10 +80,10 @@ async def test_a_result_that_is_not_kept_fails_its_job_alone(
     assert await (await wait.submit()).result(60) == "x" * 100
 
 
+@simulation()
 async def test_a_cancellation_comes_with_the_heartbeat(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
-    fake.ttl_seconds = 0.3
     stopped = asyncio.Event()
 
     @app.task()
@@ -90,74 +93,68 @@ async def test_a_cancellation_comes_with_the_heartbeat(
         finally:
             stopped.set()
 
-    await start_worker(app, protocol="poll")
+    await cluster.start_worker(protocol="poll")
     handle = await endless.submit()
-    await fake.until(lambda: fake.status(int(handle.id)) == "running")
+    await cluster.until_running(handle)
     await handle.cancel()
     async with asyncio.timeout(60):
         await stopped.wait()
 
 
+@simulation()
 async def test_a_heartbeat_asks_for_an_end_that_is_reported(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
-    fake.ttl_seconds = 0.3
 
     @app.task()
     async def endless() -> None:
         await asyncio.Event().wait()
 
-    await start_worker(app, protocol="poll")
-    handle = await endless.submit()
-    await fake.until(lambda: fake.status(int(handle.id)) == "running")
-    await fake.stop(int(handle.id))
+    await cluster.start_worker(protocol="poll")
+    await app.client.schedules.create("endless", "@daily", id="x")
+    handle = app.handle(await app.client.schedules.trigger("x"))
+    await cluster.until_running(handle)
+    await app.client.schedules.trigger("x", overlap="cancel_other")
     async with asyncio.timeout(60):
-        job = await finished(fake, handle.id)
-    assert (job["error_type"], job["retryable"]) == ("cancelled", False)
+        job = await handle.wait()
+    assert (job.error_type, cluster.to("/fail")[0].json["retryable"]) == ("cancelled", False)
 
 
-async def test_a_forgotten_worker_registers_again(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
-) -> None:
-    fake.ttl_seconds = 0.3
-    await start_worker(app, protocol="poll", name="me")
-    fake.workers.clear()
-    await fake.until(lambda: fake.workers)
+@simulation()
+async def test_a_forgotten_worker_registers_again(cluster: ObservedCluster, app: Scheduler) -> None:
+    await cluster.start_worker(protocol="poll", name="me")
+    await app.client.transport.request("DELETE", "/v1/workers/w1")
+    await cluster.until(lambda: cluster.workers == [2])
     handle = await app.submit("simulate")
     assert (await handle.wait(60)).status == "completed"
 
 
-async def test_leaving_hands_back_and_deregisters(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
-) -> None:
+@simulation()
+async def test_leaving_hands_back_and_deregisters(cluster: ObservedCluster, app: Scheduler) -> None:
     @app.task()
     async def endless() -> None:
         await asyncio.Event().wait()
 
-    worker = await start_worker(app, protocol="poll", grace=0.1)
+    worker = await cluster.start_worker(protocol="poll", grace=0.1)
     handle = await endless.submit()
-    await fake.until(lambda: fake.status(int(handle.id)) == "running")
+    await cluster.until_running(handle)
     worker.stop()
     async with asyncio.timeout(60):
-        await worker.task  # type: ignore[attr-defined]
-    assert fake.jobs[int(handle.id)]["released"] == 1
-    assert fake.workers == {}
+        await worker.task
+    assert (len(cluster.to("/release")), await handle.status()) == (1, "pending")
+    assert cluster.workers == []
 
 
+@simulation()
 async def test_a_worker_whose_key_has_ended_says_so_once(
-    fake: FakeCluster,
+    cluster: ObservedCluster,
     app: Scheduler,
-    start_worker: StartWorker,
-    monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(poll, "DENIED_PAUSE_SECONDS", 0.0)
     caplog.set_level("INFO", "quorate.worker")
-    fake.ttl_seconds = 0.3
-    await start_worker(app, protocol="poll")
-    fake.refuse = [(401, "unauthorized")] * 4
-    while fake.refuse:  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
+    await cluster.start_worker(protocol="poll")
+    cluster.refuse = ["unauthorized"] * 4
+    await cluster.until(lambda: not cluster.refuse)
     said = [record for record in caplog.records if "not reachable yet" in record.getMessage()]
     assert len(said) == 1
 
@@ -173,26 +170,75 @@ async def test_all_that_was_said_goes_in_place_of_its_lines() -> None:
     }  # fmt: skip
 
 
+@simulation(worker_ttl_seconds=3600)
 async def test_nobody_waits_for_a_heartbeat_to_hear_of_a_job_that_goes_on_after_its_time(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
+    cluster: ObservedCluster, app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.runner.COOPERATIVE_SECONDS", 0.01)
-    fake.ttl_seconds = 3600
     gate = threading.Event()
 
     @app.task(max_retries=0, timeout=0.01)
     def stubborn() -> None:
         gate.wait(60)
 
-    await start_worker(app, protocol="poll")
+    await cluster.start_worker(protocol="poll")
     handle = await stubborn.submit()
 
     def beats() -> list[dict[str, Any]]:
-        return [json.loads(body) for _, path, body in fake.requests if path.endswith("/heartbeat")]
+        return [request.json for request in cluster.to("/heartbeat")]
 
     try:
-        await fake.until(beats)
+        await cluster.until(beats)
         assert beats()[0]["over"] == [{"job_id": handle.id, "attempt": 1}]
     finally:
         gate.set()
-    await fake.until(lambda: "over" not in beats()[-1])
+    await cluster.until(lambda: "over" not in beats()[-1])
+
+
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+@simulation()
+async def test_a_result_that_is_nested_too_deeply_fails_its_job_alone(
+    cluster: ObservedCluster, app: Scheduler, protocol: str
+) -> None:
+    @app.task()
+    async def nest(levels: int) -> list[Any]:
+        value: list[Any] = []
+        for _ in range(levels - 1):
+            value = [value]
+        return value
+
+    await cluster.start_worker(protocol=protocol, slots=4)
+    jobs = [await nest.submit(levels) for levels in (400, 700, 50_000, 1)]
+    ended = [await job.wait() for job in jobs]
+    assert [job.status for job in ended] == ["completed", "failed", "failed", "completed"]
+    assert [job.attempt for job in ended] == [1] * 4
+    assert "500 levels" in ended[1].error_message
+
+
+@simulation()
+async def test_text_that_utf_8_cannot_hold_is_escaped_wherever_a_task_leaves_it(
+    cluster: ObservedCluster,
+    app: Scheduler,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """As the names of old files are."""
+
+    @app.task(max_retries=0)
+    async def names(ctx: Context, fails: bool) -> dict[str, str]:
+        ctx.log("caf\udce9.txt")
+        ctx.progress(0.5, "at caf\udce9.txt")
+        if fails:
+            raise ValueError("no caf\udce9.txt")
+        return {"caf\udce9": "caf\udce9.txt"}
+
+    for protocol in ("stream", "poll"):
+        worker = await cluster.start_worker(protocol=protocol)
+        done, failed = await names.submit(False), await names.submit(True)
+        assert await done.result() == {r"caf\udce9": r"caf\udce9.txt"}
+        assert await cluster.log_of(done) == r"caf\udce9.txt"
+        assert (await failed.wait()).error_message == r"no caf\udce9.txt"
+        assert (await cluster.log_of(failed)).startswith("caf\\udce9.txt\nTraceback")
+        worker.stop()
+        await worker.task
+    assert caplog.text.count("ValueError: no caf\\udce9.txt") == 4  # message and traceback, twice
+    assert caplog.text.isascii()

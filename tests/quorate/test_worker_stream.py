@@ -6,9 +6,14 @@ import asyncio
 
 import msgspec
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished
+from observed_nodes import ObservedCluster, simulation
 
 from quorate import Context, NonRetryable, Scheduler, current
+
+
+@pytest.fixture
+def app(cluster: ObservedCluster) -> Scheduler:
+    return cluster.app
 
 
 class Order(msgspec.Struct):
@@ -16,8 +21,14 @@ class Order(msgspec.Struct):
     note: str = ""
 
 
+def retryable(cluster: ObservedCluster) -> list[bool]:
+    """Returns, for each failure that the worker has reported, whether it allowed a retry."""
+    return [item[4] for frame in cluster.streams[-1].sent("failed") for item in frame[2]]
+
+
+@simulation()
 async def test_async_and_thread_tasks_return_typed_results(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     @app.task()
     async def double(order: Order, ctx: Context) -> Order:
@@ -30,81 +41,74 @@ async def test_async_and_thread_tasks_return_typed_results(
         assert current().job_id == ctx.job_id
         return text.upper()
 
-    await start_worker(app)
+    await cluster.start_worker()
     first = await double.submit(Order(21))
     second = await shout.submit("hi")
     assert await first.result(timeout=5) == Order(42, "double 1")
     assert await second.result(timeout=5) == "HI"
 
 
+@simulation()
 async def test_a_failure_carries_type_message_and_traceback(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     @app.task(max_retries=0)
     async def broken() -> None:
         raise KeyError("no such thing")
 
-    await start_worker(app)
+    await cluster.start_worker()
     handle = await broken.submit()
-    job = await finished(fake, handle.id)
-    assert (job["error_type"], job["retryable"]) == ("KeyError", True)
-    assert 'raise KeyError("no such thing")' in str(job["log"])
-    assert "runner.py" not in str(job["log"])
+    job = await handle.wait()
+    assert (job.error_type, retryable(cluster)) == ("KeyError", [True])
+    assert 'raise KeyError("no such thing")' in await cluster.log_of(handle)
+    assert "runner.py" not in await cluster.log_of(handle)
 
 
 @pytest.mark.parametrize("error", [NonRetryable("never"), ValueError("never")])
+@simulation()
 async def test_final_errors_are_not_retried(
-    error: Exception, fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    error: Exception, cluster: ObservedCluster, app: Scheduler
 ) -> None:
     @app.task(non_retryable=ValueError)
     async def broken() -> None:
         raise error
 
-    await start_worker(app)
-    job = await finished(fake, (await broken.submit()).id)
-    assert (job["status"], job["failures"], job["retryable"]) == ("failed", 1, False)
+    await cluster.start_worker()
+    job = await (await broken.submit()).wait()
+    assert (job.status, job.failures, retryable(cluster)) == ("failed", 1, [False])
 
 
+@simulation()
 async def test_a_bad_payload_is_final_and_says_where(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     @app.task()
     async def take(order: Order) -> None: ...
 
-    await start_worker(app)
-    job = await finished(fake, (await app.client.submit("take", {"number": "x"})).id)
-    assert job["retryable"] is False
-    assert "Expected `int`, got `str` - at `$.number`" in str(job["error_message"])
+    await cluster.start_worker()
+    job = await (await app.client.submit("take", {"number": "x"})).wait()
+    assert (job.status, retryable(cluster)) == ("failed", [False])
+    assert "Expected `int`, got `str` - at `$.number`" in str(job.error_message)
 
 
-async def test_an_unknown_task_is_final_and_names_what_is_known(
-    fake: FakeCluster, start_worker: StartWorker
-) -> None:
-    await start_worker()
-    job_id = fake.add("nonsense")
-    await fake.dispatch()
-    job = await finished(fake, job_id)
-    assert (job["error_type"], job["retryable"]) == ("unknown_task", False)
-    assert "this worker knows: command, http, simulate" in str(job["error_message"])
-    assert "renamed, declare it with @app.task(name='" in str(job["error_message"])
-
-
+@simulation()
 async def test_sys_exit_in_a_task_does_not_end_the_worker(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     @app.task(max_retries=0)
     async def leave() -> None:
         raise SystemExit(3)
 
-    worker = await start_worker(app)
-    job = await finished(fake, (await leave.submit()).id)
-    assert job["error_type"] == "SystemExit"
+    worker = await cluster.start_worker()
+    job = await (await leave.submit()).wait()
+    assert job.error_type == "SystemExit"
     assert (await (await app.submit("simulate")).wait(60)).status == "completed"
     assert worker.finished_count == 2
 
 
+@simulation()
 async def test_a_timeout_stops_the_task_and_is_reported(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     stopped = asyncio.Event()
 
@@ -116,15 +120,16 @@ async def test_a_timeout_stops_the_task_and_is_reported(
             assert ctx.cancelled
             stopped.set()
 
-    await start_worker(app)
-    job = await finished(fake, (await slow.submit()).id)
+    await cluster.start_worker()
+    job = await (await slow.submit()).wait()
     assert stopped.is_set()
-    assert job["error_type"] == "timeout"
-    assert job["error_message"] == "ran longer than its timeout of 0.05 s"
+    assert job.error_type == "timeout"
+    assert job.error_message == "ran longer than its timeout of 0.05 s"
 
 
+@simulation()
 async def test_a_cancelled_job_is_really_stopped_and_its_slot_is_free_again(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     started, stopped = asyncio.Event(), asyncio.Event()
 
@@ -134,18 +139,19 @@ async def test_a_cancelled_job_is_really_stopped_and_its_slot_is_free_again(
         await ctx.wait_cancelled()
         stopped.set()
 
-    worker = await start_worker(app, slots=1)
+    worker = await cluster.start_worker(slots=1)
     handle = await slow.submit()
     await started.wait()
     await handle.cancel()
     await stopped.wait()
     assert (await (await app.submit("simulate")).wait(60)).status == "completed"
     assert worker.running == 0
-    assert fake.status(int(handle.id)) == "cancelled"
+    assert await handle.status() == "cancelled"
 
 
+@simulation()
 async def test_a_job_that_shall_stop_says_how_it_ended(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     @app.task()
     async def endless() -> None:
@@ -156,57 +162,38 @@ async def test_a_job_that_shall_stop_says_how_it_ended(
         await ctx.wait_cancelled()
         return "what I have so far"
 
-    await start_worker(app)
+    await cluster.start_worker()
     first, second = await endless.submit(), await dutiful.submit()
     for handle in (first, second):
-        await fake.until(lambda: fake.status(int(handle.id)) == "running")  # noqa: B023
-        await fake.stop(int(handle.id))
-    job = await finished(fake, first.id)
-    assert (job["error_type"], job["retryable"]) == ("cancelled", False)
-    job = await finished(fake, second.id)
-    assert (job["status"], job["output"]) == ("completed", "what I have so far")
+        await cluster.until_running(handle)
+        cluster.ask_to_stop(handle)
+    job = await first.wait()
+    assert (job.error_type, retryable(cluster)) == ("cancelled", [False])
+    job = await second.wait()
+    assert (job.status, job.output) == ("completed", "what I have so far")
 
 
-async def test_a_thread_sees_its_cancellation_as_a_flag(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
-) -> None:
-    loop = asyncio.get_running_loop()
-    started, stopped = asyncio.Event(), asyncio.Event()
-
-    @app.task()
-    def slow(ctx: Context) -> None:
-        loop.call_soon_threadsafe(started.set)
-        while not ctx.cancelled:
-            pass
-        loop.call_soon_threadsafe(stopped.set)
-
-    await start_worker(app)
-    handle = await slow.submit()
-    await started.wait()
-    await handle.cancel()
-    await stopped.wait()
-
-
+@simulation(nodes=3)
 async def test_results_without_ack_are_said_again_to_the_new_leader(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
-    worker = await start_worker(app)
-    fake.acking = False
+    worker = await cluster.start_worker()
+    link = cluster.streams[-1]
+    link.is_losing_results = True
     handle = await app.submit("simulate")
-    link = fake.workers["w1"]
-    await fake.until(lambda: [frame for frame in link.frames if frame[0] == "done"])
-    assert fake.status(int(handle.id)) == "running"
-    fake.acking = True
-    await fake.move_leader(2)
+    await cluster.until(lambda: link.results)
+    assert await handle.status() == "running"
+    await cluster.move_leader(2)
     assert (await handle.wait(60)).status == "completed"
-    again = fake.workers["w1"]
+    again = cluster.streams[-1]
     assert again is not link
-    assert again.hello["running"] == [[int(handle.id), 1]]
+    assert again.offer["running"] == [[int(handle.id), 1]]
     assert worker.worker_id == "w1"
 
 
+@simulation(nodes=3)
 async def test_running_jobs_survive_a_failover_and_stale_ones_are_dropped(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     gate = asyncio.Event()
     stopped: list[str] = []
@@ -220,20 +207,25 @@ async def test_running_jobs_survive_a_failover_and_stale_ones_are_dropped(
             raise
         return "kept"
 
-    await start_worker(app, slots=2)
+    await cluster.start_worker(slots=2)
     kept, lost = await wait.submit_many([None, None])
-    await fake.until(lambda: fake.status(int(lost.id)) == "running")
-    fake.jobs[int(lost.id)]["status"] = "cancelled"  # the new leader knows, the worker does not
-    old = fake.workers["w1"]
-    await fake.move_leader(1)
-    await fake.until(lambda: fake.workers["w1"] is not old and fake.workers["w1"].frames)
+    await cluster.until_running(lost)
+    old = cluster.streams[-1]
+    # The attempt ends without the worker, which finds out only when it registers again.
+    cluster.lost_frames |= {"cancel", "stop"}
+    failure = {"attempt": 1, "error": "reported by somebody else", "retryable": False}
+    await app.client.transport.json("PUT", f"/v1/jobs/{lost.id}/fail", body=failure)
+    assert stopped == []
+    await cluster.move_leader(1)
+    await cluster.until(lambda: cluster.streams[-1] is not old and stopped)
     gate.set()
     assert await kept.result(60) == "kept"
     assert stopped == [lost.id]
 
 
+@simulation(nodes=3)
 async def test_credit_never_exceeds_free_slots_after_a_reconnect(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     gate = asyncio.Event()
     running, most = 0, 0
@@ -246,23 +238,22 @@ async def test_credit_never_exceeds_free_slots_after_a_reconnect(
         await gate.wait()
         running -= 1
 
-    await start_worker(app, slots=3)
+    await cluster.start_worker(slots=3)
     handles = await count.submit_many([None] * 2)
-    await fake.until(lambda: fake.status(2) == "running")
-    old = fake.workers["w1"]
-    await fake.move_leader(1)
-    await fake.until(lambda: fake.workers["w1"] is not old)
+    await cluster.until_running(*handles)
+    old = cluster.streams[-1]
+    await cluster.move_leader(1)
+    await cluster.until(lambda: cluster.streams[-1] is not old)
     handles += await count.submit_many([None] * 6)
-    await fake.until(lambda: fake.status(3) == "running")
-    assert [fake.status(n) for n in range(1, 9)] == ["running"] * 3 + ["pending"] * 5
+    await cluster.until_running(handles[2])
+    assert [await each.status() for each in handles] == ["running"] * 3 + ["pending"] * 5
     gate.set()
     assert [view.status for view in [await h.wait(60) for h in handles]] == ["completed"] * 8
     assert most <= 3
 
 
-async def test_progress_and_logs_reach_the_node(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
-) -> None:
+@simulation()
+async def test_progress_and_logs_reach_the_node(cluster: ObservedCluster, app: Scheduler) -> None:
     gate = asyncio.Event()
 
     @app.task()
@@ -273,18 +264,19 @@ async def test_progress_and_logs_reach_the_node(
         ctx.logger.warning("careful %s", "now")
         await gate.wait()
 
-    await start_worker(app)
+    await cluster.start_worker()
     handle = await chatty.submit()
-    job = fake.jobs[int(handle.id)]
-    await fake.until(lambda: job.get("progress"))
-    assert job["progress"] == {"fraction": 1.0, "message": "half"}
+    await cluster.until(lambda: cluster.streams[-1].sent("progress"))
+    progress = (await handle.job()).progress
+    assert (progress.fraction, progress.message) == (1.0, "half")
     gate.set()
     await handle.result(60)
-    assert job["log"] == "one 2\nWARNING careful now"
+    assert await cluster.log_of(handle) == "one 2\nWARNING careful now"
 
 
+@simulation(nodes=3)
 async def test_the_next_leader_hears_what_a_running_job_has_said(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     gate = asyncio.Event()
 
@@ -295,22 +287,22 @@ async def test_the_next_leader_hears_what_a_running_job_has_said(
         ctx.log("two")
         await gate.wait()
 
-    fake.speaks = ["whole_logs"]
-    await start_worker(app)
+    await cluster.start_worker()
     handle = await chatty.submit()
-    job = fake.jobs[int(handle.id)]
-    await fake.until(lambda: job.get("progress"))
-    del job["progress"]
-    await fake.move_leader(1)
-    await fake.until(lambda: job.get("progress"))
-    (said,) = [frame for frame in fake.workers["w1"].frames if frame[0] == "log"]
+    old = cluster.streams[-1]
+    await cluster.until(lambda: old.sent("progress"))
+    await cluster.move_leader(1)
+    await cluster.until(lambda: cluster.streams[-1] is not old and cluster.streams[-1].sent("log"))
+    assert (await handle.job()).progress.message == "half"
+    (said,) = cluster.streams[-1].sent("log")
     assert said == ["log", [[int(handle.id), 1, "one\ntwo", True]]]
     gate.set()
     await handle.result(60)
 
 
+@simulation()
 async def test_leaving_hands_back_what_does_not_finish(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
     saw_shutdown = asyncio.Event()
 
@@ -321,20 +313,23 @@ async def test_leaving_hands_back_what_does_not_finish(
         saw_shutdown.set()
         await asyncio.Event().wait()
 
-    worker = await start_worker(app, grace=0.2)
+    worker = await cluster.start_worker(grace=0.2)
     handle = await endless.submit()
-    await fake.until(lambda: fake.status(int(handle.id)) == "running")
+    await cluster.until_running(handle)
     worker.stop()
-    await worker.task  # type: ignore[attr-defined]
-    job = fake.jobs[int(handle.id)]
+    await worker.task
+    job = await handle.job()
     assert saw_shutdown.is_set()
-    assert (job["status"], job["failures"], job["released"]) == ("pending", 0, 1)
-    assert fake.workers == {}
+    assert (job.status, job.failures, len(cluster.streams[-1].sent("released"))) == (
+        "pending",
+        0,
+        1,
+    )
+    assert cluster.workers == []
 
 
-async def test_leaving_lets_running_jobs_finish(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
-) -> None:
+@simulation()
+async def test_leaving_lets_running_jobs_finish(cluster: ObservedCluster, app: Scheduler) -> None:
     gate = asyncio.Event()
 
     @app.task()
@@ -342,69 +337,60 @@ async def test_leaving_lets_running_jobs_finish(
         await gate.wait()
         return "done"
 
-    worker = await start_worker(app, slots=1)
+    worker = await cluster.start_worker(slots=1)
     first, second = await work.submit_many([None, None])
-    await fake.until(lambda: fake.status(int(first.id)) == "running")
-    link = fake.workers["w1"]
+    await cluster.until_running(first)
+    link = cluster.streams[-1]
     worker.stop()
-    await fake.until(lambda: ["drain"] in link.frames)
+    await cluster.until(lambda: ["drain"] in link.frames)
     gate.set()
-    await worker.task  # type: ignore[attr-defined]
+    await worker.task
     assert await first.result(60) == "done"
-    assert fake.status(int(second.id)) == "pending"
+    assert await second.status() == "pending"
     assert link.frames[-1] == ["bye"]
 
 
-async def test_a_goodbye_is_heard_by_a_node_that_reads_it_late(
-    fake: FakeCluster, start_worker: StartWorker
-) -> None:
-    fake.commit_seconds = 0.1
-    worker = await start_worker()
-    link = fake.workers["w1"]
+@simulation()
+async def test_a_goodbye_is_heard_by_a_node_that_reads_it_late(cluster: ObservedCluster) -> None:
+    worker = await cluster.start_worker()
+    # The node reads no further frame while it commits the drain.
+    cluster.stall_commits(0.1)
+    link = cluster.streams[-1]
     worker.stop()
-    await worker.task  # type: ignore[attr-defined]
+    await worker.task
     assert link.frames[-1] == ["bye"]
-    assert fake.workers == {}
+    assert cluster.workers == []
 
 
+@simulation(nodes=3, worker_ttl_seconds=600)
 async def test_a_leader_that_vanished_is_left_for_the_one_that_others_follow(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
+    cluster: ObservedCluster, app: Scheduler
 ) -> None:
-    monkeypatch.setattr("quorate.worker.websocket_link.DOUBT_SECONDS", 0.05)
-    fake.ttl_seconds = 600.0
-    await start_worker(app)
-    fake.acking = False
+    await cluster.start_worker()
+    link = cluster.streams[-1]
+    link.is_losing_results = True
     handle = await app.submit("simulate")
-    link = fake.workers["w1"]
-    await fake.until(lambda: [frame for frame in link.frames if frame[0] == "done"])
-    fake.silent = True
-    asked = await asks(fake, 2)
-    assert fake.workers["w1"] is link  # all follow it: it is slow, not gone
-    fake.leader, fake.acking = 1, True
+    await cluster.until(lambda: link.results)
+    link.is_silent = True
+    await asks(cluster, 2)
+    assert cluster.streams == [link]  # All nodes follow the leader, so it is slow and not gone.
+    cluster.world.cut_leader("1h")
+    async with asyncio.timeout(60):  # This is a tenth of the worker's TTL.
+        await cluster.until(lambda: cluster.streams[-1] is not link)
     assert (await handle.wait(60)).status == "completed"
-    assert fake.workers["w1"] is not link
-    assert len(fake.requests) > asked
 
 
-async def test_an_idle_worker_asks_about_a_node_that_is_silent(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("quorate.worker.websocket_link.DOUBT_SECONDS", 0.05)
-    fake.ttl_seconds, fake.silent = 3.0, True
-    await start_worker(app)
-    link = fake.workers["w1"]
-    await asks(fake, 2)
-    assert fake.workers["w1"] is link
-    assert link.socket is not None
+@simulation(nodes=3)
+async def test_an_idle_worker_asks_about_a_node_that_is_silent(cluster: ObservedCluster) -> None:
+    await cluster.start_worker()
+    link = cluster.streams[-1]
+    link.is_silent = True
+    await asks(cluster, 2)
+    assert cluster.streams == [link]
+    assert not link.connection._socket.closed
 
 
-async def asks(fake: FakeCluster, times: int) -> int:
-    """Until nodes were asked so often from now on who leads; all requests until then."""
-    before = len(fake.requests)
-
-    def asked() -> bool:
-        paths = [path for _, path, _ in fake.requests[before:]]
-        return paths.count("/v1/cluster") >= times
-
-    await fake.until(asked)
-    return len(fake.requests)
+async def asks(cluster: ObservedCluster, times: int) -> None:
+    """Waits until the nodes were asked this many more times who leads."""
+    before = len(cluster.to("/v1/cluster"))
+    await cluster.until(lambda: len(cluster.to("/v1/cluster")) >= before + times)

@@ -84,7 +84,8 @@ def _imported(names: dict[int, Any]) -> Iterator[tuple[Any, str, Any]]:
         if package in RUNNERS or (package in sys.stdlib_module_names and title not in OWN_NAMES):
             continue
         table = getattr(module, "__dict__", None)
-        if type(table) is dict:
+        # Few modules have a match, and this first check runs in C.
+        if type(table) is dict and not names.keys().isdisjoint(map(id, [*table.values()])):
             for name, value in [*table.items()]:
                 if id(value) in names:
                     yield module, name, value
