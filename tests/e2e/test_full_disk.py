@@ -59,7 +59,9 @@ async def test_a_full_cluster_says_so_and_goes_on_when_there_is_space(small_disk
             return status == 503 and answer["code"] == "disk_full"
 
         await cluster.until(refused, "the disks to be full", 60)
-        assert "disk full: on" in refusal["detail"]
+        # The leader names the full nodes. Once it has stepped down, a node names only itself.
+        assert "disk full: on" in refusal["detail"] or "disk is full" in refusal["detail"]
+        assert any(node.raft in refusal["detail"] for node in cluster.nodes)
         assert all(node.is_running for node in cluster.nodes)
 
         async def is_counted() -> bool:

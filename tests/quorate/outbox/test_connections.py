@@ -77,7 +77,8 @@ async def proxy_to(address: str) -> AsyncIterator[Proxy]:
 
 
 @pytest.fixture
-def short_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_limits(any_shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only for relays. The shop connects first, so its own connection keeps the long limits."""
     monkeypatch.setattr(connection, "SILENCE_SECONDS", 1.0)
     monkeypatch.setattr(connection, "IDLE_SECONDS", 1.0)
     monkeypatch.setattr(connection, "LOCK_SECONDS", 0.1)
