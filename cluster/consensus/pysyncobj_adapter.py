@@ -264,11 +264,14 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     def tick(self) -> None:
         """Tick the library if an election or heartbeat is due; otherwise only apply entries."""
-        self._hooks.before_tick()
-        if self._is_turn_due():
-            self.doTick(0.0)
-        else:
-            self._hooks.apply_committed()
+        # The library campaigns as soon as it sees that the deadline has passed. The hook decides
+        # whether it may, so the deadline must have passed before the hook reads the clock.
+        if self.is_leader or self._is_turn_due():
+            self._hooks.before_tick()
+            if self._is_turn_due():
+                self.doTick(0.0)
+                return
+        self._hooks.apply_committed()
 
     def _is_turn_due(self) -> bool:
         if self._SyncObj__raftState != 2:

@@ -117,3 +117,16 @@ def test_what_arrives_may_bring_the_timer_forward(
     ticker.plan(world.core)
     assert loop.planned == [pytest.approx(LONGEST_S), OFTEN_S]
     assert loop.cancelled == 1
+
+
+@pytest.mark.parametrize("readings", range(4))
+def test_a_deadline_that_passes_during_a_tick_does_not_skip_the_pre_vote(
+    make: Make, monkeypatch: pytest.MonkeyPatch, readings: int
+) -> None:
+    world = following(make)
+    deadline = world.engine.deadline
+    times = iter([deadline - 1e-6] * readings)
+    monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: next(times, deadline + 1e-6))
+    for _ in range(readings + 1):
+        world.engine.tick()
+    assert (world.engine.term, world.core.counters.prevotes_started) == (1, 1)
