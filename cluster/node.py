@@ -369,7 +369,11 @@ class Node:
         task.add_done_callback(self._stopping.discard)
 
     async def _step_down(self, actor: str) -> None:
-        log.critical("stepping down because %s keeps crashing", actor)
+        log.critical(
+            "this node is stepping down as the leader, because the background task %s keeps "
+            "crashing",
+            actor,
+        )
         await self.leader_duties.stopped()
         with contextlib.suppress(TransferError):
             await self.raft.transfer(None)
@@ -424,7 +428,11 @@ class Node:
         if self.failure is not None:
             await self.stop()
             raise NodeStartError(self.failure)
-        log.info("serving %s, raft %s", self.raft.own_url, self.settings.listen)
+        log.info(
+            "serving %s (this node's API), and listening for Raft at %s",
+            self.raft.own_url,
+            self.settings.listen,
+        )
         if self._on_fatal is None and (hint := port_hint(self.settings)):
             log.warning(hint)
         self._is_up = True

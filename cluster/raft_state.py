@@ -282,7 +282,7 @@ class RaftState:
             except Exception:
                 # A bug in a listener must not stop the log, so it is logged and counted.
                 self.listener_errors_total += 1
-                log.exception("listener %r failed at log index %d", listener, index)
+                log.exception("the state listener %r failed at log index %d", listener, index)
 
     def _rebuild_derived_state(self) -> None:
         """Handle a rewind of cluster time or a split, after which ready jobs may be waiting again

@@ -134,7 +134,10 @@ def file(path: str | os.PathLike[str], **storage_options: Any) -> Sensor[list[st
     """
     pattern = os.fspath(path)
     if storage_options and "://" not in pattern:
-        raise TypeError(f"{pattern} is a local path, so it takes no {', '.join(storage_options)}.")
+        raise TypeError(
+            f"{pattern} is a local path, so it takes no storage options "
+            f"({', '.join(storage_options)})."
+        )
 
     def check() -> list[str] | None:
         if "://" not in pattern:
@@ -247,7 +250,7 @@ class _HttpSensor(Sensor[Any]):
         text = answer.body.decode(answer.charset, "replace")
         body = msgspec.json.decode(text) if is_json else text
         if self._until is not None and not self._until(body):
-            raise NotReady("the response does not meet the condition")
+            raise NotReady("the response does not meet the sensor's condition")
         return (body,)
 
     def _result(self, found: Any, timeout: float, every: float) -> Any:

@@ -67,15 +67,20 @@ class Supervisor:
             except Exception:  # A crash must not affect the other actors.
                 task = asyncio.current_task()
                 if task is not None and task.cancelling():
-                    log.exception("actor %s raised an exception while it was stopping", actor.name)
+                    log.exception(
+                        "the background task %s raised an exception while it was stopping",
+                        actor.name,
+                    )
                     return
-                log.exception("actor %s crashed; restarting it", actor.name)
+                log.exception("the background task %s crashed; restarting it", actor.name)
             now = loop.time()
             crashes.append(now)
             while crashes and now - crashes[0] > WINDOW_S:
                 crashes.popleft()
             if len(crashes) > RESTARTS_MAX:
-                log.critical("actor %s crashed %d times; giving up", actor.name, len(crashes))
+                log.critical(
+                    "the background task %s crashed %d times; giving up", actor.name, len(crashes)
+                )
                 self._on_give_up(actor.name)
                 return
             self.restarts_total += 1

@@ -242,12 +242,14 @@ def _row(services: Services, name: str, request: AlertRequest) -> Alert:
     require_level(services.raft.feature_level, watch.level, f"alerts on {request.watch} need")
     if not watch.least <= request.limit <= watch.most:
         raise refuse(
-            "/limit", f"the limit for {request.watch} must be {watch.least:g} to {watch.most:g}"
+            "/limit",
+            f"the limit of an alert on {request.watch} must be {watch.least:g} to {watch.most:g}",
         )
     if request.window_seconds is not None and not watch.window_ms:
         names = ", ".join(name for name, each in WATCHES.items() if each.window_ms)
         raise refuse(
-            "/window_seconds", f"this field applies only to {names}, not to {request.watch}"
+            "/window_seconds",
+            f"this field applies only to alerts on {names}, not to {request.watch}",
         )
     scope, subject = _subject(services, watch, request)
     notify = _channels(services, request.notify, "/notify")
@@ -296,14 +298,15 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
     if scope not in watch.scopes:
         raise refuse(
             f"/{scope}",
-            f"{request.watch} can be watched only for: "
+            f"the alert metric {request.watch} can be watched only for: "
             f"{' or '.join(watch.scopes) or 'the whole cluster'}",
         )
     if subject == EACH:
         if not watch.each:
             raise refuse(
                 f"/{scope}",
-                f"{request.watch} can be watched for only one {scope} at a time: name it",
+                f"the alert metric {request.watch} can be watched for only one {scope} at a time: "
+                "name it",
             )
     elif scope == "schedule" and views.schedule(services.raft.state, own(subject)) is None:
         raise refuse("/schedule", f"there is no schedule {subject!r}")
@@ -311,7 +314,11 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
         raise refuse("/checkin", f"there is no check-in {subject!r}")
     if scope == "task" and WHO.get().tenant:
         if request.watch in ("workers", "workers_lost"):
-            raise refuse("/task", "workers are counted for all tenants together: watch a queue")
+            raise refuse(
+                "/task",
+                "workers are counted for all tenants together, so a tenant's alert must watch a "
+                "queue, not a task",
+            )
         require_level(services.raft.feature_level, HOLDS, "alerts on tasks of one tenant need")
         scope = TENANT_TASK
     return scope, own(subject)

@@ -130,7 +130,9 @@ async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
     )  # fmt: skip
     for pointer, text in (("/url", row.url), ("/secret", row.secret)):
         if len(text) > TEXT_CHARACTERS_MAX:
-            raise refuse(pointer, "This has too many references. Use one secret://name.")
+            raise refuse(
+                pointer, "This field has too many secret references. Use one secret://name."
+            )
     await propose(call.services, SetChannel(name, row))
     return _answer(call.services, channels(call.services.raft.state).by_name.get(name) or row)
 

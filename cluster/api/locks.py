@@ -107,7 +107,8 @@ async def take_lock(call: Call[wire.LockRequest, Query]) -> wire.LockView:
         circle = " -> ".join(map(shown, views.lock_circle(services.raft.state, name, body.owner)))
         raise ProblemError(
             "lock_circle",
-            f"{body.owner!r} would wait for itself (a deadlock) through the locks {circle}",
+            f"the lock owner {body.owner!r} would wait for itself (a deadlock) through the locks "
+            f"{circle}",
         )
     if isinstance(result, Locked) and result.ticket:
         await _wait(call, name, result.ticket)

@@ -70,7 +70,7 @@ def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) 
         log = folder_of(file) if has_log(folder_of(file)) else None
     if log is None and (index or at_ms):
         raise _WrongArgument(
-            "--to-index and --to-time need --log FOLDER, the folder of the kept log to replay"
+            "--to-index and --to-time need --log FOLDER, the folder of the archived log to replay"
         )
     with open_bundle(fetched(file, folder)) as bundle:
         manifest = bundle.manifest
@@ -153,8 +153,10 @@ def _parser() -> argparse.ArgumentParser:
     shown = commands.add_parser("list", help="list the full backups in a folder or at a URL")
     for each in (check, into, shown):
         each.add_argument("file")
-    check.add_argument("--log", help="folder or URL of the kept log; default: the backup's folder")
-    into.add_argument("--log", help="folder or URL of the kept log to replay after the backup")
+    check.add_argument(
+        "--log", help="folder or URL of the archived log; default: the backup's folder"
+    )
+    into.add_argument("--log", help="folder or URL of the archived log to replay after the backup")
     into.add_argument(
         "--to-index", type=int, default=0, help="index of the last log entry to replay"
     )

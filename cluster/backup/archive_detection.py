@@ -43,7 +43,7 @@ OTHERS = {
     b"age-encryption.org": "is encrypted (age): decrypt it first",
     b"-----BEGIN PGP": "is encrypted (PGP): decrypt it first",
     b"QRTKEPT1": (
-        "is kept log, not a backup: give a full backup (full-....tar), and this file's "
+        "is an archived log, not a backup: give a full backup (full-....tar), and this file's "
         "folder with --log"
     ),
     b"QRTSNAP1": "is a node's snapshot, not a backup: give a full backup (full-....tar)",
@@ -150,17 +150,21 @@ def unpacked(path: Path, scratch: Path) -> Path:
         try:
             following = _without_a_layer(path, found, scratch / f"layer-{layer}")
         except LOCKED as error:
-            raise BackupError(f"{path} cannot be unpacked: {error}; unpack it first") from error
+            raise BackupError(
+                f"the backup {path} cannot be unpacked: {error}; unpack it first"
+            ) from error
         except BROKEN as error:
             if getattr(error, "filename", None) is not None or _is_system_error(error):
-                raise BackupError(f"{path} cannot be unpacked into {scratch}: {error}") from error
+                raise BackupError(
+                    f"the backup {path} cannot be unpacked into {scratch}: {error}"
+                ) from error
             raise BackupError(f"{path} is damaged or cut off: {error}; copy it again") from error
         if found not in (path, following):
             found.unlink()
         if following == found:
             return found
         found = following
-    raise BackupError(f"{path} is not a backup: it is packed more than {LAYERS_MAX} times")
+    raise BackupError(f"the file {path} is not a backup: it is packed more than {LAYERS_MAX} times")
 
 
 def _is_system_error(error: BaseException) -> bool:
@@ -226,7 +230,10 @@ def _repacked(origin: Path, members: Iterable[_Member], into: Path) -> Path:
             parts: dict[str, BinaryIO] = {}
             for name in manifest.parts:
                 if folder / name not in files:
-                    raise BackupError(f"{origin} has no {name}, which belongs to its {MANIFEST}")
+                    raise BackupError(
+                        f"the backup {origin} has no {name}, although its {MANIFEST} lists that "
+                        "part"
+                    )
                 file = opened_files.enter_context(files[folder / name].open())
                 parts[name] = file  # type: ignore[assignment]
             with into.open("xb") as whole:

@@ -58,8 +58,8 @@ def _missing_before(state: State, index: int, target: Target) -> str:
         return ""
     at = utc(decode_batch(newest[2]).now_ms)
     return (
-        f"the kept log in {target.where} ends at index {newest[0]}, {at}, before this backup: its "
-        "newest files are missing"
+        f"the archived log in {target.where} ends at index {newest[0]}, {at}, before this backup: "
+        "its newest files are missing"
     )
 
 
@@ -82,8 +82,8 @@ def replay_to_the_end(
     newer = _newer(state, index, cluster_id, target)
     if newer is not None:
         raise BackupError(
-            f"the kept log in {target.where} ends at index {index}, {utc(state.now_ms)}: what came "
-            f"after it is missing. Begin with a newer backup, {_shown(newer)}, or give "
+            f"the archived log in {target.where} ends at index {index}, {utc(state.now_ms)}: what "
+            f"came after it is missing. Begin with a newer backup, {_shown(newer)}, or give "
             f"--to-index {index} if you want the older state"
         )
 

@@ -82,7 +82,7 @@ def read_steps(file: BinaryIO) -> Iterator[list[StoredSteps]]:
         try:
             rows = _decode_steps(file.read(min(LENGTH.unpack(head)[0], CHUNK_BYTES_MAX)))
         except (msgspec.MsgspecError, struct.error) as error:
-            raise BackupError(f"{STEPS} in the backup is unreadable: {error}") from error
+            raise BackupError(f"the part {STEPS} in the backup is unreadable: {error}") from error
         yield rows
 
 

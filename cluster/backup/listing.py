@@ -138,11 +138,11 @@ def chosen(text: str, index: int = 0, at_ms: int = 0) -> Listed | None:
     folders = sorted({one.folder for one in found})
     if len(folders) > 1:
         raise BackupError(
-            f"{text} has backups in {len(folders)} folders, perhaps of as many clusters: give one "
-            f"of them, e.g. {folders[-1]}"
+            f"the location {text} has backups in {len(folders)} folders, perhaps of as many "
+            f"clusters: give one of them, e.g. {folders[-1]}"
         )
     if not found:
-        raise BackupError(f"{text} has no full backup (full-....tar) in it")
+        raise BackupError(f"the location {text} has no full backup (full-....tar) in it")
     early = [
         one
         for one in found

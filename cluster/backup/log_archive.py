@@ -246,18 +246,17 @@ def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
         _, effects = apply(state, batch)
         if state.digest != digest:
             raise BackupError(
-                f"the kept log in {target.where} does not go on from index {index}: at "
-                f"{position} the digest is {state.digest:08x} instead of {digest:08x}; an "
-                f"entry is missing, or another release wrote it; restore to index {index} "
-                "or earlier"
+                f"the archived log in {target.where} does not go on from index {index}: at "
+                f"{position} the digest is {state.digest:08x} instead of {digest:08x}; an entry "
+                f"is missing, or another release wrote it; restore to index {index} or earlier"
             )
         index = position
         yield Replayed(position, batch.epoch, effects)
     if target.index > index or target.at_ms:
         wanted = f"index {target.index}" if target.index else "that time"
         raise BackupError(
-            f"the kept log in {target.where} ends at index {index}, before {wanted}: give "
-            "an earlier index or time, or neither to replay the whole log"
+            f"the archived log in {target.where} ends at index {index}, before {wanted}: give an "
+            "earlier index or time, or neither to replay the whole log"
         )
     if not target.index:
         _require_undamaged(target, index)
@@ -282,9 +281,8 @@ def _require_next(
     if index == target.index or position == index + 1 or follows(state, entry, digest):
         return
     raise BackupError(
-        f"the kept log in {target.where} lacks entries between {index} and {position}, "
-        "where the restore target lies: add the files of another node, or restore to "
-        f"index {index}"
+        f"the archived log in {target.where} lacks entries between {index} and {position}, where "
+        f"the restore target lies: add the files of another node, or restore to index {index}"
     )
 
 
@@ -295,7 +293,7 @@ def _require_undamaged(target: Target, reached: int) -> None:
     for file in files:
         if file.path in wanted and _hides_entries(file, reached):
             raise BackupError(
-                f"the kept log in {target.where} is damaged after index {reached}, in "
+                f"the archived log in {target.where} is damaged after index {reached}, in "
                 f"{file.path.name}: add the files of another node, or restore to index {reached}"
             )
 

@@ -54,7 +54,7 @@ def reason(error: Exception) -> str:
 def require_known(address: str) -> None:
     """Raise BackupError if no installed package supports the URL. This does not connect."""
     if importlib.util.find_spec("fsspec") is None:
-        raise BackupError(f"{address}: an object store needs fsspec: {EXTRA}")
+        raise BackupError(f"the backup store {address} needs fsspec: {EXTRA}")
     import fsspec
 
     schemes = [link.partition("://")[0] for link in address.split("::") if is_address(link)]
@@ -349,6 +349,6 @@ def _require_log(text: str, names: list[str]) -> None:
     backup."""
     if not any(map(COPY.search, names)):
         raise BackupError(
-            f"{text} has no kept log (log-....kept): give the folder that the backups are in, "
-            "<backup_folder>/<cluster id>"
+            f"the location {text} has no archived log (log-....kept): give the folder that the "
+            "backups are in, <backup_folder>/<cluster id>"
         )

@@ -63,10 +63,12 @@ class NodeLog:
                     ]
                 except (FileNotFoundError, SnapshotFileError) as error:  # it was removed just now
                     if not tries_left:
-                        raise BackupError(f"the log cannot be read: {error}") from error
+                        raise BackupError(
+                            f"this node's Raft log cannot be read: {error}"
+                        ) from error
                     continue
                 except OSError as error:
-                    raise BackupError(f"the log cannot be read: {error}") from error
+                    raise BackupError(f"this node's Raft log cannot be read: {error}") from error
                 self._opened = opened.pop_all()
                 return
 
@@ -164,11 +166,15 @@ def unpack_log(path: Path, into: Path) -> None:
             for member in tar:
                 part = tar.extractfile(member) if NAME.fullmatch(member.name) else None
                 if not isinstance(part, io.BufferedIOBase):
-                    raise BackupError(f"{path} is not the log of a node: it has {member.name!r}")
+                    raise BackupError(
+                        f"the file {path} is not the log of a node: it has {member.name!r}"
+                    )
                 target = into / member.name
                 target.parent.mkdir(parents=True, exist_ok=True)
                 with target.open("wb") as file:
                     while piece := part.read(PIECE_BYTES):
                         file.write(piece)
     except (tarfile.TarError, EOFError) as error:
-        raise BackupError(f"{path} is not the log of a node, or is cut off: {error}") from error
+        raise BackupError(
+            f"the file {path} is not the log of a node, or is cut off: {error}"
+        ) from error

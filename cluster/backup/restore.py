@@ -65,7 +65,9 @@ def load_state(bundle: Bundle, steps: StepStore | None = None) -> tuple[State, i
             _, index, term, chunks = read_copy(file)
             return snapshot.load(chunks, spill=spill), index, term
         except (SnapshotFileError, ValueError, OSError) as error:
-            raise BackupError(f"{bundle.path}: {STATE} cannot be loaded: {error}") from error
+            raise BackupError(
+                f"the backup {bundle.path}: {STATE} cannot be loaded: {error}"
+            ) from error
 
 
 def verify(bundle: Bundle) -> tuple[Restored, State]:

@@ -85,7 +85,9 @@ def parts_of(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes |
         extent = Extent(files[name], part.bytes)
         yield extent
         if extent.sent < part.bytes:
-            raise BackupError(f"{name} became shorter while it was sent; try again")
+            raise BackupError(
+                f"the backup's part {name} became shorter while it was sent; try again"
+            )
         # An empty chunk would look like the end of the stream.
         if padding := padding_of(part.bytes):
             yield padding
@@ -130,7 +132,9 @@ class Bundle:
         try:
             file = next(self._tar.extractfile(info) for info in self._tar if info.name == name)
         except (StopIteration, tarfile.TarError) as error:
-            raise BackupError(f"{self.path} has no {name}, or is cut off: copy it again") from error
+            raise BackupError(
+                f"the backup {self.path} has no {name}, or is cut off: copy it again"
+            ) from error
         assert isinstance(file, io.BufferedReader)
         return file
 
@@ -142,12 +146,12 @@ class Bundle:
                     found = measure(file)
             except (OSError, tarfile.TarError) as error:
                 raise BackupError(
-                    f"{self.path}: {name} cannot be read: {error}; copy the backup again"
+                    f"the backup {self.path}: {name} cannot be read: {error}; copy the backup again"
                 ) from error
             if found != part:
                 raise BackupError(
-                    f"{self.path}: {name} is damaged ({found.bytes} bytes, sha256 {found.sha256}; "
-                    f"it had {part.bytes}, {part.sha256}): take another backup"
+                    f"the backup {self.path}: {name} is damaged ({found.bytes} bytes, sha256 "
+                    f"{found.sha256}; it had {part.bytes}, {part.sha256}): take another backup"
                 )
         self._check_end()
 
@@ -164,4 +168,6 @@ class Bundle:
         # complete.
         is_unmarked = size == content and not padding
         if size < end and not is_unmarked:
-            raise BackupError(f"{self.path} is cut off at {size} of {end} bytes: copy it again")
+            raise BackupError(
+                f"the backup {self.path} is cut off at {size} of {end} bytes: copy it again"
+            )

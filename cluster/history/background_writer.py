@@ -142,7 +142,7 @@ class History:
             self._index_missing = None  # the gap covers the dropped rows
             self._changed.notify()
         gap = self._missing.gaps[-1]
-        log.warning("history %s lacks log entries %d to %d", self._path, gap[0], gap[2])
+        log.warning("the job history %s lacks log entries %d to %d", self._path, gap[0], gap[2])
         self._notify_gap()
 
     def _notify_gap(self) -> None:
@@ -335,7 +335,7 @@ class History:
         await waiter
         if self._index_missing is not None and index >= self._index_missing:
             raise HistoryError(
-                f"history {self._path} lacks jobs since log index {self._index_missing}: "
+                f"the job history {self._path} lacks jobs since log index {self._index_missing}: "
                 "free space on its disk and restart the node"
             )
 
@@ -404,8 +404,8 @@ class History:
         if self._index_missing is None:
             self._index_missing = index
             log.critical(
-                "history %s cannot be written and memory is full: finished jobs from log index %d "
-                "on are left out until the disk has space and the node is restarted",
+                "the job history %s cannot be written and memory is full: finished jobs from log "
+                "index %d on are left out until the disk has space and the node is restarted",
                 self._path,
                 index,
             )
@@ -478,7 +478,7 @@ class History:
         if self._failing:
             self._failing = False
             self._failing_bytes = 0
-            log.info("history %s is written again after an earlier write error", self._path)
+            log.info("the job history %s is written again after an earlier write error", self._path)
 
     def _put_back(self, replaying: bool, error: Exception) -> None:
         """Returns the rows of a failed write to the buffer for the next attempt."""

@@ -94,23 +94,26 @@ def connect(path: Path) -> sqlite3.Connection:
         db = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=30.0)
     except (OSError, sqlite3.Error) as error:
         raise HistoryError(
-            f"history {path} cannot be opened ({error}): check the folder and its permissions"
+            f"the job history {path} cannot be opened ({error}): check the folder and its "
+            "permissions"
         ) from error
     try:
         (application_id,) = db.execute("PRAGMA application_id").fetchone()
         (version,) = db.execute("PRAGMA user_version").fetchone()
         (tables,) = db.execute("SELECT count(*) FROM sqlite_schema").fetchone()
         if tables and application_id != APPLICATION_ID:
-            raise HistoryError(f"history {path} is another application's database: move it away")
+            raise HistoryError(
+                f"the job history {path} is another application's database: move it away"
+            )
         if version > SCHEMA_VERSION:
             raise HistoryError(
-                f"history {path} was written by a newer release (format {version}, this one knows "
-                f"{SCHEMA_VERSION}): upgrade this node or move the file away"
+                f"the job history {path} was written by a newer release (format {version}, this "
+                f"one knows {SCHEMA_VERSION}): upgrade this node or move the file away"
             )
         if tables and _is_too_old(db, version):
             raise HistoryError(
-                f"history {path} was written by a release before feature level 4, which this one "
-                "does not read: move it away"
+                f"the job history {path} was written by a release before feature level 4, which "
+                "this one does not read: move it away"
             )
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA journal_size_limit = 67108864")
@@ -183,7 +186,9 @@ def check(db: sqlite3.Connection, path: Path) -> None:
     except sqlite3.Error as error:
         raise failure(path, "read", error) from error
     except OSError as error:
-        raise HistoryError(f"history {path} cannot be read ({error}): check its disk") from error
+        raise HistoryError(
+            f"the job history {path} cannot be read ({error}): check its disk"
+        ) from error
     if verdict != "ok":
         raise HistoryDamagedError(f"the job history {path} is damaged ({verdict:.200})")
 
@@ -197,7 +202,9 @@ def set_aside(path: Path, now_ms: int) -> Path:
             if part.exists():
                 part.rename(aside.with_name(aside.name + suffix))
     except OSError as error:
-        raise HistoryError(f"history {path} is damaged and cannot be moved: {error}") from error
+        raise HistoryError(
+            f"the job history {path} is damaged and cannot be moved: {error}"
+        ) from error
     return aside
 
 

@@ -33,9 +33,7 @@ def raise_limit() -> None:
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (ValueError, OSError) as error:
-        log.warning(
-            "the limit of %d file descriptors stays: %s (the node could not raise it)", soft, error
-        )
+        log.warning("the node could not raise its limit of %d file descriptors: %s", soft, error)
     else:
         log.info("the limit of file descriptors was raised from %d to %d", soft, hard)
 

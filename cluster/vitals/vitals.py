@@ -194,7 +194,7 @@ class Level:
             )
         elif share < WARN_SHARE - HYSTERESIS_SHARE and self.is_warned:
             self.is_warned = False
-            log.info("usage is back to normal: %s", self.sentence())
+            log.info("this node's resource usage is back to normal: %s", self.sentence())
         if share >= REFUSE_SHARE and not self.is_out:
             self.is_out = True
             log.error("%s: new work is refused until usage falls", self.sentence())

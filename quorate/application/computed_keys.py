@@ -23,7 +23,7 @@ def named(options: Values, name: str) -> Values:
     """Returns the option `keys` or `costs`. Raises TypeError if it is not a mapping."""
     values = options.get(name) or {}
     if not isinstance(values, Mapping):
-        raise TypeError(f"{name} must be a mapping: write {name}={{'customer': ...}}")
+        raise TypeError(f"the option {name} must be a mapping: write {name}={{'customer': ...}}")
     return values
 
 

@@ -55,7 +55,7 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
         except Unavailable:
             raise
         except QuorateError as error:
-            logger.error("schedule %s is not stored: %s", spec.id, error)
+            logger.error("the declared schedule %s is not stored: %s", spec.id, error)
             refused = refused or error
     for reaction in app.reactions:
         try:
@@ -64,7 +64,7 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
         except Unavailable:
             raise
         except QuorateError as error:
-            logger.error("rule %s is not stored: %s", reaction.name, error)
+            logger.error("the declared event rule %s is not stored: %s", reaction.name, error)
             refused = refused or error
     refused = await _bring_templates(app, client) or refused
     for view in await gone(app, client):
@@ -102,7 +102,7 @@ async def _bring_templates(app: Scheduler, client: Client) -> QuorateError | Non
     except Unavailable:
         raise
     except QuorateError as error:
-        logger.error("no template is stored: %s", error)
+        logger.error("none of the declared templates could be stored: %s", error)
         return error
     for name in compared.others:
         if name not in app.templates:
@@ -111,7 +111,7 @@ async def _bring_templates(app: Scheduler, client: Client) -> QuorateError | Non
 
 
 def _log_refusal(name: str, error: QuorateError) -> QuorateError:
-    logger.error("template %s is not stored: %s", name, error)
+    logger.error("the declared template %s is not stored: %s", name, error)
     return error
 
 

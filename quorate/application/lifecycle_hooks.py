@@ -107,7 +107,7 @@ class Hooks:
             try:
                 await _settled(hook())
             except Exception:
-                logger.exception("the hook %s failed", _name(hook))
+                logger.exception("the lifecycle hook %s failed", _name(hook))
 
     def start_process(self) -> None:
         """Runs the `process_start` hooks. Raises HookFailed."""

@@ -49,7 +49,8 @@ def _check_place(name: str, kind: str, runs_in: Mapping[str, Any]) -> None:
 
     if ours := [each for each in OURS if each in runs_in]:
         raise TaskDefinitionError(
-            f"{name}: runs_in cannot have {ours[0]}, because Quorate sets it to run the function"
+            f"task {name}: runs_in cannot have {ours[0]}, because Quorate sets it to run the "
+            "function"
         )
     try:
         msgspec.convert({"command": ["python"], **runs_in}, extend.hook(f"{kind}.payload"))

@@ -323,7 +323,7 @@ class Flow:
         wait_for = {name: value for name, value in wait.items() if value is not None}
         if len(wait_for.keys() - {"timeout_seconds", "consume"}) != 1:
             raise TaskDefinitionError(
-                f"{step_id} must wait for exactly one thing: pass a duration, until= or event="
+                f"step {step_id} must wait for exactly one thing: pass a duration, until= or event="
             )
         pause = Pause(self, step_id, {**self._joined(step_id, after, join), "wait_for": wait_for})
         self.steps[step_id] = pause
@@ -338,7 +338,9 @@ class Flow:
             edges = [replace(edge, on="ended") for edge in edges]
         unknown = [edge.step for edge in edges if edge.step not in self.steps]
         if unknown:
-            raise TaskDefinitionError(f"{step_id} waits for {unknown[0]}, a step of another flow")
+            raise TaskDefinitionError(
+                f"step {step_id} waits for {unknown[0]}, a step of another workflow"
+            )
         return {"after": edges, "join": "all" if join == "ended" else join}
 
     def _asked_for(self, task: Task[Any]) -> list[Edge]:

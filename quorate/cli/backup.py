@@ -126,6 +126,7 @@ def _show_restored(result: dict[str, Any]) -> None:
         f"{result['data']}: node {result['node']} with the state of {result['state_at']}, "
         f"{_counts(result)}"
     )
+    print(f"index {result['index']}, digest {result['digest']}: must be the same on all nodes")
     if result["quiet"]:
         print(
             "Alert notifications are muted, because the original cluster may still be "

@@ -89,7 +89,7 @@ def run_export(args: argparse.Namespace) -> int:
     more = ["--open"] if args.open else []
     file = args.file or f"{datetime.now(UTC):%Y%m%d-%H%M%S}.incident"
     if Path(file).is_file():
-        raise UsageError(f"{file} exists: give another name, or remove it")
+        raise UsageError(f"the file {file} exists: give another name, or remove it")
     return _replay(args, _show_export, "export", "--into", file, *more)
 
 

@@ -127,7 +127,7 @@ async def run_state(client: Client, args: Namespace) -> Shown:
     """Runs `quorate messages state`."""
     if args.name is None:
         if args.wait is not None:
-            raise UsageError("--wait needs --name.")
+            raise UsageError("--wait needs --name, the name of the published value to wait for.")
         return rows((await client.messages.mailbox(_address(args))).state, STATE_COLUMNS)
     view = await client.messages.published(_address(args), args.name, wait=args.wait or 0)
     if view.published_at is None:

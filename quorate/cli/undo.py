@@ -23,7 +23,7 @@ NAMED_MAX = 20  # Jobs listed by name, so that the summary stays on the screen.
 def add(parser: argparse.ArgumentParser) -> None:
     """Adds the options of the command to its parser."""
     command(parser, run)
-    parser.add_argument("id", nargs="?", help="the undo id that the original command printed")
+    parser.add_argument("id", nargs="?", help="the undo id that the command to be undone printed")
     parser.add_argument(
         "--list", action="store_true", help="list the operations that can be undone"
     )

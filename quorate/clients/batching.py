@@ -190,10 +190,12 @@ def _refused(count: int, error: QuorateError) -> Posted:
 def _warn(warnings: Sequence[str]) -> None:
     """Logs the node's warnings about submitted jobs that no worker can take."""
     for warning in warnings:  # job 17: it needs 9 gpu, ...
-        reason = warning.partition(": ")[2]
+        job, _, reason = warning.partition(": ")
         if reason not in _told and len(_told) < WARNINGS_MAX:
             _told.add(reason)
-            logger.warning("no worker can take %s", warning)
+            logger.warning(
+                "%s was accepted, but waits because no worker can take it: %s", job, reason
+            )
 
 
 async def submit_one(transport: Transport, request: JobRequest) -> str:

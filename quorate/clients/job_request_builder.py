@@ -353,7 +353,7 @@ def _successor(name: str, value: Any) -> JobRequest:
             "job that ended, and pass other arguments with task.job(...)"
         ) from None
     if not isinstance(request, JobRequest):
-        raise TypeError(f"{name} takes a task, task.job(payload) or the name of a task")
+        raise TypeError(f"the option {name} takes a task, task.job(payload) or the name of a task")
     return _with_object(name, request._uncached())
 
 

@@ -215,11 +215,14 @@ class LargeOutputs:
             import fsspec
 
             if scheme in ("http", "https"):
-                raise ValueError("HTTP addresses are read-only")
+                raise ValueError(
+                    "large outputs cannot be stored at an HTTP address, because HTTP addresses "
+                    "are read-only"
+                )
             fsspec.get_filesystem_class(scheme)
         except (ImportError, ValueError) as error:
             raise ValueError(
-                f"large outputs cannot go to {self._shown} ({error}): {EXTRA}"
+                f"large outputs cannot be stored in {self._shown} ({error}): {EXTRA}"
             ) from error
 
     def require_writable(self) -> None:
@@ -236,7 +239,9 @@ class LargeOutputs:
         except FileNotFoundError:  # nothing was written so far
             return
         except Exception as error:
-            raise _store_error(f"the files in {self._shown} cannot be listed", error) from error
+            raise _store_error(
+                f"the large outputs in {self._shown} cannot be listed", error
+            ) from error
 
     def remove(self, names: Sequence[str]) -> int:
         """Deletes files and returns how many are gone. Raises if none could be deleted."""

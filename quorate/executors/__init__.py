@@ -83,7 +83,7 @@ def executors_for(
     for task in (*added, *tasks):
         if not tools.reaches(task.kind):
             logger.info(
-                "task %s is left to workers that are configured for its engine (%s)",
+                "task %s is left to workers that are configured for its external engine (%s)",
                 task.name,
                 task.kind,
             )

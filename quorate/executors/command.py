@@ -189,9 +189,9 @@ def _spawn(
             folder=None if policy is None else policy["folder"],
         )
     except (FileNotFoundError, PermissionError, NotADirectoryError) as error:
-        raise NonRetryable(f"cannot start {argv[0]!r}: {error.strerror}") from error
+        raise NonRetryable(f"cannot start the program {argv[0]!r}: {error.strerror}") from error
     except ValueError as error:  # a NUL byte in an argument or variable
-        raise NonRetryable(f"cannot start {argv[0]!r}: {error}") from error
+        raise NonRetryable(f"cannot start the program {argv[0]!r}: {error}") from error
 
 
 @functools.cache

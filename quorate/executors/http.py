@@ -79,7 +79,7 @@ class HttpPayload(msgspec.Struct, forbid_unknown_fields=True):
             if not _TOKEN.fullmatch(name):
                 raise ValueError(f"{name!r} is not a valid header name: write one like Accept")
         if self.body is not None and self.json is not msgspec.UNSET:
-            raise ValueError("give json or body, not both")
+            raise ValueError("the request has two bodies: give json or body, not both")
 
     def expects(self, status: int) -> bool:
         """True when `status` means success."""

@@ -256,6 +256,8 @@ async def simulated(
     if min(nodes, workers, slots) < 1:
         raise ValueError("a simulation needs at least one node, one worker and one slot")
     if start.tzinfo is None:
-        raise ValueError("start needs a time zone, e.g. datetime(2026, 1, 1, tzinfo=UTC)")
+        raise ValueError(
+            "the simulation's start needs a time zone, e.g. datetime(2026, 1, 1, tzinfo=UTC)"
+        )
     async with simulate(app, seed, faults or {}, start, (nodes, workers, slots), jobs_max) as world:
         yield world

@@ -38,5 +38,5 @@ async def declare(app: Scheduler, client: Client) -> None:
             rule = reaction.rule()
             await client.rules.set(reaction.name, rule.event, rule.job, rule.when)
         except QuorateError as error:
-            logger.error("rule %s is not stored: %s", reaction.name, error)
+            logger.error("the declared event rule %s is not stored: %s", reaction.name, error)
     await declaration_sync._bring_templates(app, client)

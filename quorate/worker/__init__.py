@@ -182,7 +182,7 @@ class Worker:
                 "report how much memory a process uses"
             )
         if limits is not None and min(astuple(limits)) < 0:
-            raise ValueError("limits of jobs must be 0 (none) or more")
+            raise ValueError("the resource limits of jobs must be 0 (none) or more")
         bound = built_in_queues or {}
         self.containers, self.engines = containers or ContainerRules(), engines or Engines()
         without = left_out(without, self.containers, self.engines)
@@ -504,8 +504,8 @@ class Worker:
         await within(link.leave(), self.left_seconds())
         if not delivered:
             raise ResultsUndelivered(
-                f"{len(outbox.held)} results could not be delivered before leaving: their jobs "
-                "run again"
+                f"{len(outbox.held)} results could not be delivered before the worker stopped: "
+                "their jobs run again"
             )
         self.has_left = True
 

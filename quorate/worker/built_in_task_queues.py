@@ -80,7 +80,8 @@ def require_valid_built_in_queues(
             )
         if app is not None and name in app.tasks:
             raise ValueError(
-                f"the application has a {name} of its own, so set the queue on that task instead"
+                f"the application has a task {name} of its own, so set the queue on that task "
+                "instead"
             )
         if not queues or isinstance(queues, str):
             raise ValueError(f"the queues of {name} must be a list of at least one name")

@@ -130,7 +130,7 @@ class StoreSweeper:
             claimed_by = int(view.now.timestamp()) - UNCLAIMED_SECONDS
             swept = await self._remove(index, claimed_by)
         if swept.files:
-            logger.info("removed %d files that no job refers to any more", swept.files)
+            logger.info("removed %d stored files that no job refers to any more", swept.files)
         if swept.left:
             logger.warning("%d stored files of expired jobs could not be removed", swept.left)
         return swept

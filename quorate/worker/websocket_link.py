@@ -220,7 +220,9 @@ class StreamLink:
         gone."""
         message = await socket.receive()
         if message.type is not aiohttp.WSMsgType.BINARY:
-            raise LinkLost(f"the node closed the stream ({socket.close_code})")
+            raise LinkLost(
+                f"the node closed the worker's stream (WebSocket close code {socket.close_code})"
+            )
         self._received_at = asyncio.get_running_loop().time()
         self._parts.outbox.steps.hold.heard(self._received_at)
         try:

@@ -159,7 +159,7 @@ def test_a_folder_without_kept_log_is_refused(
     """The one above the right one, say: nothing found must not pass for nothing done."""
     *command, _ = backup_and_log(tmp_path)
     assert main([*command, str(tmp_path), "--", *FLAGS, "--data", str(tmp_path / "data")]) == 1
-    assert "has no kept log" in capsys.readouterr().err
+    assert "has no archived log" in capsys.readouterr().err
 
 
 def test_a_restore_that_fails_leaves_no_folder(

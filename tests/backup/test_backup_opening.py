@@ -126,7 +126,7 @@ def rotten(data: bytes) -> bytes:
         (lambda _: b"", "it is empty; copy it again"),
         (lambda _: b"<!doctype html>", "web page"),
         (lambda _: b"\x28\xb5\x2f\xfd...", "zstd"),
-        (lambda _: b"QRTKEPT1...", "kept log"),
+        (lambda _: b"QRTKEPT1...", "archived log"),
         (lambda _: b"QRTSNAP1...", "a node's snapshot"),
     ],
 )
@@ -175,6 +175,19 @@ def test_people_at_a_terminal_read_text(
     monkeypatch.setenv("QUORATE_JSON", "0")
     assert quorate(["backup", *(word.format(backup.parent) for word in words)]) == 0
     assert said in capfd.readouterr().out
+
+
+def test_the_text_of_a_restore_has_the_digest_to_compare(
+    backup: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def restore(form: str) -> str:
+        data = backup.parent / form.strip("-")
+        assert (
+            quorate(["backup", "restore", str(backup), form, "--", *FLAGS, f"--data={data}"]) == 0
+        )
+        return capfd.readouterr().out
+
+    assert f"index 30, digest {json.loads(restore('--json'))['digest']}:" in restore("--no-json")
 
 
 async def test_a_backup_whose_history_is_empty_arrives_whole(tmp_path: Path) -> None:

@@ -130,7 +130,7 @@ def test_verify_notices_a_missing_end(
     assert main(["verify", str(old)]) == 0
     told = capsys.readouterr()
     assert json.loads(told.out)["log"]["to_time"] == "1970-01-01T00:00:05.000Z"
-    assert "the backup is good, but the kept log" in told.err
+    assert "the backup is good, but the archived log" in told.err
     assert main(["verify", str(old), "--log", str(backup_folder.folder)]) == 1
     assert "what came after it is missing" in capsys.readouterr().err
 

@@ -41,11 +41,11 @@ class Parcel:
         ({"tags": ["a\nb"]}, "tags"),
         ({"locks": ["x" * 200]}, "locks"),
         ({"keys": {"customer": 7}}, "keys"),
-        ({"keys": "ann"}, "keys must be a mapping: write keys={'customer': ...}"),
-        ({"costs": lambda order: 1}, "costs must be a mapping"),
+        ({"keys": "ann"}, "the option keys must be a mapping: write keys={'customer': ...}"),
+        ({"costs": lambda order: 1}, "the option costs must be a mapping"),
         ({"costs": {"api": -1}}, "costs"),
         ({"resources": {"gpu": 0}}, "resources"),
-        ({"on_failure": 7}, "on_failure takes a task"),
+        ({"on_failure": 7}, "the option on_failure takes a task"),
     ],
 )
 def test_options_that_no_submission_could_have_are_refused(

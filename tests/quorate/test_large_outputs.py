@@ -448,7 +448,10 @@ async def test_without_the_option_all_is_as_it_was(
     [
         ("/shared/outputs", "need an address such as s3://bucket/outputs"),
         ("file://shared/outputs", "need an address such as"),
-        ("nonsense://a:secret@b", r"cannot go to nonsense://b \(Protocol not known: nonsense"),
+        (
+            "nonsense://a:secret@b",
+            r"cannot be stored in nonsense://b \(Protocol not known: nonsense",
+        ),
         ("https://example.org/outputs", "HTTP addresses are read-only"),
     ],
 )

@@ -74,7 +74,10 @@ async def test_texts_in_a_file_have_the_spellings_of_flags(
     assert stored["retry"]["base_seconds"] == 2
     path.write_text('id = "a"\nname = "t"\nevery_seconds = "1M"\n')
     code, out = await cli("schedules", "apply", "--file", str(path))
-    assert (code, f"{path} are invalid: '1M' may be minutes or months" in out) == (2, True)
+    assert (code, f"{path} are invalid: the duration '1M' may be minutes or months" in out) == (
+        2,
+        True,
+    )
 
 
 async def test_json_is_known_by_its_beginning(

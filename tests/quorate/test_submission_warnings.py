@@ -20,4 +20,6 @@ async def test_what_no_worker_can_take_is_told_once(caplog: pytest.LogCaptureFix
     ids, transport = iter("12"), SimpleNamespace(request=request)
     for expected in "12":
         assert (await post_batch(transport, [b"{}"]))[0] == [expected]  # type: ignore[arg-type]
-    assert caplog.messages == ["no worker can take job 1: it needs 7 ovens"]
+    assert caplog.messages == [
+        "job 1 was accepted, but waits because no worker can take it: it needs 7 ovens"
+    ]

@@ -89,7 +89,7 @@ def test_a_graph_that_cannot_be_is_refused_where_it_is_written() -> None:
     @other.task()
     async def strange() -> None: ...
 
-    with pytest.raises(TaskDefinitionError, match="a step of another flow"):
+    with pytest.raises(TaskDefinitionError, match="a step of another workflow"):
 
         @flow.task(after=strange)
         async def first() -> None: ...

@@ -214,4 +214,7 @@ async def test_a_program_with_a_worker_inside_ends_well_when_the_cluster_ends_fi
         await app.submit("simulate")
         await cluster.until(lambda: link.results)
         cluster.kill(0)
-    assert "1 results could not be delivered before leaving: their jobs run again" in caplog.text
+    assert (
+        "1 results could not be delivered before the worker stopped: their jobs run again"
+        in caplog.text
+    )

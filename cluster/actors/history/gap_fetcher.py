@@ -189,7 +189,7 @@ class Fetcher(Actor):
             return
         self.activity, self._retry_s, self._logged_unavailable = "complete", RETRY_FIRST_S, False
         self.last_error = ""
-        log.info("the history is complete: %s", self._fetched_text())
+        log.info("the job history is complete: %s", self._fetched_text())
 
     # -- a round ---------------------------------------------------------------------------------
 

@@ -36,8 +36,8 @@ async def require_places(settings: Settings) -> None:
             await apart(lambda: require_folder(folder))
     except TimeoutError:
         raise BackupError(
-            f"backup_folder: {folder} did not answer within {ANSWER_S:.0f} s: check the "
-            "mount that it is on"
+            f"the backup folder {folder} did not answer within {ANSWER_S:.0f} s: check the mount "
+            "that it is on"
         ) from None
     except BackupError as error:
         raise BackupError(f"the setting backup_folder cannot be used: {error}") from error
@@ -49,4 +49,4 @@ async def require_places(settings: Settings) -> None:
     except BackupError as error:
         raise BackupError(f"the setting backup_store cannot be used: {error}") from error
     except Exception as error:  # Each storage library raises its own exceptions.
-        log.warning("backup_store does not answer yet: %s", reason(error))
+        log.warning("the backup store does not answer yet: %s", reason(error))

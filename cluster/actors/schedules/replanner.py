@@ -118,8 +118,7 @@ class Replanner(Actor):
                 following = await self._first(row, views.calendar_days(state), slices)
             except TimingError as error:
                 log.error(
-                    "schedule %s ends: %s (its next run cannot be computed, so it will not fire "
-                    "again)",
+                    "schedule %s will not fire again, because its next run cannot be computed: %s",
                     schedule_id,
                     error,
                 )

@@ -149,7 +149,7 @@ class Scheduler(Actor):
             # A TimingError or a bug. Launch this run and end the schedule, because raising would
             # crash every leader in turn.
             log.error(
-                "schedule %s ends: %s (its next run cannot be computed, so it will not fire again)",
+                "schedule %s will not fire again, because its next run cannot be computed: %s",
                 case.schedule_id,
                 error,
             )

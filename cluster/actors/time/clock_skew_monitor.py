@@ -161,7 +161,9 @@ class ClockWatch(Actor):
             if differing:
                 log.warning("%s", self._releases_sentence(differing))
             else:
-                log.info("all nodes compute schedules with %s", self.releases)
+                log.info(
+                    "all nodes compute schedules with the same library versions: %s", self.releases
+                )
 
     def _releases_sentence(self, differing: dict[str, str]) -> str:
         others = "; ".join(f"{peer}: {releases}" for peer, releases in sorted(differing.items()))

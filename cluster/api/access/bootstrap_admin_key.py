@@ -49,7 +49,9 @@ async def recover(services: Services, key: Key) -> None:
             with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
                 await services.proposer.propose(AddKey(key))
                 log.warning(
-                    "%s was added as admin key %s: remove the setting now", key.name, key.id
+                    "the key from the setting %s was added as admin key %s: remove the setting now",
+                    key.name,
+                    key.id,
                 )
         await asyncio.sleep(POLL_S)
 

@@ -158,8 +158,8 @@ async def delete_tenant(call: Call[None, Query]) -> None:
     if jobs or schedules or flows:
         raise ProblemError(
             "conflict",
-            f"{name} has {jobs} jobs that wait or run{_queues(services, name)}, {flows} "
-            f"workflows and {schedules} schedules{_schedules(services, name)}: delete the "
+            f"the tenant {name} has {jobs} jobs that wait or run{_queues(services, name)}, "
+            f"{flows} workflows and {schedules} schedules{_schedules(services, name)}: delete the "
             "schedules and cancel the jobs and workflows first",
         )
     await _forget_dead(services, name)

@@ -71,7 +71,7 @@ class ServerCertificate:
         except (OSError, ValueError) as error:
             text = getattr(error, "strerror", None) or str(error)
             raise NodeStartError(
-                f"http_tls_cert = '{self._cert}' and http_tls_key = '{self._key}' are no "
+                f"http_tls_cert = '{self._cert}' and http_tls_key = '{self._key}' are not a "
                 f"certificate and its key in PEM form ({text}): give two that were made together"
             ) from error
         return context

@@ -57,5 +57,5 @@ def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> Sa
 
 def _names(move: Move) -> list[str]:
     if not move.events or not all(re.fullmatch(NAME_PATTERN, name) for name in move.events):
-        raise ProblemError("validation", f"`events` must have names of {NAME_RULE}.")
+        raise ProblemError("validation", f"each event name in `events` must have {NAME_RULE}.")
     return move.events

@@ -44,7 +44,7 @@ class PeerClockClient:
         try:
             return _decode(body)
         except msgspec.MsgspecError as error:
-            raise AskError(f"the response is not a clock reading: {error}") from error
+            raise AskError(f"the other node's response is not a clock reading: {error}") from error
 
     async def close(self) -> None:
         if self._session is not None:

@@ -64,7 +64,7 @@ class PeerHistoryClient:
         try:
             status = _decode(body)
         except msgspec.MsgspecError as error:
-            raise AskError(f"the response is not a history status: {error}") from error
+            raise AskError(f"the other node's response is not a history status: {error}") from error
         gaps = [(lack.first_index, lack.last_index) for lack in status.lacks]
         return MemberHistory(status.cluster_id, status.complete_to, gaps)
 
@@ -92,7 +92,10 @@ class PeerHistoryClient:
                 url, params=query, headers=headers, allow_redirects=False
             ) as answer:
                 if (answer.content_length or 0) > bytes_max:
-                    raise AskError(f"the response is too large ({answer.content_length} bytes)")
+                    raise AskError(
+                        "the other node's response with job history is too large "
+                        f"({answer.content_length} bytes)"
+                    )
                 body = await answer.read()
         except (aiohttp.ClientError, OSError) as error:
             raise AskError(str(error) or type(error).__name__) from error

@@ -498,7 +498,8 @@ def named(request: wire.ScheduleRequest, schedule_id: str) -> wire.ScheduleReque
     if request.id is not None and own(request.id) != schedule_id:
         raise refuse(
             "/id",
-            f"the URL has the id {schedule_id!r:.130}: leave this field out, or use the same id",
+            f"the URL has the schedule id {schedule_id!r:.130}: leave this field out, or use the "
+            "same id",
         )
     return request
 

@@ -342,7 +342,9 @@ async def follow_declarations(
         try:
             command = await _update(services, schedule_id)
         except (ProblemError, KeyMissing) as error:
-            log.warning("schedule %s keeps its options: %s", schedule_id, error)
+            log.warning(
+                "schedule %s could not be updated to its task's new options: %s", schedule_id, error
+            )
             continue
         if command is not None:
             del checked[schedule_id]

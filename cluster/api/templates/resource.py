@@ -302,7 +302,8 @@ def _with_options(kind: str, made: dict[str, Any], wanted: wire.FillRequest) -> 
     if given and kind != "job":
         raise ProblemError(
             "validation",
-            f"a {kind} has no {next(iter(given))}: this option applies only to templates of jobs",
+            f"a {kind} template has no {next(iter(given))}: this option applies only to templates "
+            "of jobs",
             pointer=f"/{next(iter(given))}",
         )
     return {

@@ -107,7 +107,9 @@ def decode(data: bytes) -> Incoming | None:
     if len(data) > LARGE_BYTES:
         count, kind = _beginning(data)
         if count > FIELDS_MAX:
-            raise BadFrame(f"a frame has at most {FIELDS_MAX} fields")
+            raise BadFrame(
+                f"the worker's frame has too many fields: a frame has at most {FIELDS_MAX} fields"
+            )
         if kind == "register" and len(data) > REGISTER_BYTES_MAX:
             raise BadFrame(f"a worker registers with at most {REGISTER_BYTES_MAX} bytes")
     try:

@@ -338,10 +338,14 @@ def _check_output(flow: Workflow, place: int, command: MarkStep) -> None:
         detail = f"The output has {len(output)} bytes, and {PAYLOAD_BYTES_MAX} are allowed."
         raise ProblemError("payload_too_large", detail, pointer="/output")
     if is_too_deep(output):
-        raise refuse("/output", f"This is nested too deeply: {NESTED_MAX} levels are allowed.")
+        raise refuse(
+            "/output", f"The output is nested too deeply: {NESTED_MAX} levels are allowed."
+        )
     for later in flow.plans:
         if later.each == place and not output.startswith(b"["):
-            raise refuse("/output", f"This must be a list, because step {later.id} iterates it.")
+            raise refuse(
+                "/output", f"The output must be a list, because step {later.id} iterates it."
+            )
 
 
 def _require_outputs(flow: Workflow, graph: Graph, marked: set[int], *, has_output: bool) -> None:

@@ -89,8 +89,8 @@ class DataFolder:
     def _refuse_unfinished(self) -> None:
         if self._storage.exists(self.root / UNFINISHED_FILE):
             raise ConsensusStartError(
-                f"{self.root} is unfinished: a restore into it was interrupted; remove the folder "
-                "and restore once more"
+                f"the data folder {self.root} is unfinished: a restore into it was interrupted; "
+                "remove the folder and restore once more"
             )
 
     def part(self, why: str) -> None:

@@ -46,11 +46,11 @@ class Space(Side):
         if is_full:
             self._full_since = now()
             logger.error(
-                "the disk of %s is full: no entries are taken until there is space",
+                "the disk of the data folder %s is full: no entries are taken until there is space",
                 self._config.data_dir,
             )
         else:
-            logger.warning("the disk of %s has space again", self._config.data_dir)
+            logger.warning("the disk of the data folder %s has space again", self._config.data_dir)
 
     def is_out_at(self, peer: str) -> bool:
         reported_at = self._reported_full_at.get(peer)

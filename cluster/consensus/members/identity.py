@@ -72,8 +72,8 @@ def decode_identity(data: bytes, where: str) -> Identity:
         version = msgspec.json.decode(data, type=_Format).format
         if version != FORMAT:
             raise ConsensusStartError(
-                f"{where} has format {version}, this release reads {FORMAT}; use the release that "
-                "wrote it"
+                f"the node's identity file {where} has format {version}, this release reads "
+                f"{FORMAT}; use the release that wrote it"
             )
         identity = msgspec.json.decode(data, type=Identity)
         bytes.fromhex(identity.cluster_id)

@@ -240,7 +240,7 @@ class Exchange:
                     end = min(last, last_index)
                     piece = message_builder.cut(store.db, store.chunk, start, end, since_ms)
                     return piece.rows, seal.close(piece)
-        raise LackingError(f"this node's history lacks log entry {start.entry}")
+        raise LackingError(f"this node's job history lacks log entry {start.entry}")
 
 
 def _opened(seal: PieceCodec, start: LogPlace, sealed: bytes) -> tuple[Piece, Checked]:

@@ -170,7 +170,7 @@ class Forecasts:
         pending = self._pending.get(question)
         if pending is None:
             if self._pending:
-                raise ForecastError("this node is making another forecast")
+                raise ForecastError("this node is still computing another forecast")
             task = asyncio.create_task(self._make(question, raft, history))
             pending = self._pending[question] = _Pending(task)
         pending.waiters += 1

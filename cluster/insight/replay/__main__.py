@@ -108,8 +108,8 @@ def _opened(args: argparse.Namespace, wanted: Range, scratch: Path) -> RecordedL
     oldest = record.starts[0].at_ms
     if wanted.to_ms < oldest:
         raise BackupError(
-            f"{record.where} reaches back to {utc(oldest)} only: give a folder of backups with "
-            "their log"
+            f"{record.where} reaches back to {utc(oldest)} only: give a folder of "
+            "backups with their log"
         )
     return with_quiet_end(record, wanted.to_ms, IdlePeriod(*args.quiet))
 
@@ -145,13 +145,15 @@ def _export(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], in
 def _require_place(file: Path) -> None:
     """Raises BackupError early if the output file cannot be written."""
     if file.is_dir():
-        raise BackupError(f"{file} is a folder: name a file in it")
+        raise BackupError(f"the output path {file} is a folder: name a file in it")
     if not file.parent.is_dir():
-        raise BackupError(f"{file} cannot be written: there is no folder {file.parent}")
+        raise BackupError(
+            f"the output file {file} cannot be written: there is no folder {file.parent}"
+        )
     try:
         require_writable(file.parent)
     except OSError as error:
-        raise BackupError(f"{file} cannot be written: {error.strerror}") from None
+        raise BackupError(f"the output file {file} cannot be written: {error.strerror}") from None
 
 
 def _run(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], int]:

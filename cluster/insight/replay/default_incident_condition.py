@@ -71,7 +71,8 @@ def guess(record: RecordedLog, wanted: Range) -> str:
             worst.observe(state)
     if worst is None:
         raise BackupError(
-            f"the log in {record.where} has nothing of that time: choose another time range"
+            f"the log in {record.where} has no entries in that time range: choose another time "
+            "range"
         )
     return worst.trouble()
 

@@ -205,7 +205,8 @@ def _write(
             copy.take(step.index)
     if not copy.entries:
         raise BackupError(
-            f"the log in {record.where} has nothing of that time: choose another time range"
+            f"the log in {record.where} has no entries in that time range: choose another "
+            "time range"
         )
     copy.close()
     return Incident(
@@ -256,8 +257,8 @@ def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
         raise BackupError(f"{path} is not an incident file, or is damaged: {error}") from error
     if incident.level > HIGHEST_LEVEL:
         raise BackupError(
-            f"{path} was made by release {incident.release}, and has what this one "
-            f"({release()}) does not know: install that release or a later one"
+            f"the incident file {path} was made by release {incident.release}, and uses features "
+            f"that this release ({release()}) does not know: install that release or a later one"
         )
     return incident, folder
 

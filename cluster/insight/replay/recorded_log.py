@@ -136,7 +136,9 @@ def _of_node(root: Path) -> RecordedLog:
             for index, entry in found.entries(after):
                 yield index, None, entry
         except FileNotFoundError as error:
-            raise BackupError(f"{error.filename} has just been removed: try again") from error
+            raise BackupError(
+                f"the log file {error.filename} has just been removed: try again"
+            ) from error
         except (ConsensusStartError, OSError) as error:
             raise BackupError(str(error)) from error
 
@@ -149,7 +151,9 @@ def _of_node(root: Path) -> RecordedLog:
         at_ms = 0 if first is None else stamp_ms(first)
         starts.insert(0, StartingState(FIRST_INDEX, at_ms, State, lambda: 0))
     if not starts:
-        raise BackupError(f"{root} has no snapshot from which its journal can be replayed")
+        raise BackupError(
+            f"the data folder {root} has no snapshot from which its journal can be replayed"
+        )
     return RecordedLog(str(root), starts, entries)
 
 
@@ -172,7 +176,7 @@ def _read(file: SnapshotFile, how: Callable[[Iterator[bytes]], T]) -> T:
         return how(chunks_of(file if file.path.exists() else replace(file, path=moved)))
     except FileNotFoundError as error:
         raise BackupError(
-            f"{file.path} has just been replaced by a newer one: try again"
+            f"the snapshot {file.path} has just been replaced by a newer one: try again"
         ) from error
     except (SnapshotFileError, ValueError, OSError) as error:
         raise BackupError(f"the snapshot {file.path} cannot be loaded: {error}") from error
@@ -183,16 +187,19 @@ def _of_backups(text: str, scratch: Path) -> RecordedLog:
     folders = sorted({one.folder for one in found})
     if len(folders) > 1:
         raise BackupError(
-            f"{text} has backups of several clusters: give one of {', '.join(folders)}"
+            f"the location {text} has backups of several clusters: give one of {', '.join(folders)}"
         )
     if not found:
         raise BackupError(
-            f"{text} has neither a node's data nor a whole backup: give the data folder of a node, "
-            "or <backup_folder>/<cluster id>"
+            f"the location {text} has neither a node's data nor a whole backup: give the data "
+            "folder of a node, or <backup_folder>/<cluster id>"
         )
     place = folder_of(found[0].at)
     if not has_log(place):
-        raise BackupError(f"{place} has no kept log (log-....kept), so there is nothing to replay")
+        raise BackupError(
+            f"the location {place} has no archived log (log-....kept), so there is nothing to "
+            "replay"
+        )
     folder = fetched_log(place, scratch, found[0].index)
     starts = [_of_backup(one, scratch) for one in found]
     return RecordedLog(place, starts, lambda after: kept_entries(folder, after))

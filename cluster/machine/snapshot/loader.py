@@ -64,7 +64,7 @@ class Loader:
         position = SECTIONS.index(section)
         once = section in {"header", "end"}
         if position < self._section or (once and position == self._section):
-            raise ValueError("the section is out of order")
+            raise ValueError("the snapshot's section is out of order")
         if self._section < 0 and section != "header":
             raise ValueError("the snapshot's header must come first")
         self._section = position

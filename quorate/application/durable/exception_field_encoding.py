@@ -185,7 +185,10 @@ def _fields_of(value: Any) -> dict[str, Any] | None:
     kind = type(value)
     if dataclasses.is_dataclass(kind):
         if not all(each.repr for each in dataclasses.fields(kind)):
-            raise Unsavable(f"{kind.__name__} hides a field with repr=False, which may be a secret")
+            raise Unsavable(
+                f"the dataclass {kind.__name__} hides a field with repr=False, which may be a "
+                "secret"
+            )
         return {each.name: getattr(value, each.name) for each in dataclasses.fields(kind)}
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.asdict(value)

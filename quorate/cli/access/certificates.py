@@ -77,8 +77,9 @@ def issue(authority: Pair, nodes: Sequence[str], names: Sequence[str], validity:
     until = datetime.now(UTC) + validity
     if until > authority.certificate.not_valid_after_utc:
         raise UsageError(
-            f"the authority is valid until {authority.certificate.not_valid_after_utc:%Y-%m-%d} "
-            "only: choose fewer --days, or make a new authority"
+            "the certificate authority is valid until "
+            f"{authority.certificate.not_valid_after_utc:%Y-%m-%d} only: choose fewer --days, or "
+            "make a new authority"
         )
     key = ec.generate_private_key(ec.SECP256R1())
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]

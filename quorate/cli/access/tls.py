@@ -199,7 +199,9 @@ def _write(made: Pair, crt: Path, key: Path) -> tuple[Path, Path]:
     make_folder(crt.parent)
     for path in (crt, key):
         if path.exists():
-            raise UsageError(f"{path} exists and is not overwritten: move it or choose --out")
+            raise UsageError(
+                f"the file {path} exists and is not overwritten: move it or choose --out"
+            )
     create(key, made.key_pem(), 0o600)
     try:
         create(crt, made.certificate_pem(), 0o644)

@@ -50,7 +50,7 @@ def events_of(text: str, dates: Order) -> list[Event]:
         try:
             start, end = _written(row, columns, "start"), _written(row, columns, "end")
             if start is None:
-                raise CalendarRefused("the row has no date")
+                raise CalendarRefused("the calendar's row has no date")
             found.append((row, start, end))
         except CalendarRefused as error:
             faults.append(f"line {row[0]}: {error}")
@@ -169,7 +169,7 @@ def _event(
         )
     if (last - first).days > EVENT_DAYS_MAX:
         raise CalendarRefused(
-            f"the holiday is too long: it lasts from {first} to {last}: correct one of them"
+            f"the holiday is too long: it lasts from {first} to {last}: correct one of these dates"
         )
     begins = _time(start, _cell(cells, columns, "start_time"))
     ends = _time(end, _cell(cells, columns, "end_time")) if end is not None else None

@@ -92,7 +92,7 @@ def run_actuator(args: argparse.Namespace) -> int:
     from .autoscaler import Actuator, Bounds, Command
 
     if not 0 <= args.min <= args.max:
-        raise UsageError("--min must be from 0 to --max")
+        raise UsageError("the number of workers in --min must be from 0 to --max")
     if args.step < 0 or not args.every:
         raise UsageError("--step must not be negative, and --every must not be 0")
     words = Command(args.command)

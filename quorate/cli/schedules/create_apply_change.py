@@ -189,7 +189,7 @@ def changes_of(args: argparse.Namespace) -> dict[str, Any]:
             raise UsageError(f"{name} is both given and named in --unset: choose one")
         body[name] = None
     if not body:
-        raise UsageError("nothing to change: give a flag or --unset FIELD")
+        raise UsageError("nothing to change in the schedule: give a flag or --unset FIELD")
     return body
 
 

@@ -57,7 +57,7 @@ def add(verbs: Commands) -> None:
         "--reason",
         scope=SCOPE,
         default="",
-        help="the reason, which is recorded in the history",
+        help="the reason, which is recorded in the template's history",
     )
     rollback.add_argument(
         "--if-version", type=int, help="change the template only if this version is the active one"

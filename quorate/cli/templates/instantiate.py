@@ -39,7 +39,9 @@ def add(verbs: Commands) -> None:
     run.add_argument("--key", help="unique key, which prevents a duplicate; for a schedule, its id")
     run.add_argument("--delay", type=seconds, help="start after this delay, e.g. 30 or 5m")
     run.add_argument(
-        "--wait", action="store_true", help="wait until it ends; exit 1 unless it completed"
+        "--wait",
+        action="store_true",
+        help="wait until the job or workflow ends; exit 1 unless it completed",
     )
     run.add_argument(
         "--dry-run",
@@ -70,7 +72,9 @@ def run_run(args: argparse.Namespace) -> int:
 def _pair(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not (name and equals):
-        raise UsageError(f"write NAME=VALUE, such as day=2026-12-24, not {text!r:.100}")
+        raise UsageError(
+            f"write a template parameter as NAME=VALUE, such as day=2026-12-24, not {text!r:.100}"
+        )
     return name, value
 
 

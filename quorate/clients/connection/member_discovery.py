@@ -185,10 +185,15 @@ class _Follower:
         if "wait" in params and 400 <= answer.status < 500:
             self._can_hold = False  # Older nodes do not support this long poll.
         if answer.status >= 400:
-            raise ValueError(f"{node} has answered with status {answer.status}")
+            raise ValueError(
+                f"the node {node} has answered the request for its members with status "
+                f"{answer.status}"
+            )
         reported = msgspec.json.decode(answer.body, type=MembersAnswer)
         if LEADER_HEADER not in answer.headers:
-            raise ValueError(f"{node} knows no leader, so its member list may be out of date")
+            raise ValueError(
+                f"the node {node} knows no leader, so its member list may be out of date"
+            )
         members = [(member.id, member.http) for member in reported.members]
         if not addresses.learn_of_generation(reported.generation, members, node, time.monotonic()):
             raise ValueError(f"{node} belongs to a primary that a failover has replaced")

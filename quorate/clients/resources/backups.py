@@ -205,5 +205,5 @@ def check(path: Path) -> dict[str, Any]:
 def _part(tar: tarfile.TarFile, name: str) -> Any:
     part = tar.extractfile(name)
     if part is None:
-        raise OSError(f"{name} is missing from the backup archive")
+        raise OSError(f"the part {name} is missing from the backup archive")
     return part

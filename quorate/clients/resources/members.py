@@ -85,17 +85,17 @@ class Members(Resource[MemberView]):
         while True:
             found = next((m for m in await self.list() if m.id == member_id), None)
             if found is None:
-                raise NotFound(f"{member_id} is not a member of the cluster")
+                raise NotFound(f"the node {member_id} is not a member of the cluster")
             if found.standing == "voter":
                 return found
             if found.disk_full:
                 raise NotCaughtUp(
-                    f"{member_id} cannot catch up, as its disk is full: free space there, and it "
-                    "votes as soon as it has the log"
+                    f"the node {member_id} cannot catch up, as its disk is full: free space "
+                    "there, and it votes as soon as it has the log"
                 )
             if sync_async_bridge.now() >= give_up_at:
                 raise NotCaughtUp(
-                    f"{member_id} does not vote yet: check that it is running with an "
+                    f"the node {member_id} does not vote yet: check that it is running with an "
                     "empty data folder, --join and --peers, and read its log"
                 )
             if (

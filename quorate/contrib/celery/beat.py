@@ -157,7 +157,9 @@ class Beat:
             try:
                 pause = self._check(name, entries[name])
             except Exception:
-                logger.exception("beat_schedule %r failed, and will be checked again", name)
+                logger.exception(
+                    "the beat_schedule entry %r failed, and will be checked again", name
+                )
                 pause = ERROR_PAUSE_SECONDS
             if django_connections.are_used():
                 django_connections.refresh()

@@ -89,8 +89,8 @@ def _check(app: Celery, plan: Plan, *, is_part: bool = False) -> None:
         for name in ("outbox", "key"):
             if options.get(name) is not None and (links or not is_plain):
                 raise TypeError(
-                    f"{task.task}: {name}= is not supported in a chain or chord or with callbacks. "
-                    "Give it to a single task that sends the canvas."
+                    f"task {task.task}: {name}= is not supported in a chain or chord or with "
+                    "callbacks. Give it to a single task that sends the canvas."
                 )
         for each in links:
             _check(app, plans.plan_of(signature(each)))
@@ -179,8 +179,8 @@ class Sender:
         """An id that names an earlier job needs a record, so that lookups find the new job."""
         if task_id.isdecimal():
             raise ValueError(
-                f"{name}: a task_id that has only digits is not supported, because it could be the "
-                f"id of another job. Add a prefix, such as 'order-{task_id}'."
+                f"task {name}: a task_id that has only digits is not supported, because it could "
+                f"be the id of another job. Add a prefix, such as 'order-{task_id}'."
             )
         if ids.job_id_in(task_id) is not None:
             store = self.store

@@ -41,6 +41,6 @@ class Connection:
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(
-            f"connection.{name} has no counterpart: there is no broker. To see waiting "
+            f"Celery's connection.{name} has no counterpart: there is no broker. To see waiting "
             "tasks, use `quorate queues list` or app.scheduler.client.queues"
         )

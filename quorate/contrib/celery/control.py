@@ -36,8 +36,8 @@ class Inspect:
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(
-            f"inspect().{name} is not supported. There are ping, active, active_queues and "
-            "registered; for the rest use `quorate workers list` or `quorate jobs list`"
+            f"Celery's inspect().{name} is not supported. There are ping, active, active_queues "
+            "and registered; for the rest use `quorate workers list` or `quorate jobs list`"
         )
 
     def _workers(self) -> list[WorkerView]:
@@ -101,7 +101,9 @@ class Control:
 
     def __getattr__(self, name: str) -> Any:
         if name in INSTEAD:
-            raise AttributeError(f"app.control.{name} has no counterpart: use {INSTEAD[name]}")
+            raise AttributeError(
+                f"Celery's app.control.{name} has no counterpart: use {INSTEAD[name]}"
+            )
         raise AttributeError(name)
 
     def inspect(self, destination: Iterable[str] | None = None, **more: Any) -> Inspect:

@@ -158,21 +158,21 @@ def _dumped(value: Any) -> Any:
 def _check(name: str, options: dict[str, Any]) -> None:
     if options.get("serializer") not in (None, "json"):
         raise ValueError(
-            f"{name}: serializer={options['serializer']!r} is not supported, because tasks "
+            f"task {name}: serializer={options['serializer']!r} is not supported, because tasks "
             "are sent as JSON. Remove the option"
         )
     if (options.keys() & {"exchange", "routing_key"}) and not options.get("queue"):
         raise TypeError(
-            f"{name}: exchanges and routing keys are not supported. Name the queue with queue="
+            f"task {name}: exchanges and routing keys are not supported. Name the queue with queue="
         )
     for option in sorted(UNUSED & options.keys() - _logged_options):
         _logged_options.add(option)
-        logger.info("%s: %s= is ignored, because there is no broker", name, option)
+        logger.info("task %s: the option %s= is ignored, because there is no broker", name, option)
     strange = options.keys() - KNOWN - OWN - UNUSED - PROPERTIES
     strange -= {"serializer", "exchange", "routing_key"}
     if strange:
         raise TypeError(
-            f"{name}: apply_async does not support the option {', '.join(sorted(strange))}"
+            f"task {name}: apply_async does not support the option {', '.join(sorted(strange))}"
         )
 
 

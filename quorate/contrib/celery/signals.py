@@ -41,7 +41,10 @@ class Signal:
     ) -> Any:
         """Connects a receiver. Also works as a decorator, with or without parentheses."""
         if more:
-            raise TypeError(f"{self.name}.connect does not support the argument {', '.join(more)}")
+            raise TypeError(
+                f"the signal's method {self.name}.connect does not support the argument "
+                f"{', '.join(more)}"
+            )
         if receiver is None:
             return lambda function: self.connect(
                 function, sender=sender, weak=weak, dispatch_uid=dispatch_uid
@@ -70,7 +73,7 @@ class Signal:
             try:
                 answer = receiver(signal=self, sender=sender, **details)
             except Exception as error:
-                logger.exception("the receiver %r of %s failed", receiver, self.name)
+                logger.exception("the receiver %r of the signal %s failed", receiver, self.name)
                 answer = error
             answers.append((receiver, answer))
         return answers

@@ -26,7 +26,9 @@ def report_state(sender: WorkerSender, state: str, meta: Any) -> None:
         try:
             fields = {"state": state, "record": sender.store.run(sender.store.write([], fields))}
         except (QuorateError, OperationalError) as error:  # A report must not fail the task.
-            logger.warning("The meta of state %s could not be stored: %s", state, error)
+            logger.warning(
+                "The meta data of update_state(state=%s) could not be stored: %s", state, error
+            )
             fields = state_of(state, None)
         text = msgspec.json.encode(fields).decode()
     sender.context.progress(_fraction(meta), text)

@@ -59,7 +59,7 @@ def read_options(given: Mapping[str, Any]) -> Options:
 def _require_known(options: Mapping[str, Any], others: AbstractSet[str]) -> None:
     for name in options:
         if name in SET_BY_DJANGO:
-            raise ValueError(f"set {name} with Django's {SET_BY_DJANGO[name]}= instead")
+            raise ValueError(f"set the option {name} with Django's {SET_BY_DJANGO[name]}= instead")
         if name not in JOB_OPTIONS | others:
             known = ", ".join(sorted(JOB_OPTIONS | others))
             raise ValueError(f"unknown option {name!r}; the options are {known}")

@@ -30,7 +30,7 @@ def database_of(alias: str) -> Database:
     vendor = connections[alias].vendor
     if vendor not in KINDS:
         raise ValueError(
-            f"the database {alias}: {vendor} has no outbox; {', '.join(KINDS)} have one"
+            f"the database {alias} uses {vendor}, but the outbox supports only {', '.join(KINDS)}"
         )
     dialect, prepared = KINDS[vendor]
 

@@ -38,7 +38,9 @@ def newest_backup(folder: Path) -> Path:
     none."""
     fulls = sorted(path for path in folder.iterdir() if FULL.fullmatch(path.name))
     if not fulls:
-        raise DrillError(f"{folder} has no full-*.tar: name <backup_folder>/<cluster id>")
+        raise DrillError(
+            f"the backup folder {folder} has no full-*.tar: name <backup_folder>/<cluster id>"
+        )
     return fulls[-1]
 
 

@@ -233,7 +233,11 @@ class _Follower:
         now = asyncio.get_running_loop().time()
         if self._give_up_at is None:
             self._give_up_at = now + AWAY_SECONDS
-            logger.warning("Cannot read the log of %s, retrying: %s", self._name, error)
+            logger.warning(
+                "Cannot read the log of %s from its external engine, retrying: %s",
+                self._name,
+                error,
+            )
         return now > self._give_up_at
 
 
@@ -280,7 +284,11 @@ async def _remove(engine: Engine, name: str) -> None:
     try:
         await engine.remove(name)
     except EngineAway as error:
-        logger.info("Could not remove %s; a worker will remove it later: %s", name, error)
+        logger.info(
+            "Could not remove %s from its external engine; a worker will remove it later: %s",
+            name,
+            error,
+        )
 
 
 _removing: set[asyncio.Task[None]] = set()  # The event loop holds only weak references.

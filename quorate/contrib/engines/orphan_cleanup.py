@@ -85,8 +85,7 @@ class OrphanCleaner:
 
     async def _remove(self, text: str) -> None:
         logger.info(
-            "removing %s: its job does not wait for it any more (orphaned work on an external "
-            "engine)",
+            "removing %s from its external engine, because its job no longer waits for it",
             text,
         )
         await self._executor.discard(text)

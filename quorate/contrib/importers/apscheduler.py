@@ -91,8 +91,9 @@ def _entry(state: Mapping[str, Any], namesakes: set[str]) -> Entry:
         text += f" {_shown(state['trigger'])}"
         if len(namesakes) > 1:
             raise CannotCarry(
-                f"{' and '.join(sorted(namesakes))} would both be the task {_task(state)}: give "
-                "each @app.task(name=...), and import from the program (module:scheduler)"
+                f"the functions {' and '.join(sorted(namesakes))} would both be the task "
+                f"{_task(state)}: give each @app.task(name=...), and import from the program "
+                "(module:scheduler)"
             )
         body = _body(state, state.get("live"))
         return Planned(line=line, text=text, name=name, body=body, told=_notes(state, body))
@@ -191,7 +192,7 @@ def _timing(trigger: Any, *, is_new: bool = False) -> dict[str, Any]:
         found = _any_of(state["triggers"], is_new)
     else:
         raise CannotCarry(
-            f"{name} has no equivalent: use a CronTrigger, or an OrTrigger of several"
+            f"the trigger {name} has no equivalent: use a CronTrigger, or an OrTrigger of several"
         )
     return _bounded(found, state)
 

@@ -122,7 +122,7 @@ def _call_of(row: Mapping[str, Any]) -> dict[str, Any]:
         try:
             decoded[name] = json.loads(row.get(name) or "null") or None
         except ValueError as error:
-            raise CannotCarry(f"`{name}` is not valid JSON: {error}") from None
+            raise CannotCarry(f"the entry's field `{name}` is not valid JSON: {error}") from None
     options = {name: row.get(name) or None for name in ("queue", "exchange", "routing_key")}
     options |= {"expires": row.get("expire_seconds"), "priority": row.get("priority")}
     options["headers"] = decoded.pop("headers")
@@ -198,7 +198,9 @@ def _entry(
 def _add_options(body: dict[str, Any], options: Mapping[str, Any], told: list[str]) -> None:
     for name in ("countdown", "eta"):
         if options.get(name):
-            raise CannotCarry(f"the option {name} delays each run: put the delay into the schedule")
+            raise CannotCarry(
+                f"the Celery option {name} delays each run: put the delay into the schedule"
+            )
     if queue := options.get("queue"):
         body["queue"] = str(getattr(queue, "name", queue))
     expires = moment_span(options.get("expires"))

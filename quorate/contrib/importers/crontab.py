@@ -249,7 +249,9 @@ def _timing(when: str) -> dict[str, Any]:
     if when[0] == "@" and when[1:].isdecimal() and int(when[1:]):
         return {"every_seconds": float(when[1:])}
     if when[0] == "@" and when not in _KEPT and when not in _WORDS:
-        raise CannotCarry(f"{when} is unknown: write five fields, or one of {' '.join(_KEPT)}")
+        raise CannotCarry(
+            f"the cron schedule {when} is unknown: write five fields, or one of {' '.join(_KEPT)}"
+        )
     if when[0] == "@":
         return {"schedule": _WORDS.get(when, when)}
     fields = enumerate(when.split(), MINUTE)

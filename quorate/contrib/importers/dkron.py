@@ -119,14 +119,16 @@ def _planned(
 def _flag(job: Mapping[str, Any], name: str) -> bool:
     value = job.get(name) or False
     if isinstance(value, str):
-        raise CannotCarry(f"{name} is {value!r}: write true or false without quotes")
+        raise CannotCarry(
+            f"the Dkron field {name} is {value!r}: write true or false without quotes"
+        )
     return bool(value)
 
 
 def _overlap(job: Mapping[str, Any]) -> str:
     policy = str(job.get("concurrency") or "allow")
     if policy.lower() not in OVERLAPS:
-        raise CannotCarry(f"concurrency {policy!r} is invalid: use allow or forbid")
+        raise CannotCarry(f"the Dkron field concurrency {policy!r} is invalid: use allow or forbid")
     return OVERLAPS[policy.lower()]
 
 
@@ -145,8 +147,8 @@ def _following(
     names = [each["name"] for each in found]
     if len(found) > 1:
         raise CannotCarry(
-            f"{name} has several children ({', '.join(names)}), but only one job can follow a "
-            "job: make a workflow of them"
+            f"the Dkron job {name} has several children ({', '.join(names)}), but only one job "
+            "can follow a job: make a workflow of them"
         )
     if names[0] in above:
         raise CannotCarry(f"{names[0]} is its own ancestor: correct `parent_job`")
@@ -171,7 +173,7 @@ def _work(job: Mapping[str, Any], told: list[str]) -> dict[str, Any]:
         )
     retries = str(job.get("retries") or 0).strip().removesuffix(".0")
     if not retries.isdecimal():
-        raise CannotCarry(f"retries is {job['retries']!r}: write a whole number")
+        raise CannotCarry(f"the Dkron field retries is {job['retries']!r}: write a whole number")
     name, payload, seconds = readers[job["executor"]](config)
     if name == "command" and "ENV_JOB_NAME" in config["command"]:  # Dkron sets this variable.
         payload["env"] = {**payload.get("env", {}), "ENV_JOB_NAME": str(job["name"])}
@@ -259,7 +261,9 @@ def _http(config: Mapping[str, Any]) -> tuple[str, dict[str, Any], float]:
     if kept := [
         name for name in config if name.startswith("tls") and config[name] not in ("", "false")
     ]:
-        raise CannotCarry(f"{kept[0]} is not an option of the task http: write a task for it")
+        raise CannotCarry(
+            f"Dkron's setting {kept[0]} is not an option of the task http: write a task for it"
+        )
     payload: dict[str, Any] = {"url": config["url"], "method": config.get("method") or "GET"}
     lines = json.loads(config.get("headers") or "[]") or []
     if lines:

@@ -141,7 +141,10 @@ def _body(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str,
         "timeout_seconds": float(min(filter(None, limits), default=WEEK_SECONDS)),
     }  # fmt: skip
     if not isinstance(spec.get("suspend") or False, bool):
-        raise CannotCarry(f"suspend is {spec['suspend']!r}: write true or false without quotes")
+        raise CannotCarry(
+            f"the CronJob's field suspend is {spec['suspend']!r}: write true or false without "
+            "quotes"
+        )
     if spec.get("suspend"):
         body |= SWITCHED_OFF
     if total:
@@ -164,14 +167,16 @@ def _check_job(job: Mapping[str, Any]) -> None:
     for name in ("completions", "parallelism"):
         if job.get(name) not in (None, 1):
             raise CannotCarry(
-                f"{name} is {job[name]}, but a job is exactly one pod: use a workflow for several"
+                f"the CronJob's field {name} is {job[name]}, but a job is exactly one pod: use a "
+                "workflow for several"
             )
     if job.get("completionMode") == "Indexed":
         raise CannotCarry("an Indexed Job has no equivalent: remove completionMode")
     for name in UNSUPPORTED:
         if job.get(name):
             raise CannotCarry(
-                f"{name} has no equivalent, as Quorate retries jobs itself: remove it"
+                f"the CronJob's field {name} has no equivalent, as Quorate retries jobs itself: "
+                "remove it"
             )
 
 

@@ -70,7 +70,9 @@ class Values:
                 return found.get(reference["key"])
             raise CannotCarry(f"the ConfigMap {reference['name']} has no key {reference['key']}")
         kind = next(iter(source), "valueFrom")
-        raise CannotCarry(f"{name} comes from a {kind}, which needs a pod: give it a `value`")
+        raise CannotCarry(
+            f"the variable {name} comes from a {kind}, which needs a pod: give it a `value`"
+        )
 
     def _object(self, kind: str, namespace: str, reference: Mapping[str, Any]) -> Mapping[str, str]:
         found = self._by_object.get((kind, namespace, reference["name"]))
@@ -96,7 +98,7 @@ def _value(kind: str, name: str, key: str, text: str, assumptions: list[str]) ->
 
 def text_of(value: Any) -> str:
     if not isinstance(value, str):
-        raise CannotCarry(f"{value!r} is not a string: put it in quotes")
+        raise CannotCarry(f"the CronJob's value {value!r} is not a string: put it in quotes")
     return value
 
 

@@ -32,9 +32,8 @@ class Written(Handle[R]):
 
     def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise NotSubmitted(
-            f"the job of {self.name} is in the outbox: it is submitted once the "
-            "transaction has committed, and has no id until then. To find it later, "
-            "submit it with a `key`"
+            f"the job of task {self.name} is in the outbox: it is submitted once the transaction "
+            "has committed, and has no id until then. To find it later, submit it with a `key`"
         )
 
     job = status = why = events = cancel = wait = result = reading = cast(

@@ -75,10 +75,10 @@ def relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> st
     try:
         return _relation_of(store, file, folder, wanted)
     except Malformed as error:
-        raise LoadRefused(f"{file.path}, {error}.") from error
+        raise LoadRefused(f"The CSV file {file.path}, {error}.") from error
     except (OSError, EOFError, zlib.error) as error:
         reason = getattr(error, "strerror", None) or error
-        raise LoadRefused(f"{file.path} cannot be read: {reason}.") from error
+        raise LoadRefused(f"The CSV file {file.path} cannot be read: {reason}.") from error
 
 
 def _relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> str:

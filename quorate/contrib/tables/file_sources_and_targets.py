@@ -120,8 +120,8 @@ class TargetFile:
         """Write the file. Rejected rows go into a second file next to it."""
         if not self.table.columns:
             raise LoadRefused(
-                f"{self._path} was not written, because the transform returned no rows and the "
-                "columns are therefore unknown."
+                f"The target file {self._path} was not written, because the transform returned no "
+                "rows and the columns are therefore unknown."
             )
         rejected = f"SELECT reason, row_json FROM {quoted(REJECTED)}"
         has_rejects = bool(self._store.ask(f"{rejected} LIMIT 1"))
@@ -149,7 +149,7 @@ class TargetFile:
         try:
             return self._write(store, f"SELECT {columns} FROM {relation} AS r")
         except store.row_errors as error:
-            raise LoadRefused(f"{self._path} was not written: {error}") from error
+            raise LoadRefused(f"The target file {self._path} was not written: {error}") from error
 
     def _write(self, store: Store, query: str, more: str = "") -> int:
         """Write a file durably, and return the number of rows."""

@@ -121,9 +121,9 @@ class CursorChecks:
         name = self._name
         if incremental_cursors.is_random_uuid(first) or incremental_cursors.is_random_uuid(last):
             raise LoadRefused(
-                f"{name} holds random UUIDs, so new rows do not sort after old rows and would be "
-                f"missed. Load by a column that grows, as in by='updated_at', key={name!r}, or "
-                "use replace=True."
+                f"The column {name} holds random UUIDs, so new rows do not sort after old rows "
+                "and would be missed. Load by a column that grows, as in by='updated_at', "
+                f"key={name!r}, or use replace=True."
             )
         if incremental_cursors.is_number(first) and incremental_cursors.is_number(last):
             return
@@ -134,9 +134,9 @@ class CursorChecks:
             not all(timestamps) and (any(timestamps) or self._reader.kind(name) in DATES)
         ):
             raise LoadRefused(
-                f"{name} holds values such as {first!r:.60} and {last!r:.60}, which do not sort "
-                "in order of time. Store all of them as numbers or as ISO 8601 timestamps, or "
-                "convert them in a Query."
+                f"The column {name} holds values such as {first!r:.60} and {last!r:.60}, which do "
+                "not sort in order of time. Store all of them as numbers or as ISO 8601 "
+                "timestamps, or convert them in a Query."
             )
         if all(timestamps):
             if len(self._order.by) == 1 and not self._order.key:

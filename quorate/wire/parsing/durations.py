@@ -54,7 +54,7 @@ def parse_duration(text: str) -> float:
         raise _unreadable(text)
     # An upper-case M means minutes only next to hours or seconds, as in 1H30M.
     if any(unit == "M" for _, unit in parts) and not {"h", "s"} & set(units):
-        raise ValueError(f"{text!r} may be minutes or months: write 5min, or days")
+        raise ValueError(f"the duration {text!r} may be minutes or months: write 5min, or days")
     return sum(float(count) * _SECONDS[unit] for (count, _), unit in zip(parts, units, strict=True))
 
 

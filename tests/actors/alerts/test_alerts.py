@@ -205,11 +205,14 @@ async def test_no_message_goes_where_none_may(tmp_path: Path) -> None:
 
 REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"watch": "failures", "limit": 1}, "give exactly one of schedule, task, queue"),
-    ({"watch": "failures", "limit": 0.5, "task": "x"}, "the limit for failures must be 1 to 1e"),
+    (
+        {"watch": "failures", "limit": 0.5, "task": "x"},
+        "the limit of an alert on failures must be 1 to 1e",
+    ),
     ({"watch": "waiting", "limit": 1, "task": "x"}, "waiting can be watched only for: queue"),
     ({"watch": "silence", "limit": 1, "task": "*"}, "name it"),
     ({"watch": "failures", "limit": 1, "schedule": "x"}, "there is no schedule 'x'"),
-    ({"watch": "waiting", "limit": 1, "window": 60}, "applies only to failure_rate"),
+    ({"watch": "waiting", "limit": 1, "window": 60}, "applies only to alerts on failure_rate"),
     ({"watch": "waiting", "limit": 1, "notify": ["x"]}, "there is no channel 'x'"),
     ({"watch": "utilisation", "limit": 1, "queue": "x", "task": "y"}, "only to the whole cluster"),
 ]

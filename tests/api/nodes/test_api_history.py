@@ -148,7 +148,7 @@ async def test_a_piece_is_refused_by_a_node_that_lacks_it(
 ) -> None:
     answer = await api("GET", f"{PIECE_PATH}?index=5&last_index=9")
     assert (answer.status, answer.code) == (409, "history_lacking")
-    with pytest.raises(AskError, match="409: this node's history lacks log entry 5"):
+    with pytest.raises(AskError, match="409: this node's job history lacks log entry 5"):
         await source.piece(api.url, LogPlace(5), 9, 0)
     for query in ("index=0&last_index=9", "last_index=9", "index=1&last_index=9&after_id=-1"):
         assert (await api("GET", f"{PIECE_PATH}?{query}")).status == 422

@@ -81,7 +81,7 @@ class Celery:
 
     def __getattr__(self, name: str) -> Any:
         if name in INSTEAD:
-            raise AttributeError(f"app.{name} has no counterpart: {INSTEAD[name]}")
+            raise AttributeError(f"Celery's app.{name} has no counterpart: {INSTEAD[name]}")
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     @cached_property

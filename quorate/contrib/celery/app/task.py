@@ -78,7 +78,7 @@ class Task:
         return app
 
     def run(self, *args: Any, **kwargs: Any) -> Any:
-        raise NotImplementedError(f"{self.name or type(self).__name__} has no method `run`")
+        raise NotImplementedError(f"task {self.name or type(self).__name__} has no method `run`")
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the task function in this process."""

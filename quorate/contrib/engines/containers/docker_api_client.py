@@ -82,7 +82,10 @@ class EngineApi:
             reply = await self.call("GET", "/info", seconds=seconds)
             info = reply.body
             if not reply.is_ok:
-                raise EngineAway(f"{self.address} answered {reply.status}: {reply.message[:500]}")
+                raise EngineAway(
+                    f"The container engine at {self.address} answered {reply.status}: "
+                    f"{reply.message[:500]}"
+                )
             if not isinstance(info, dict):
                 raise EngineAway(f"The server at {self.address} is not a container engine.")
             self._where = f"{info.get('Name', '')}:{info.get('DockerRootDir', '')}"
@@ -136,7 +139,9 @@ class EngineApi:
                 why = "the request timed out"
             elif isinstance(error, aiohttp.ClientPayloadError):
                 why = "the connection broke"
-            raise EngineAway(f"Cannot reach the engine at {self.address}: {why}") from error
+            raise EngineAway(
+                f"Cannot reach the container engine at {self.address}: {why}"
+            ) from error
 
     async def _negotiate(self, seconds: float) -> str:
         """Chooses the newest version that both sides know, as Docker's client does."""
@@ -155,11 +160,16 @@ class EngineApi:
         message = (await reply_of(answer)).message[:500]
         if answer.status != 400:
             await wait_as_asked(answer)
-            raise EngineAway(f"{self.address} answered {answer.status}: {message}")
+            raise EngineAway(
+                f"The container engine at {self.address} answered {answer.status}: {message}"
+            )
         if message.startswith("client version"):  # The engine may just have been upgraded.
             self._version = self._pinned
             advice = " Change or unset DOCKER_API_VERSION." if self._pinned else ""
-            raise EngineAway(f"{self.address} rejected the API version: {message}{advice}")
+            raise EngineAway(
+                f"The container engine at {self.address} rejected the API version: "
+                f"{message}{advice}"
+            )
 
     def _opened(self) -> aiohttp.ClientSession:
         if self._session is None:

@@ -98,7 +98,7 @@ class ContainerEngine:
             )
         if not reply.is_ok:
             if await self._state(name) is not None:  # An earlier request has created it.
-                raise EngineAway(f"The engine is already creating {name}.")
+                raise EngineAway(f"The engine is already creating the container {name}.")
             raise _refusal(f"The container could not be created: {_brief(reply)}", reply)
 
     async def _post(self, path: str, body: Any = None, **query: str) -> Reply:
@@ -168,7 +168,9 @@ class ContainerEngine:
         async with self._api.open("GET", path, query=query, seconds=seconds) as answer:
             if answer.status != 200:
                 why = _brief(await reply_of(answer))
-                raise EngineAway(f"The engine answered {answer.status} for the log: {why}")
+                raise EngineAway(
+                    f"The engine answered {answer.status} for the container's log: {why}"
+                )
             async for line in reader.lines(answer.content):
                 yield line
 
@@ -193,7 +195,7 @@ class ContainerEngine:
         if reply.status == 404:
             return None
         if not reply.is_ok or not isinstance(reply.body, dict):
-            raise EngineAway(f"The engine could not inspect {name}: {_brief(reply)}")
+            raise EngineAway(f"The engine could not inspect the container {name}: {_brief(reply)}")
         state: dict[str, Any] = reply.body["State"]
         return state
 
@@ -217,7 +219,7 @@ async def remove(api: EngineApi, name: str) -> None:
     query = {"force": 1, "v": 1}
     reply = await api.call("DELETE", f"/containers/{name}", query=query, seconds=REMOVE_SECONDS)
     if not reply.is_ok and reply.status not in (404, 409):
-        raise EngineAway(f"The engine could not remove {name}: {_brief(reply)}")
+        raise EngineAway(f"The engine could not remove the container {name}: {_brief(reply)}")
 
 
 async def names_of_all(api: EngineApi) -> list[str]:

@@ -104,14 +104,17 @@ class _Plugin(RenewingToken):
                 capture_output=True, text=True, check=False, timeout=PLUGIN_SECONDS,
             )  # fmt: skip
         except subprocess.TimeoutExpired:
-            raise OSError(f"{plugin} did not finish within {PLUGIN_SECONDS:g} s.") from None
+            raise OSError(
+                f"The credential plug-in {plugin} did not finish within {PLUGIN_SECONDS:g} s."
+            ) from None
         if ended.returncode:
-            raise OSError(f"{plugin} failed: {ended.stderr.strip()[-300:]}")
+            raise OSError(f"The credential plug-in {plugin} failed: {ended.stderr.strip()[-300:]}")
         try:
             return self._take(json.loads(ended.stdout)["status"])
         except (ValueError, KeyError, TypeError, AttributeError):
             raise OSError(
-                f"{plugin} did not print an ExecCredential with a token or a client certificate."
+                f"The credential plug-in {plugin} did not print an ExecCredential with a token or "
+                "a client certificate."
             ) from None
 
     def _take(self, status: Mapping[str, Any]) -> tuple[str, float]:

@@ -170,7 +170,7 @@ def of_database(args: Namespace, address: str) -> tuple[str, Read]:
     except (QuorateError, ValueError) as error:
         raise UsageError(str(error)) from error
     except Exception as error:  # The driver is optional, so its exceptions cannot be named.
-        raise UsageError(f"cannot open {masked(address)}: {error}") from error
+        raise UsageError(f"cannot open the database {masked(address)}: {error}") from error
     with closing(connection):
         return database.shown, _of_tables(args, database.shown, connection)
 
@@ -185,7 +185,9 @@ def _of_tables(args: Namespace, place: str, connection: Any) -> Read:
             raise UsageError(f"the table {JOBS} in {place} cannot be read: {error}") from error
     found = {name: _rows(connection, f"django_celery_beat_{name}") for name in MODELS}
     if found["periodictask"] is None:
-        raise UsageError(f"{place} has neither the table {JOBS} nor those of django-celery-beat")
+        raise UsageError(
+            f"the database {place} has neither the table {JOBS} nor those of django-celery-beat"
+        )
     tables = {name: {row["id"]: row for row in rows or ()} for name, rows in found.items()}
     zone = args.timezone or "UTC"
     return Read(celery_beat.read_models(tables, zone), "tables of django-celery-beat")

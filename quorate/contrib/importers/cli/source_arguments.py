@@ -76,7 +76,9 @@ def _source(args: Namespace, place: str) -> Source:
         told = [f"ignored, as cron ignores them: {', '.join(left_out)}"] if left_out else []
         return _joined(name, [(str(file), _file(args, file)) for file in files], told)
     except OSError as error:
-        raise UsageError(f"cannot read {place}: {error.strerror or error}") from error
+        raise UsageError(
+            f"cannot read the schedules in {place}: {error.strerror or error}"
+        ) from error
 
 
 def _joined(name: str, found: Sequence[tuple[str, Read]], told: Sequence[str] = ()) -> Source:
@@ -107,7 +109,7 @@ def _text(args: Namespace, place: str, raw: bytes) -> Read:
         text = decode_text(raw, args.encoding or "")
     except ValueError as error:
         raise UsageError(
-            f"cannot read {place}: {error}, or pass --encoding windows-1252"
+            f"cannot read the schedules in {place}: {error}, or pass --encoding windows-1252"
         ) from error
     if not text.strip():
         raise UsageError(f"{place} is empty, so nothing was changed: is it the right file?")

@@ -68,7 +68,8 @@ def split(expression: str) -> tuple[str, ...]:
     if text.startswith("@"):
         if text not in NAMES:
             raise TimingError(
-                f"{expression.strip()!r} is not a known name: use {', '.join(NAMES)} or five fields"
+                f"{expression.strip()!r} is not a known name of a cron schedule: use "
+                f"{', '.join(NAMES)} or five fields"
             )
         text = NAMES[text]
     if not text.isascii():
