@@ -382,7 +382,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--foundings",
         default="[]",
-        help="the cluster's record of its failovers (foundings), as JSON",
+        help="the cluster's record of its past failovers, as JSON",
     )
     parser.add_argument(
         "--export",

@@ -110,7 +110,7 @@ class Peers:
         method, path = request
         head = {"Authorization": f"Bearer {key}", **(headers or {})}
         timeout = aiohttp.ClientTimeout(total=60, connect=CONNECT_SECONDS, sock_read=seconds)
-        reason = "it has no nodes"
+        reason = "no address of the cell is known"
         for url in self.in_turn(cell, urls):
             try:
                 async with self._open().request(
@@ -118,7 +118,7 @@ class Peers:
                     allow_redirects=False,
                 ) as answer:  # fmt: skip
                     if (answer.content_length or 0) > ANSWER_BYTES_MAX:
-                        raise ValueError("the answer is too large")
+                        raise ValueError("the other cell's response is too large")
                     reply = Reply(answer.status, await answer.read())
             except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
                 self.failed(url)

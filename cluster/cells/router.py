@@ -121,7 +121,7 @@ class Router:
         is_repeatable = request.method in SAFE_METHODS
         if is_repeatable and request.body_exists:
             await request.read()
-        headers, reason = _headers(request, cell), "it has been removed"
+        headers, reason = _headers(request, cell), "the cell has been removed"
         self._open[cell] += 1
         self.forwarded[cell] += 1
         try:
@@ -135,7 +135,7 @@ class Router:
                     self._peers.failed(url)
                     if not (is_repeatable or isinstance(error, (*NEVER_SENT, HandedOverError))):
                         raise outcome_unknown() from None
-                    reason = "no node accepts the request"
+                    reason = "no node of that cell accepts the request"
                 else:
                     self._peers.answered(cell, url, answer.status, answer.headers)
                     return answer
@@ -160,7 +160,7 @@ class Router:
                 if problem.code != "not_leader":
                     raise
                 self._peers.failed(url)
-        raise unreachable(cell, "no node accepts the worker")
+        raise unreachable(cell, "no node of that cell accepts the worker's connection")
 
     def _urls(self, cell: str) -> list[str]:
         raft = self._services.raft

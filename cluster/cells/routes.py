@@ -162,7 +162,7 @@ async def put_cell(call: Call[CellRequest, Query]) -> CellView:
     require_on(services)
     require_level(raft.feature_level, ISOLATION, "cells need")
     if name in (HOME, "all"):
-        raise ProblemError("conflict", f"The name {name} is reserved. Choose another.")
+        raise ProblemError("conflict", f"The cell name {name} is reserved. Choose another.")
     scheme = raft.own_url.partition("://")[0]
     if any(not url.startswith(f"{scheme}://") for url in call.body.nodes):
         raise refuse("/nodes", f"All cells must use {scheme}, like the cell home.")

@@ -227,7 +227,11 @@ class CellRuntime:
                 problem, pause_s = problem_of(error), RETRY_SECONDS
                 trouble = repr(error) if problem is None else problem.detail
                 if not self._trouble:
-                    log.warning("The directory is not in sync: %s", trouble, exc_info=not problem)
+                    log.warning(
+                        "The directory of cells and tenants is not in sync: %s",
+                        trouble,
+                        exc_info=not problem,
+                    )
                 self._trouble = trouble
             await asyncio.sleep(pause_s)
 

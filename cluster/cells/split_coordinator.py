@@ -160,9 +160,9 @@ class Splitter:
                 problem, pause_s = problem_of(error), ROUND_SECONDS
                 reason = repr(error) if problem is None else problem.detail
                 if problem is None and reason != self.waits_for:
-                    log.exception("A step of the split failed, and is repeated.")
+                    log.exception("A step of the cell split failed, and is repeated.")
             if reason and reason != self.waits_for:
-                log.info("The split waits: %s", reason)
+                log.info("Tenants are being moved to a new cell. The split waits: %s", reason)
             self.waits_for = reason
             await asyncio.sleep(pause_s)
 
@@ -259,7 +259,9 @@ class Splitter:
         raw = msgspec.Raw(msgspec.msgpack.encode(command))
         self._raft.propose_raw([raw], lambda _, result: results.put_nowait(result))
         if await results.get() != [DONE]:
-            raise WaitError("The handover was not committed, and is tried again.")
+            raise WaitError(
+                "The handover of the tenants to the new cell was not committed, and is tried again."
+            )
 
     async def _await_founding(self, row: Split) -> None:
         """Raise WaitError while a node of the new cell may still need this cell's log."""
@@ -293,7 +295,7 @@ async def write_new_cell(raft: RaftState, history: History, settings: Settings) 
     state, index = raft.state, raft.split_off_at
     row = splits(state).current
     assert row is not None
-    log.warning("founding the cell %s at log entry %d", row.cell, index)
+    log.warning("a split is founding the cell %s at log entry %d", row.cell, index)
     await history.flushed(index)
     origin = f"split {raft.consensus.cluster_id} {index} {state.digest}".encode()
 

@@ -87,7 +87,9 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     if services.region_watch is not None:
         services.region_watch.check()
     replicated_ms = raft.state.now_ms
-    log.warning("%s asks for a failover to %s", SIGNER.get() or "an operator", request.to)
+    log.warning(
+        "a failover to the region %s is requested by %s", request.to, SIGNER.get() or "an operator"
+    )
     try:
         done = await raft.consensus.fail_over(
             request.to, ignore_obstacles=request.force, at_ms=services.clock.now_ms(),

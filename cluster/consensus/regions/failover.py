@@ -118,7 +118,11 @@ async def _until_safe(
         if not why:  # One late reply during the wait for the lease must not end that wait.
             last_safe_at = now()
         if core.halted or now() > (last_safe_at + DOUBT_S if why else give_up_at):
-            raise MembershipError("unsafe", why or f"{region} hears a leader from time to time")
+            why = why or (
+                f"the region {region} still hears from the primary's leader at times, so a "
+                "failover is not safe"
+            )
+            raise MembershipError("unsafe", why)
         await asyncio.sleep(AGAIN_S)
 
 

@@ -101,7 +101,8 @@ class Founder(Side):
         self._proposed = None
         if self._journal.last_index == founding.cut:
             logger.warning(
-                "founding generation %d after entry %d, with the voters %s",
+                "a failover is founding generation %d of the cluster after log entry %d, with the "
+                "voters %s",
                 founding.generation, founding.cut, ", ".join(founding.founders),
             )  # fmt: skip
             engine.append(config_entry(proposed))

@@ -224,7 +224,9 @@ class Regions(Side):
             return f"{peer} is {lag_s:.0f} s behind"
         if peer not in self.replies:
             raise MembershipError(
-                "change_pending", f"{peer} has not reported yet; try again", is_brief=True
+                "change_pending",
+                f"the member {peer} has not yet reported whether it is ready to vote; try again",
+                is_brief=True,
             )
         return f"{peer} {why}" if (why := self.obstacle_of(peer)) else ""
 

@@ -71,7 +71,7 @@ class Placement(Side):
         try:
             self._membership.change(after, lambda outcome, result: None)
         except MembershipError as error:
-            logger.debug("a change for regions has to wait: %s", error)
+            logger.debug("a membership change that the regions need is deferred: %s", error)
 
     def _recording(self) -> MemberList | None:
         """Record the region of each member that has caught up. From then on the member counts

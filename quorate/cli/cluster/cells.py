@@ -40,16 +40,19 @@ def add(verbs: Commands) -> None:
     removing.add_argument("name")
     placing = ask(verbs, "place", run_place, "choose the cell of a tenant that has no keys yet")
     placing.add_argument("tenant")
-    placing.add_argument("name", help="the cell")
+    placing.add_argument("name", help="the name of the cell in which the tenant will live")
     split = ask(verbs, "split", run_split, "move tenants into a new cell while they work")
-    split.add_argument("name", help="the cell in which the tenants live; alone: show its split")
+    split.add_argument(
+        "name",
+        help="the cell in which the tenants live; without other options, show its current split",
+    )
     split.add_argument("--into", metavar="NAME", help="the name of the new cell")
     split.add_argument("--tenants", help="the tenants that move, separated by commas")
     split.add_argument("--members", help="Raft addresses of the new nodes, separated by commas")
     split.add_argument(
         "--cancel", action="store_true", help="give up a split that is still copying"
     )
-    text = "how long to wait; the cluster continues the split afterwards (3600)"
+    text = "how long to wait; the cluster continues the split afterwards (default: 3600)"
     option(split, "--timeout", scope="split", type=seconds, default=3600.0, help=text)
     ask(verbs, "tenants", run_tenants, "list the tenants with their cells")
     ask(

@@ -49,7 +49,7 @@ def add(verbs: Commands) -> None:
     )
     for parser in (planned, forced):
         parser.add_argument("--to", required=True, metavar="REGION", help="the standby's region")
-    text = "how long to wait; the cluster continues the switchover afterwards (60)"
+    text = "how long to wait; the cluster continues the switchover afterwards (default: 60)"
     option(planned, "--timeout", scope="switchover", type=seconds, default=60.0, help=text)
     forced.add_argument(
         "--force",
