@@ -368,8 +368,9 @@ def test_dkron_jobs_that_cannot_be_imported_are_named_with_their_lines() -> None
         job("d", "@daily"), job("e", parent_job="d", executor="kafka"),
     )  # fmt: skip
     assert [(each.line, each.why[:11]) for each in entries] == [
-        (2, "the job is "), (3, "the job is "), (4, "concurrency"), (5, "the child j"),
+        (2, "the job is "), (3, "the job is "), (4, "the Dkron f"), (5, "the child j"),
     ]  # fmt: skip
+    assert "field concurrency 'x' is invalid" in entries[2].why
 
 
 @pytest.mark.parametrize(
@@ -377,7 +378,7 @@ def test_dkron_jobs_that_cannot_be_imported_are_named_with_their_lines() -> None
 )
 def test_a_dkron_field_of_the_wrong_type_is_named(field: dict[str, Any]) -> None:
     (entry,) = dkron_entries(job("a", "@daily", **field))
-    assert entry.why.startswith(f"{next(iter(field))} is ")
+    assert entry.why.startswith(f"the Dkron field {next(iter(field))} is ")
 
 
 def test_input_user_and_time_zone_of_a_dkron_job() -> None:
