@@ -15,6 +15,7 @@ import math
 import os
 import secrets
 import tempfile
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -93,8 +94,18 @@ class Cell:
                 await post_batch(session, self.cluster.urls, body)
 
 
-async def start_cells(stack: contextlib.AsyncExitStack, folder: Path, count: int) -> list[Cell]:
-    flags = (*QUIET, "--access-key-file", str(folder / "admin.key"))
+@contextlib.contextmanager
+def folder_with_admin_key() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="quorate-bench-") as name:
+        os.environ["QUORATE_KEY"] = f"qrt_0_{secrets.token_hex(32)}"
+        Path(name, "admin.key").write_text(os.environ["QUORATE_KEY"])
+        yield Path(name)
+
+
+async def start_cells(
+    stack: contextlib.AsyncExitStack, folder: Path, count: int, flags: tuple[str, ...] = ()
+) -> list[Cell]:
+    flags += (*QUIET, "--access-key-file", str(folder / "admin.key"))
     flags += ("--queue-jobs-max", "1000000000")
     cells: list[Cell] = []
     for number in range(1, count + 1):
@@ -158,11 +169,9 @@ def main() -> None:
     print("| cells | CPU per job (microseconds) | change | bytes per pending job | change |")
     print("|---|---|---|---|---|")
     rows: list[Row] = []
-    with tempfile.TemporaryDirectory(prefix="quorate-bench-") as name:
-        os.environ["QUORATE_KEY"] = f"qrt_0_{secrets.token_hex(32)}"
-        Path(name, "admin.key").write_text(os.environ["QUORATE_KEY"])
+    with folder_with_admin_key() as folder:
         for count in map(int, arguments.cells.split(",")):
-            rows.append(asyncio.run(measure(Path(name), count, arguments.jobs, arguments.pending)))
+            rows.append(asyncio.run(measure(folder, count, arguments.jobs, arguments.pending)))
             print(rows[-1].line(rows[0]), flush=True)
     print(f"\n{calculation(rows[-1])}")
 

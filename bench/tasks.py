@@ -18,6 +18,12 @@ async def noop(payload: str) -> None:
 
 
 @app.task()
+async def echo(payload: str) -> str:
+    """Returns its payload, which shows that the payload arrived unchanged."""
+    return payload
+
+
+@app.task()
 async def stamp(payload: str) -> float:
     """When it really started, by the machine's clock."""
     return time.time()
