@@ -21,6 +21,7 @@ from chaos.sim.fast_paths import PATHS
 from chaos.sim.raft.regions import run_seed as run_regions
 from chaos.sim.raft.world import Shape
 from chaos.sim.raft.world import run_seed as run_raft
+from chaos.sim.splits.world import run_seed as run_splits
 from chaos.sim.timetable import few, many
 from chaos.sim.world import run_seed as run_jobs
 
@@ -30,6 +31,9 @@ WORLDS = {  # what each asks
     "regions": "consensus in two regions, with switchovers, failovers and partitions: does only one"
     " generation acknowledge writes under a lease, do fencing tokens only grow, and is every lost"
     " write reported?",
+    "splits": "whole nodes, workers and clients while a cell is split, with crashes and partitions"
+    " at every step: does exactly one cell own each tenant, does every acknowledged job complete"
+    " once, and does the split finish or leave nothing behind?",
     "jobs": "all that the leader does, on an ideal log: does each job run as promised, whatever"
     " becomes of leaders and workers?",
     "times": "jobs with a thousand schedules and no workers: is every occurrence launched once, or"
@@ -66,6 +70,7 @@ class Told:
     moments: Sequence[str] = ()  # of workflows and locks at which leaders died
     taken: Counter[str] = field(default_factory=Counter)  # how often each fast path was taken
     fast_paths: str = "on"
+    counts: Counter[str] = field(default_factory=Counter)  # Summed over all seeds, and printed.
 
 
 def tell(world: str, seed: int, options: argparse.Namespace, echo: bool = False) -> Told:
@@ -91,6 +96,12 @@ def _run(world: str, seed: int, options: argparse.Namespace, echo: bool, fast_pa
         run = run_regions(seed, options.seconds / 4, echo, fast_paths)
         summary = f"trace {run.digest}, {run.acknowledged} acknowledged, {run.counters}"
         return Told(world, seed, run.failures, summary, run.tail)
+    if world == "splits":
+        split = run_splits(seed, echo, fast_paths)
+        summary = f"trace {split.digest}, {split.outcome}, {split.acknowledged} acknowledged"
+        counts = Counter({f"splits {split.outcome}": 1, "acknowledged jobs": split.acknowledged})
+        counts.update(f"{fault} at {step}" for step, fault in split.struck)
+        return Told(world, seed, split.failures, summary, split.tail, counts=counts)
     minutes = options.minutes * (TIMES_FACTOR if world == "times" else 1)
     stage = many if world == "times" else few
     rolls = world == "rollout"
@@ -144,7 +155,9 @@ def options_of(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--jobs", type=int, default=1, help="processes (1)")
     parser.add_argument("--tail", type=int, default=0, help="print the last N events of a failure")
     parser.add_argument(
-        "--fast-paths", choices=("on", "off", "both"), help="default: both, or on with --seed"
+        "--fast-paths",
+        choices=("on", "off", "both"),
+        help="default: both, or on with --seed and in the world splits",
     )
     raft = parser.add_argument_group("raft: consensus as shipped, machine and disks included")
     raft.add_argument("--seconds", type=float, default=12.0, help="virtual time of faults (12)")
@@ -159,7 +172,8 @@ def options_of(arguments: list[str]) -> argparse.Namespace:
     jobs.add_argument("--nodes", type=int, default=3, help="members of the cluster (3)")
     jobs.add_argument("--clients", type=int, default=3, help="concurrent users (3)")
     options = parser.parse_args(arguments)
-    options.fast_paths = options.fast_paths or ("both" if options.seed is None else "on")
+    runs_once = options.seed is not None or options.world == "splits"
+    options.fast_paths = options.fast_paths or ("on" if runs_once else "both")
     return options
 
 
@@ -179,13 +193,14 @@ def main() -> int:
 def run_world(world: str, options: argparse.Namespace) -> int:
     started_s = time.perf_counter()
     failed = seeds = launched = recorded = 0
-    moments, taken = Counter[str](), Counter[str]()
+    moments, taken, counts = Counter[str](), Counter[str](), Counter[str]()
     for told in tell_all(world, options):
         seeds += 1
         launched += told.launched
         recorded += told.recorded
         moments.update(told.moments)
         taken.update(told.taken)
+        counts.update(told.counts)
         if told.failures:
             failed += 1
             _describe(told, options)
@@ -195,6 +210,8 @@ def run_world(world: str, options: argparse.Namespace) -> int:
             break
     if moments:
         print("leaders died at", ", ".join(f"{name} ({n})" for name, n in sorted(moments.items())))
+    if counts:
+        print(", ".join(f"{name} ({n})" for name, n in sorted(counts.items())))
     if taken:
         print("fast paths taken:", ", ".join(f"{name} ({taken[name]})" for name in PATHS))
     seconds = time.perf_counter() - started_s
@@ -224,6 +241,8 @@ def _describe(told: Told, options: argparse.Namespace) -> None:
     if told.world in ("raft", "regions"):
         more = f"--seconds {options.seconds}"
         more += "".join(f" --disable {guard}" for guard in options.disable)
+    elif told.world == "splits":
+        more = ""
     else:
         more = f"--minutes {options.minutes} --nodes {options.nodes} --clients {options.clients}"
     more += " --fast-paths off" * (told.fast_paths == "off")

@@ -59,17 +59,16 @@ class SimDisk:
 
     def __init__(
         self,
-        life: Life,
+        pace: Pace,
         files: SegmentFiles,
-        durable_log: DurableLog,
+        on_synced: Callable[[list[bytes]], None],
         on_durable: OnDurable,
         on_error: Callable[[str], None],
     ) -> None:
-        self._life = life
-        self._pace = life.node.pace
+        self._pace = pace
         self._files = files
         self._commit = GroupCommit(files)
-        self._durable_log = durable_log
+        self._on_synced = on_synced
         self._gathered: list[list[bytes]] = []  # copies: the files join the parts of a group
         self._on_durable = on_durable
         self._on_error = on_error
@@ -177,7 +176,7 @@ class SimDisk:
         last = self._commit.sync()
         if last is not None:
             for parts in self._gathered:
-                self._durable_log.synced(parts)
+                self._on_synced(parts)
             self._gathered = []
             self._on_durable(last, 0.001, files.fsyncs, files.bytes_written)
             if not files.has_spare:
@@ -211,11 +210,11 @@ class SimDisk:
 class SimAside:
     """The forked child: what it writes is the state of this moment, its end comes later."""
 
-    def __init__(self, life: Life) -> None:
-        self._life = life
+    def __init__(self, pace: Pace) -> None:
+        self._pace = pace
 
     async def run(self, work: BackgroundWork) -> None:
-        pace = self._life.node.pace
+        pace = self._pace
         try:
             work(lambda: True)
         except OSError as error:
@@ -263,7 +262,8 @@ class SimHost:
         assert self.end is not None
         folder = self._life.node.config.data_dir / JOURNAL_FOLDER
         self.durable_log = DurableLog(self.storage, folder, self.end.cluster_id)
-        self.disk = SimDisk(self._life, files, self.durable_log, on_durable, on_error)
+        pace = self._life.node.pace
+        self.disk = SimDisk(pace, files, self.durable_log.synced, on_durable, on_error)
         return self.disk
 
     async def offload(self, job: Callable[[], T]) -> T:
@@ -287,4 +287,4 @@ class SimHost:
         self.storage.kill()
 
     def aside(self) -> SimAside:
-        return SimAside(self._life)
+        return SimAside(self._life.node.pace)
