@@ -36,11 +36,11 @@ from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTe
 from cluster.machine.commands import Command
 from cluster.machine.splits import DropMoved, splits
 from cluster.machine.state import State
+from quorate.wire.cluster import OWN_CELL_HEADER
 
 log = logging.getLogger("quorate.cells")
 
 BEHIND_HEADER = "X-Quorate-Cells-Behind"
-OWN_HEADER = "X-Quorate-Own-Cell"
 MSGPACK = "application/msgpack"
 RETRY_SECONDS = 0.25
 CHECK_SECONDS = 1.0
@@ -140,9 +140,9 @@ class CellRuntime:
         return partial(self._publish, handler)
 
     async def _name_cell(self, handler: Handler, request: web.Request) -> web.StreamResponse:
-        """Tell the dashboard that there are cells, which saves other clusters a request."""
+        """Tell the dashboard, drills and shared workers that there are cells."""
         answer = await handler(request)
-        answer.headers[OWN_HEADER] = self.name
+        answer.headers[OWN_CELL_HEADER] = self.name
         return answer
 
     async def _publish(self, handler: Handler, request: web.Request) -> web.StreamResponse:

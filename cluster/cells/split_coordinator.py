@@ -17,10 +17,12 @@ import asyncio
 import contextlib
 import contextvars
 import logging
+from collections.abc import Iterator
 
 import msgspec
 from msgspec import Struct
 
+from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Keyring
 from cluster.api.errors import ProblemError, problem_of
@@ -36,6 +38,8 @@ from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.cells import HOME, CellName, PutCell, Urls
 from cluster.machine.command_results import DONE
+from cluster.machine.event_rules import Rule, Rules
+from cluster.machine.hooks import Hook, Hooks
 from cluster.machine.splits import CancelSplit, EndSplit, Split, SplitOff, splits
 from cluster.machine.splitting.cross_tenant_references import find_crossings
 from cluster.machine.splitting.reducers import found_cell, strangers
@@ -105,6 +109,7 @@ async def crossings(services: Services, tenants: tuple[str, ...]) -> str:
     """Describe what would span the two cells, or return "" if nothing does."""
     await services.raft.whole()
     found = at_once(find_crossings(services.raft.state, tenants))
+    found += [each for each in _triggers(services, frozenset(tenants)) if each not in found]
     found += _stranded_workers(services, frozenset(tenants))
     if not found:
         return ""
@@ -112,6 +117,19 @@ async def crossings(services: Services, tenants: tuple[str, ...]) -> str:
         f"These connect the tenants that move with the rest of the cell: {', '.join(found[:10])}. "
         "Let them finish or remove them. Give each moving tenant workers with its own key."
     )
+
+
+def _triggers(services: Services, moved: frozenset[str]) -> Iterator[str]:
+    """Find the rules and webhooks without a tenant whose jobs or follow-up jobs are on the other
+    side. The state machine cannot read encrypted ones. Raises KeyMissing."""
+    own = services.raft.state.tables
+    rows: list[Rule | Hook] = [*own[Rules].rows(), *own[Hooks].rows()]
+    for row in rows:
+        job = b"" if row.tenant else services.data_keys.opened(row.job, "")
+        # A job whose key was deleted stays encrypted, and can never start.
+        names = [row.name, *queues_in(job)] if job.startswith(b"{") else []
+        if len({prefix_owner(name) in moved for name in names}) > 1:
+            yield f"the {'rule' if isinstance(row, Rule) else 'webhook'} {row.name}"
 
 
 def _stranded_workers(services: Services, moved: frozenset[str]) -> list[str]:
@@ -216,9 +234,11 @@ class Splitter:
         for member_id in row.members:
             peer, member = peers.get(member_id), raft.consensus.members().find(member_id)
             if peer is None or member is None or not peer.connected or not member.folder:
+                refusal = peer.refusal if peer is not None and not peer.connected else ""
+                trouble = f"cannot join: {refusal}" if refusal else "is not connected"
                 raise WaitError(
-                    f"The node {member_id} is not connected. Start it with an empty data folder, "
-                    "with --join, and with the nodes of this cell as --peers."
+                    f"The node {member_id} {trouble}. Start it with an empty data folder, with "
+                    "--join, and with the nodes of this cell as --peers."
                 )
             if member.standing != "learner":
                 raise WaitError(f"The node {member_id} has become a voter. Cancel the split.")

@@ -62,6 +62,8 @@ class Counters:
     tls_days_left: float | None = None  # until this node's certificate expires; None without TLS
     disk_full: bool = False
     dropped: Counter[str] = field(default_factory=Counter)
+    # Why the last attempt to connect to a peer was refused, as long as that is the latest news.
+    refusals: dict[str, str] = field(default_factory=dict)
     errors: Counter[str] = field(default_factory=Counter)
     fsync: Latencies = field(default_factory=Latencies)
     commit: Latencies = field(default_factory=Latencies)

@@ -224,3 +224,4 @@ class PeerStatus:
     last_contact_ms: float | None
     standing: str = "voter"  # or joining, or learner
     disk_full: bool = False  # The peer reports a full disk; only the leader knows this.
+    refusal: str = ""  # Why the last connection to the peer was refused, for a message.

@@ -27,6 +27,7 @@ from .members.change_request import RETRY_S, change_members
 from .members.current_configuration import Roster
 from .members.identity import Identity, cluster_id_of, cluster_key, new_identity
 from .members.member_list import NOBODY, MemberList, Standing
+from .members.refused_connection_messages import explanation
 from .network.listener import split_address
 from .public_types import (
     ConsensusConfig,
@@ -391,6 +392,7 @@ class Consensus:
                 mesh.last_contact_ms(peer),
                 standing.get(peer, "voter"),
                 core.space.is_out_at(peer),
+                explanation(self._counters, peer),
             )
             for peer in core.roster.others
         ]

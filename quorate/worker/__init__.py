@@ -40,6 +40,7 @@ from ..executors.cpu_and_memory_metering import UsageMeter
 from ..executors.engine_settings import ContainerRules, Engines
 from ..executors.process_pool import RecycleLimits
 from ..utils.stop_signals import listen
+from ..wire.cluster import OWN_CELL_HEADER
 from ..wire.outgoing.allowed_ip_rules import AddressRules
 from ..wire.parsing.app_release_label import RELEASE
 from ..wire.parsing.prices import PRICE
@@ -336,6 +337,7 @@ class Worker:
         beside_jobs = (
             tools.warm_processes(self.processes or int(bool(tools.processes().modules))),
             self._declare(),
+            self._warn_of_other_cells(),
             end_leftovers(executors.values(), self.nodes, self._credentials),
         )
         parts: list[asyncio.Future[Any]] = [loop.create_task(each) for each in beside_jobs]
@@ -449,6 +451,23 @@ class Worker:
         except QuorateError as error:
             logger.error(
                 "some declared schedules, rules or templates could not be stored: %s", error
+            )
+
+    async def _warn_of_other_cells(self) -> None:
+        """Warns if `*` promises the queues of all tenants, although some live in other cells."""
+        if "*" not in self.queues or self._credentials.key() is None or self._credentials.cell:
+            return
+        await self.registered.wait()
+        try:
+            async with self._client() as client:
+                answer = await client.transport.request("GET", "/v1/access")
+        except QuorateError:
+            return
+        if OWN_CELL_HEADER in answer.headers and not answer.json().get("queues"):
+            logger.warning(
+                "This cluster has cells, and this worker serves `*` only in the cell home. Jobs of "
+                "tenants in other cells need their own workers: start one for each cell with "
+                "--cell NAME. With --cell home, this warning is not shown."
             )
 
     def _on_drain(self) -> None:

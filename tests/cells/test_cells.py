@@ -6,7 +6,10 @@ import asyncio
 import hashlib
 import hmac
 import json
+import os
 import re
+import sys
+from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -25,6 +28,7 @@ from cluster.machine.cells import CopyDirectory, Placement, first_id
 from quorate import Client, Scheduler, Worker
 from quorate.cli.command_line import run
 from quorate.clients.connection import member_discovery
+from quorate.errors import WorkerRefused
 from quorate.testing import free_port
 from quorate.wire.frames import SUBPROTOCOL
 
@@ -361,6 +365,54 @@ async def test_workers_and_clients_find_their_cell_and_then_need_no_other(
         assert forwarded(plain, "home", "c2") > 0
         await plain.nodes["home"].stop()
         assert await run_job(client)
+
+
+async def test_a_shared_worker_is_told_that_it_serves_only_one_cell(
+    plain: Cells, caplog: pytest.LogCaptureFixture
+) -> None:
+    await plain.tenant("red", "c2")
+    await plain.tenant("blue", "home")
+    home, warning = plain.url("home"), "serves `*` only in the cell home"
+    both = Worker(app, nodes=home, key=ADMIN, queues=["red.mail", "blue.mail"], grace=0)
+    with pytest.raises(WorkerRefused, match="mail' belongs to the cell c2"):
+        await both.run()
+    async with (
+        Worker(app, nodes=home, key=f"{ADMIN}@c2", queues=["*"], grace=0),
+        Client(home, key=ADMIN) as client,
+    ):
+        assert await (await client.submit("double", {"n": 4}, queue="red.mail")).result() == 8
+        assert warning not in caplog.text
+        async with Worker(app, nodes=home, key=ADMIN, queues=["*"], grace=0):
+            await until(lambda: warning in caplog.text)
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("cell", "via", "flags"),
+    [
+        ("c2", "c2", ()),
+        pytest.param("c2", "home", ("--cell", "c2"), marks=pytest.mark.nightly),
+        pytest.param("home", "home", (), marks=pytest.mark.nightly),
+    ],
+)
+async def test_the_backup_drill_restores_one_cell_and_leaves_the_others_alone(
+    plain: Cells, cell: str, via: str, flags: tuple[str, ...]
+) -> None:
+    await plain.must("home", "POST", "/v1/jobs", JOB, await plain.tenant("red", cell))
+    argv = ["-m", "quorate", "drill", "backup", "--jobs", "10", "--nodes", plain.url(via), *flags]
+    drill = await asyncio.create_subprocess_exec(
+        sys.executable, *argv, env={**os.environ, "QUORATE_KEY": ADMIN}, stdout=PIPE, stderr=PIPE
+    )
+    printed, progress = await drill.communicate()
+    assert drill.returncode == 0, progress.decode()
+    report = json.loads(printed)
+    assert f"This drill covers only the cell {cell}." in report["notes"]
+    found = {each["name"]: each["found"] for each in report["criteria"]}
+    assert found["random jobs, restored"] == "1 equal"
+    other = plain.nodes["home" if cell == "c2" else "c2"].raft.state
+    assert other.totals.submitted == 0
+    assert tables.cells(other).find(cell).urls == (plain.url(cell),)
 
 
 async def test_the_command_line_shows_one_cell_or_all(

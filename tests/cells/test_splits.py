@@ -78,6 +78,44 @@ async def test_a_split_that_cannot_work_is_refused_and_changes_nothing(cells: Ce
     assert tables.identity(home.raft.state) is None and not home.raft.consensus.peers()
 
 
+@pytest.mark.parametrize("is_encrypted", [False, True])
+async def test_a_rule_or_webhook_without_a_tenant_may_not_start_jobs_across_the_split(
+    cells: Cells, is_encrypted: bool
+) -> None:
+    red, asked = await cells.key(tenant="red"), request_for("127.0.0.1:1")
+    await cells.must("home", "PUT", "/v1/tenants/red/encryption", {"enabled": is_encrypted})
+    rule, hook = {"event": "paid"}, {"sender": "token", "secret": "a token of the sender"}
+    for job in (OF_RED, OF_NOBODY | {"on_failure": OF_RED}):
+        for path, body, named in (("rules", rule, "the rule x"), ("hooks", hook, "the webhook x")):
+            await cells.must("home", "PUT", f"/v1/{path}/x", body | {"job": job})
+            answer = await cells.call("home", "PUT", SPLIT, asked)
+            assert answer.refusal == (409, "spans_cells"), answer.raw
+            assert answer.json["detail"].count(named) == 1
+            await cells.must("home", "DELETE", f"/v1/{path}/x")
+    await cells.must("home", "PUT", "/v1/rules/x", rule | {"job": OF_NOBODY})
+    await cells.must("home", "PUT", "/v1/rules/x", rule | {"job": JOB}, red)
+    await cells.must("home", "PUT", "/v1/hooks/red.y", hook | {"job": OF_RED})
+    await cells.must("home", "PUT", SPLIT, asked)
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({}, "it belongs to another cluster"),
+        ({"cluster_secret": "another secret than that of home"}, "it ended the handshake"),
+    ],
+)
+async def test_the_split_says_why_a_running_node_cannot_join(
+    cells: Cells, settings: dict[str, str], reason: str
+) -> None:
+    await cells.key(tenant="red")
+    stranger = await cells.cluster("c2", **settings)
+    await cells.must("home", "PUT", SPLIT, request_for(stranger.raft.node_id))
+    await waits_for(cells, f"cannot join: {reason}")
+    await stranger.stop()
+    await waits_for(cells, "is not connected")
+
+
 async def test_a_node_without_the_key_holds_the_split_up_until_it_is_cancelled(
     cells: Cells,
 ) -> None:

@@ -65,6 +65,13 @@ TOLD = frozenset({*ENDS, IN_DOUBT, OTHER_LIFE})
 OFTEN_HARMLESS = {"hung_up": 8}
 
 
+def explanation(counters: Counters, peer: str) -> str:
+    """Return why the last connection to `peer` was refused, or "" if no reason is known."""
+    reason = counters.refusals.get(peer, "")
+    is_sure = counters.dropped[reason] >= OFTEN_HARMLESS.get(reason, 1)
+    return WORDS.get(reason, "") if is_sure else ""
+
+
 def report(counters: Counters, reason: str, whom: str) -> None:
     """Log a refusal on its 1st, 2nd, 4th, 8th ... occurrence, because both sides redial forever."""
     times = counters.dropped[reason]

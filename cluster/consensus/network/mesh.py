@@ -382,6 +382,7 @@ class Mesh:
         if current is not None:
             current.close("replaced_link")
         self._forget(link)
+        self.counters.refusals.pop(link.peer, None)
         self._last_epoch += 1
         link.epoch = self._last_epoch
         self._links[link.peer] = link
@@ -401,6 +402,8 @@ class Mesh:
         elif reason:
             whom = link.dialed or " at ".join(filter(None, (link.peer, link.source)))
             report(self.counters, reason, whom)
+            if link.dialed is not None:
+                self.counters.refusals[link.dialed] = reason
 
     def _forget(self, link: Link) -> None:
         self._dialing.discard(link)
@@ -458,6 +461,7 @@ class Mesh:
             link.close("hung_up")  # A TLS listener resets the connection without a reason.
         except (OSError, TimeoutError):
             self._dialing.discard(link)  # An unreachable peer is not worth reporting.
+            self.counters.refusals.pop(link.dialed or "", None)
             return False
         return True
 

@@ -204,8 +204,8 @@ class Link(asyncio.Protocol):
 
     def refuse(self, reason: str) -> None:
         """Close the link, first sending the reason if the peer needs it, or `Hello` to a joining
-        node."""
-        if reason == "introduction" and self.dialed is None:
+        node. A node of another cluster gets `Hello` too, so that it can tell what is wrong."""
+        if reason in ("introduction", "other_cluster") and self.dialed is None:
             self.send(self._mesh.hello())
         elif reason in TOLD:
             self.send(Refusal(reason))

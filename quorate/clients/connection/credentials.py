@@ -49,6 +49,17 @@ class Credentials:
         return f"{key}@{self._cell}"
 
     @property
+    def cell(self) -> str:
+        """The cell to which the key directs its requests, or "" if none was chosen."""
+        return (self._key or "").partition("@")[2]
+
+    def choose_cell(self, cell: str) -> None:
+        """Directs all further requests to `cell`, unless a cell was already chosen."""
+        if self._key is not None and not self.cell:
+            self._cell = cell
+            self._key = self._in_cell(self._key)
+
+    @property
     def file(self) -> Path | None:
         """The key file, or None if the key does not come from a file."""
         return self._file

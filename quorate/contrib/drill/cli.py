@@ -8,7 +8,7 @@ import signal
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 from ...extend import (
     Commands,
@@ -270,8 +270,13 @@ async def _run(client: Client, name: str, options: Options) -> Report:
 
 def run_abort(args: argparse.Namespace) -> None:
     """Runs `quorate drill abort`."""
+    from .drill_job_helpers import stay_in_cell
     from .running_drill_marker import end_all
 
-    ended = with_client(args, end_all)
+    async def end_in_cell(client: Client) -> dict[str, Any]:
+        await stay_in_cell(client)
+        return await end_all(client)
+
+    ended = with_client(args, end_in_cell)
     text = f"ended: {', '.join(ended['queues'])}" if ended["queues"] else "no drill is running"
     print_done(args, text, ended)

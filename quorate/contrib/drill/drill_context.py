@@ -47,7 +47,9 @@ class Scene:
         folder: Path,
         report: Report,
         say: Callable[[str], None],
+        cell: str = "",
     ) -> None:
+        self.cell = cell  # Empty if the cluster has no cells.
         self.client = client
         self.options = options
         self.queue = queue
@@ -57,7 +59,7 @@ class Scene:
         self.announcement = ""
         self.abort_reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.release = folder / "release"  # the file that the running jobs wait for
-        self.crew = Crew(folder, client.transport.nodes, queue)
+        self.crew = Crew(folder, client.transport.nodes, queue, cell)
         self.test_jobs = TestJobs(client, queue, options.minutes)
 
     def abort(self, reason: str) -> None:

@@ -13,6 +13,7 @@ from ...clients.client import Client
 from ...clients.job_request_builder import JobRequest, job_request
 from ...clients.response_types import FINISHED
 from ...errors import NotFound
+from ...wire.cluster import OWN_CELL_HEADER
 from .step import DrillError
 
 Jobs = dict[str, dict[str, Any]]
@@ -20,6 +21,7 @@ NEAR = 100_000  # Most of a sample comes from this many newest ids.
 DRAWN = 600
 PAGE = 200
 READS_MAX = 16
+IDS_PER_CELL = 1 << 44
 ASK_MAX = 5_000
 POLL_SECONDS = 0.1
 QUICK, DELAYED, FAILING = 40, 20, 4
@@ -64,6 +66,18 @@ class Counts(NamedTuple):
         return self.buried - self.dead_letters
 
 
+async def stay_in_cell(client: Client) -> str:
+    """Directs all requests of `client` to one cell: the chosen one, or else that of the node that
+    it calls. Otherwise, a drill would back up one cell and submit its jobs to another. Returns the
+    cell, or "" if the cluster has no cells or the key's tenant determines the cell."""
+    credentials = client.transport.credentials
+    if credentials.key() is not None and not credentials.cell:
+        answer = await client.transport.request("GET", "/v1/access")
+        if not answer.json().get("tenant"):
+            credentials.choose_cell(answer.headers.get(OWN_CELL_HEADER, ""))
+    return credentials.cell
+
+
 async def counts(client: Client) -> Counts:
     stats = await client.stats(consistency="linearizable")
     return Counts(
@@ -102,7 +116,8 @@ async def statuses(client: Client, ids: Sequence[str]) -> dict[str, str]:
 async def draw(client: Client, top: int, wanted: int, live_only: bool) -> list[str]:
     """Returns up to `wanted` random ids below `top`, from all queues. `live_only` excludes finished
     jobs."""
-    near, far = range(max(1, top - NEAR), top), range(1, top)
+    first = max(1, top - top % IDS_PER_CELL)  # Lower ids belong to other cells.
+    near, far = range(max(first, top - NEAR), top), range(first, top)
     tried = {str(i) for r in (near, far) for i in random.sample(r, min(len(r), DRAWN // 2))}
     known = await statuses(client, sorted(tried))
     for status in ("pending", "running"):

@@ -22,6 +22,7 @@ from .base import Script
 from .cleanup import clean
 from .criteria import holds
 from .drill_context import Options, Scene
+from .drill_job_helpers import stay_in_cell
 from .report import Report, StepRecord, verdict
 from .running_drill_marker import announce, until_withdrawn
 from .step import Step
@@ -38,8 +39,10 @@ async def run(
     Raises QuorateError if the drill could not start, in which case nothing was changed."""
     queue = f"drill-{secrets.token_hex(4)}"
     report = Report(drill=kind.name, id=queue, summary=kind.summary, began=_now())
+    if cell := await stay_in_cell(client):
+        report.notes.append(f"This drill covers only the cell {cell}.")
     with tempfile.TemporaryDirectory(prefix=f"quorate-{queue}-") as folder:
-        scene = Scene(client, options, queue, Path(folder), report, say)
+        scene = Scene(client, options, queue, Path(folder), report, say, cell)
         began(scene)
         await scene.find_nodes()
         script = kind(scene)  # Create it first, so that a failure leaves no announcement.

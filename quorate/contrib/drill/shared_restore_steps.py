@@ -41,7 +41,9 @@ class Restoring(Script):
         super().__init__(scene)
         self.region = Region(scene.folder, self.nodes)
         self.away = Client(self.region.urls, retry_seconds=REGION_RETRY_SECONDS)
-        self.away_crew = Crew(scene.folder, self.region.urls, scene.queue)
+        # Without this, a restored cell would forward the drill's requests to the live `home`.
+        self.away.transport.credentials.choose_cell(scene.cell)
+        self.away_crew = Crew(scene.folder, self.region.urls, scene.queue, scene.cell)
         self.backup: Path = scene.folder / "backup.tar"
         self.kept = scene.options.kept_log  # a folder of backups and log
         self.asked_at = 0.0  # Monotonic time of the backup request.
@@ -110,6 +112,8 @@ class Restoring(Script):
 
     async def start(self) -> str | None:
         await self.region.start()
+        if self.scene.cell:  # The live cells do not accept this copy, so it would wait forever.
+            await self.away.cells.confirm()
         self.away_counts = await drill_job_helpers.counts(self.away)
         return None
 

@@ -29,11 +29,12 @@ def environment(**more: str) -> Mapping[str, str]:
 class Crew:
     """The worker processes of one queue. Their logs and journal are in `folder`."""
 
-    def __init__(self, folder: Path, nodes: Sequence[str], queue: str) -> None:
+    def __init__(self, folder: Path, nodes: Sequence[str], queue: str, cell: str = "") -> None:
         self._journal = folder / "journal"
         self._folder = folder
         self._nodes = nodes
         self._queue = queue
+        self._cell = cell
         self.workers: list[Child] = []
 
     async def hire(self, count: int) -> None:
@@ -49,6 +50,7 @@ class Crew:
         argv += ["--slots", str(SLOTS), "--grace-seconds", "1"]
         # Addresses may contain a password, and arguments are visible in the process list.
         keys = {name: os.environ[name] for name in KEY_VARIABLES if name in os.environ}
+        keys |= {"QUORATE_CELL": self._cell} if self._cell else {}
         env = environment(
             **keys, **{JOURNAL_VARIABLE: str(self._journal), "QUORATE_NODES": ",".join(self._nodes)}
         )

@@ -108,7 +108,10 @@ async def test_a_hello_that_does_not_fit_is_refused(changes: dict[str, Any], rea
         claims = {"node_id": b, "boot_id": b"12345678"} | changes
         writer.write(encode_frame(hello_of(mesh, **claims)))
         said = await read_until_closed(reader)  # only who can act on it is told why
-        assert (reason.encode() in said) is (reason == "removed") is bool(said)
+        if reason == "other_cluster":  # From this, the dialer sees the reason by itself.
+            assert said == encode_frame(mesh.hello())
+        else:
+            assert (reason.encode() in said) is (reason == "removed") is bool(said)
         assert mesh.counters.dropped[reason] == 1
         assert not mesh.inbox
 
