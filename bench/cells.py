@@ -4,6 +4,7 @@ Each cell is one node with one tenant and one worker. All programs know only the
 and find their cell as they would in production. The cells are loaded one after another while all of
 them run, so that they do not compete for the cores of one machine. The CPU time is that of the
 loaded node, with its share of copying the directory. One cell is an ordinary cluster.
+Memory is measured in new processes, because freed memory of earlier work would hide some growth.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 
 import aiohttp
 
@@ -27,26 +29,13 @@ from chaos.live.processes import WORKER, Child, LocalCluster
 from quorate import Client
 
 BATCH = 1_000
+READINGS = 20
 SUBMITTERS = 32
 PAYLOAD = "x" * 98
 END_S = 600.0
 TARGET_RATE = 100_000  # single submissions per second
 BUSY_SHARE = 0.6  # of a core, which leaves room for peaks
 NODES_PER_CELL, CORES_PER_MACHINE = 3, 8
-
-
-@dataclass(frozen=True)
-class Row:
-    cells: int
-    cpu_us: float  # per job that is submitted singly and runs to its end
-    pending_bytes: float
-
-    def line(self, alone: Row) -> str:
-        cpu, memory = self.cpu_us / alone.cpu_us - 1, self.pending_bytes / alone.pending_bytes - 1
-        return (
-            f"| {self.cells} | {self.cpu_us:.1f} | {cpu:+.0%} | {self.pending_bytes:.0f} | "
-            f"{memory:+.0%} |"
-        )
 
 
 @dataclass(frozen=True)
@@ -129,8 +118,8 @@ async def start_cells(
     return cells
 
 
-async def measure(folder: Path, count: int, jobs: int, pending: int) -> Row:
-    """`jobs` and `pending` are per cell, so that every node does the same work in every row."""
+async def cpu_us(folder: Path, count: int, jobs: int) -> float:
+    """Returns the CPU time per job that is submitted singly and runs to its end."""
     async with contextlib.AsyncExitStack() as stack:
         cells = await start_cells(stack, folder, count)
         await asyncio.gather(*(cell.go_direct() for cell in cells))
@@ -140,40 +129,82 @@ async def measure(folder: Path, count: int, jobs: int, pending: int) -> Row:
             cpu_s -= usage_of(cell.pid).cpu_s
             await cell.run_jobs(jobs)
             cpu_s += usage_of(cell.pid).cpu_s
-        grown = -sum(rss_bytes(cell.pid) for cell in cells)
+    return cpu_s * 1e6 / (jobs * count)
+
+
+async def memory(folder: Path, count: int, pending: int) -> tuple[float, list[float]]:
+    """Returns the bytes of an empty node, and each cell's bytes per pending job.
+
+    A node keeps the log since its last snapshot in memory, so its size rises and falls by tens of
+    megabytes. One reading would mostly show where in that cycle the node is. Each figure is
+    therefore the mean of READINGS readings over the second half of the filling.
+    """
+    async with contextlib.AsyncExitStack() as stack:
+        cells = await start_cells(stack, folder, count)
         for cell in cells:
-            await cell.hold_jobs(pending)
-        grown += sum(rss_bytes(cell.pid) for cell in cells)
-    return Row(count, cpu_s * 1e6 / (jobs * count), grown / (pending // BATCH * BATCH * count))
+            await cell.cluster.workers.pop().kill()
+        empty, per_job = [rss_bytes(cell.pid) for cell in cells], []
+        step = pending // (2 * READINGS * BATCH) * BATCH
+        for cell, before in zip(cells, empty, strict=True):
+            await cell.hold_jobs(step * READINGS)
+            readings = []
+            for steps in range(READINGS + 1, 2 * READINGS + 1):
+                await cell.hold_jobs(step)
+                readings.append((rss_bytes(cell.pid) - before) / (steps * step))
+            per_job.append(fmean(readings))
+    return fmean(empty), per_job
 
 
-def calculation(row: Row) -> str:
-    cells = math.ceil(TARGET_RATE * row.cpu_us / 1e6 / BUSY_SHARE)
+def calculation(job_us: float) -> str:
+    cells = math.ceil(TARGET_RATE * job_us / 1e6 / BUSY_SHARE)
     machines = max(NODES_PER_CELL, math.ceil(cells * NODES_PER_CELL / CORES_PER_MACHINE))
     return (
-        f"Calculation, not a measurement: at {row.cpu_us:.0f} microseconds per job and "
+        f"Calculation, not a measurement: at {job_us:.0f} microseconds per job and "
         f"{BUSY_SHARE:.0%} of a core per node, {TARGET_RATE:,} single submissions per second need "
         f"{cells} cells. With {NODES_PER_CELL} nodes each, that is {machines} machines of "
         f"{CORES_PER_MACHINE} cores. The cost of replication is not included."
     )
 
 
+def print_cpu(counts: list[int], jobs: int) -> None:
+    print("| cells | CPU per job (microseconds) | change |\n|---|---|---|")
+    found: list[float] = []
+    for count in counts:
+        with folder_with_admin_key() as folder:
+            found.append(asyncio.run(cpu_us(folder, count, jobs)))
+        print(f"| {count} | {found[-1]:.1f} | {found[-1] / found[0] - 1:+.0%} |", flush=True)
+    print(f"\n{calculation(found[-1])}\n")
+
+
+def print_memory(counts: list[int], pending: int) -> None:
+    print("| cells | empty node (MB) | bytes per pending job | change | range among the cells |")
+    print("|---|---|---|---|---|")
+    found: list[float] = []
+    for count in counts:
+        with folder_with_admin_key() as folder:
+            empty, per_job = asyncio.run(memory(folder, count, pending))
+        found.append(fmean(per_job))
+        print(
+            f"| {count} | {empty / 1e6:.1f} | {found[-1]:.0f} | {found[-1] / found[0] - 1:+.1%} | "
+            f"{min(per_job):.0f} to {max(per_job):.0f} |",
+            flush=True,
+        )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.cells", description=__doc__)
     parser.add_argument("--cells", default="1,2,4,8", help="numbers of cells, separated by commas")
     parser.add_argument("--jobs", type=int, default=20_000, help="jobs to run in each cell")
-    parser.add_argument("--pending", type=int, default=500_000, help="jobs to hold in each cell")
-    arguments = parser.parse_args()
-    if arguments.jobs < 1 or arguments.pending < BATCH:
-        parser.error(f"--jobs must be at least 1, and --pending at least {BATCH}")
-    print("| cells | CPU per job (microseconds) | change | bytes per pending job | change |")
-    print("|---|---|---|---|---|")
-    rows: list[Row] = []
-    with folder_with_admin_key() as folder:
-        for count in map(int, arguments.cells.split(",")):
-            rows.append(asyncio.run(measure(folder, count, arguments.jobs, arguments.pending)))
-            print(rows[-1].line(rows[0]), flush=True)
-    print(f"\n{calculation(rows[-1])}")
+    parser.add_argument("--pending", type=int, default=2_000_000, help="jobs to hold in each cell")
+    parser.add_argument("--only", choices=("cpu", "memory"), help="measure only this")
+    arguments, least = parser.parse_args(), 2 * READINGS * BATCH
+    if arguments.jobs < 1 or arguments.pending < least:
+        parser.error(f"--jobs must be at least 1, and --pending at least {least}")
+    counts = [*map(int, arguments.cells.split(","))]
+    if arguments.only != "memory":
+        print_cpu(counts, arguments.jobs)
+    if arguments.only != "cpu":
+        print_memory(counts, arguments.pending)
 
 
 if __name__ == "__main__":

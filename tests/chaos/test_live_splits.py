@@ -8,12 +8,13 @@ import sys
 import pytest
 
 from chaos.live.processes import ROOT
+from chaos.live.splits.__main__ import NAMES
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("scenario", ["under_load", "crashes", "afterwards", "restore"])
+@pytest.mark.parametrize("scenario", NAMES)
 def test_scenario(scenario: str) -> None:
     command = [sys.executable, "-m", "chaos.live.splits", scenario, "--any-time"]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

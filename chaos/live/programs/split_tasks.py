@@ -1,9 +1,14 @@
-"""The tasks of `chaos.live.splits`. Each start of a job is appended to the file SPLITS_BOOK."""
+"""The tasks of `chaos.live.splits`. Each start of a job is appended to the file SPLITS_BOOK.
+
+As a program, it submits a job for each argument and checks the results. It uses only what earlier
+releases offer, because it also runs with them.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -54,3 +59,13 @@ async def large(size: int) -> str:
 @app.task(name="hooked")
 async def hooked(ctx: Context, event: str = "", body: Any = None) -> None:
     note("hooked", ctx)
+
+
+async def submit_all(labels: list[str]) -> None:
+    async with app.client as client:
+        handles = [await client.submit("mark", label) for label in labels]
+        assert [await handle.result() for handle in handles] == labels
+
+
+if __name__ == "__main__":
+    asyncio.run(submit_all(sys.argv[1:]))

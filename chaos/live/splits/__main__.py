@@ -1,7 +1,8 @@
 """`python -m chaos.live.splits [SCENARIO ...]`: splits of cells with real processes.
 
 Without arguments it runs all scenarios. The exit code is 1 if a promise was broken or, without
---any-time, if a pause was too long.
+--any-time, if a pause was too long or the CPU time too high. All scenarios use TLS, API keys and
+encryption.
 """
 
 from __future__ import annotations
@@ -19,15 +20,16 @@ from pathlib import Path
 from quorate.cli.access.certificates import Pair, make_authority
 
 PORTS_NEEDED = 500
-NAMES = ("under_load", "crashes", "afterwards", "restore")
+NAMES = ("one_address", "under_load", "crashes", "afterwards", "restore")
 
 
 async def run(name: str, folder: Path, authority: Pair, options: argparse.Namespace) -> bool:
+    from chaos.live.processes import ROOT
     from chaos.live.splits.scenarios import LIMITS, SCENARIOS
     from chaos.live.splits.world import World
 
     try:
-        async with World(folder, authority, options.rate) as world:
+        async with World(folder, authority, options.rate, options.release or ROOT) as world:
             figures = await SCENARIOS[name](world)
     except Exception:
         print(f"{name} FAILED; the logs are in {folder}\n{traceback.format_exc()}", flush=True)
@@ -45,7 +47,12 @@ def main() -> int:
     parser = argparse.ArgumentParser("python -m chaos.live.splits", description=__doc__)
     parser.add_argument("scenarios", nargs="*", help=", ".join(NAMES))
     parser.add_argument("--rate", type=float, default=50.0, help="jobs per second and tenant (50)")
-    parser.add_argument("--any-time", action="store_true", help="accept long pauses")
+    parser.add_argument("--any-time", action="store_true", help="accept any pause and CPU time")
+    parser.add_argument(
+        "--release",
+        type=lambda text: Path(text).resolve(),
+        help="a checkout of an earlier release, from which to run the workers and some clients",
+    )
     parser.add_argument("--keep", action="store_true", help="keep the logs and the data folders")
     parser.add_argument("--first-port", type=int, help=f"use only {PORTS_NEEDED} ports from here")
     options = parser.parse_args()

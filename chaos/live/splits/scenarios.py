@@ -14,6 +14,7 @@ import aiohttp
 
 from chaos.live.processes import NodeChild
 from chaos.live.splits.world import Tenant, World, until
+from chaos.live.templates import cpu_seconds
 from quorate.clients.requests import job_request
 from quorate.errors import Conflict
 from quorate.worker.store_garbage_collection import StoreSweeper
@@ -23,10 +24,12 @@ Figures = dict[str, float]
 PENDING, BATCH = 100_000, 5_000
 LARGE_BYTES = 2 << 20
 HOOK_TOKEN = "a token of the sender"
-LIMITS = {
+CPU_SECONDS = 20.0
+PAUSES = {
     **dict.fromkeys(("moved_submit_pause_s", "moved_start_pause_s"), 5.0),
     **dict.fromkeys(("others_submit_pause_s", "others_start_pause_s"), 1.0),
 }
+LIMITS = {**PAUSES, "cpu_ratio": 1.1, "revocation_s": 2.0}
 
 
 async def require_one_owner(world: World, tenant: Tenant, source: str, into: str) -> None:
@@ -68,6 +71,45 @@ async def _require_each_second_once(tenant: Tenant) -> int:
     await until("the last tick", lambda: len(tenant.starts("tick")) >= len(times))
     assert len(tenant.starts("tick")) == len(times), "a tick ran twice"
     return len(times)
+
+
+async def one_address(world: World) -> Figures:
+    """Two cells serve workers and clients that know only `home`, and one outlives the other. A lone
+    cluster carries the same load at the same time, for a comparison of CPU time."""
+    async with world.another("lone") as lone:
+        await asyncio.gather(world.start_home(1), lone.start_home(1))
+        await world.add_cell("c2")
+        red, blue = await world.tenant("red", "c2"), await world.tenant("blue")
+        twin = await lone.tenant("red")
+        await asyncio.gather(world.hire(red), world.hire(blue), lone.hire(twin))
+        await asyncio.gather(*(world.submit_apart(each, "home", 20) for each in (red, blue)))
+        for tenant in (red, twin):
+            tenant.begin_load(world.rate)
+        await until("the direct way", lambda: red.client.transport.node == world.urls("c2"))
+        in_cell, alone = await asyncio.gather(
+            _cpu_per_job(world.cells["c2"][0], red), _cpu_per_job(lone.cells["home"][0], twin)
+        )
+        await twin.end_load()
+    began = time.monotonic()
+    await world.kill(world.cells["home"])
+    await world.submit_apart(red, "c2", 20)
+    await asyncio.sleep(5)
+    pauses = red.longest_pauses_s(began, time.monotonic())
+    await red.end_load()
+    await world.cells["home"][0].start()
+    await blue.flowing()
+    world.require_quiet_logs()
+    return {
+        **dict(zip(("others_submit_pause_s", "others_start_pause_s"), pauses, strict=True)),
+        "cpu_us": in_cell * 1e6,
+        "cpu_ratio": in_cell / alone,
+    }
+
+
+async def _cpu_per_job(node: NodeChild, tenant: Tenant) -> float:
+    before_s, jobs = cpu_seconds(node.pid), len(tenant.acks)
+    await asyncio.sleep(CPU_SECONDS)
+    return (cpu_seconds(node.pid) - before_s) / (len(tenant.acks) - jobs)
 
 
 async def under_load(world: World) -> Figures:
@@ -113,7 +155,7 @@ async def under_load(world: World) -> Figures:
     await asyncio.gather(red.end_load(), blue.end_load())
     world.require_quiet_logs()
     pauses = (*red.longest_pauses_s(began, ended), *blue.longest_pauses_s(began, ended))
-    return {**dict(zip(LIMITS, pauses, strict=True)), "ticks": ticks, "jobs": len(red.acks)}
+    return {**dict(zip(PAUSES, pauses, strict=True)), "ticks": ticks, "jobs": len(red.acks)}
 
 
 # What the logs show when a split has reached each step.
@@ -240,8 +282,29 @@ async def _restore(world: World, node: NodeChild, backup: str, *flags: str) -> N
     await node.start()
 
 
+async def _revocation_s(world: World, tenant: Tenant) -> float:
+    """Return how long it takes until every node refuses a revoked key."""
+    made = await world.admin.access.create("brief", "admin", tenant=tenant.name)
+    nodes = [node for cell in world.cells.values() for node in cell]
+    async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {made.key}"}) as session:
+
+        async def all_answer(status: int) -> bool:
+            for node in nodes:
+                async with session.get(f"{node.url}/v1/queues") as answer:
+                    if answer.status != status:
+                        return False
+            return True
+
+        await until("the new key to work", partial(all_answer, 200))
+        began = time.monotonic()
+        await world.admin.access.revoke(made.id)
+        await until("the revoked key to fail", partial(all_answer, 401), 0.01)
+        return time.monotonic() - began
+
+
 async def restore(world: World) -> Figures:
-    """Restore the old cell from backups that still have the moved tenant's jobs."""
+    """Revoke keys after a split, and restore the old cell from backups that still have the moved
+    tenant's jobs."""
     await world.start_home(1)
     red, blue = await world.tenant("red"), await world.tenant("blue")
     await _park(red, 200)
@@ -254,6 +317,7 @@ async def restore(world: World) -> Figures:
     await world.finish(await world.begin("cluster", "backup", backups[0]))
     await new.start()
     await world.split("home", "c2", red)
+    revocation_s = max([await _revocation_s(world, tenant) for tenant in (red, blue)])
     await world.hire(red, "default,parked")
     await until("the parked jobs", partial(_have_run, red, 200))
     await world.hire(blue, "*", key=world.admin_key)  # It would run any job that `home` has.
@@ -271,7 +335,7 @@ async def restore(world: World) -> Figures:
         assert len((await world.ask("c2", "/v1/schedules"))["items"]) == 1
     assert [cell.status for cell in await world.admin.cells.list()] == ["ready", "ready"]
     world.require_quiet_logs()
-    return {"restores": len(backups)}
+    return {"restores": len(backups), "revocation_s": revocation_s}
 
 
 def _have_run(tenant: Tenant, count: int) -> bool:
@@ -280,5 +344,5 @@ def _have_run(tenant: Tenant, count: int) -> bool:
 
 
 SCENARIOS: dict[str, Callable[[World], Awaitable[Figures]]] = {
-    each.__name__: each for each in (under_load, crashes, afterwards, restore)
+    each.__name__: each for each in (one_address, under_load, crashes, afterwards, restore)
 }

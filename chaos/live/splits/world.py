@@ -20,7 +20,7 @@ from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from chaos.live.processes import WORKER, Child, NodeChild, loopback_places
+from chaos.live.processes import ROOT, Child, NodeChild, loopback_places
 from quorate import Client
 from quorate.cli.access.certificates import Pair, issue
 from quorate.errors import QuorateError
@@ -28,6 +28,7 @@ from quorate.wire.tenants import Quotas
 
 PATIENCE_S = 120.0
 TENANTS = ("red", "blue", *(f"t{number}" for number in range(8)))
+PROGRAMS = ROOT / "chaos/live/programs"
 VALID = timedelta(days=90)
 
 
@@ -137,8 +138,10 @@ class World:
 
     admin: Client
 
-    def __init__(self, folder: Path, authority: Pair, rate: float) -> None:
+    def __init__(self, folder: Path, authority: Pair, rate: float, release: Path = ROOT) -> None:
+        """The workers, and the clients of `submit_apart`, come from the checkout `release`."""
         folder.mkdir()
+        self.release = release
         self.folder, self.rate, self._authority = folder, rate, authority
         self.store = (folder / "outputs").as_uri()
         keys = [secrets.token_hex(32), *(f"{each}={secrets.token_hex(32)}" for each in TENANTS)]
@@ -192,23 +195,34 @@ class World:
         return nodes
 
     async def start_home(self, size: int) -> None:
-        await self.start_nodes("home", size)
-        first = await self.client("")
+        self.admin_key = await self._start_cluster("home", size)
+        self.admin = await self.client(self.admin_key)
+
+    async def add_cell(self, name: str) -> None:
+        key = await self._start_cluster(name, 1)
+        assert (await self.admin.cells.add(name, self.urls(name), key)).status == "ready"
+
+    async def _start_cluster(self, cell: str, size: int) -> str:
+        """Start a new cluster, and return its first admin key."""
+        await self.start_nodes(cell, size)
+        first = await self.client("", cell)
 
         async def has_level() -> bool:
             return bool((await first.cluster(consistency="leader"))["feature_level"]["level"] >= 12)
 
         await until("feature level 12", has_level)
-        self.admin_key = (await first.access.init(grace=0)).key
+        key = (await first.access.init(grace=0)).key
         await first.close()
-        self.admin = await self.client(self.admin_key)
+        return key
 
     async def client(self, key: str, cell: str = "home") -> Client:
         urls, store = self.urls(cell), self.store
         client = Client(urls, key=key or None, retry_seconds=PATIENCE_S, large_outputs=store)
         return await self._stack.enter_async_context(client)
 
-    async def tenant(self, name: str) -> Tenant:
+    async def tenant(self, name: str, cell: str = "home") -> Tenant:
+        if cell != "home":
+            await self.admin.cells.place(name, cell)
         await self.admin.access.encrypt(name)
         await self.admin.access.set_quotas(name, Quotas(submissions_per_minute=None))
         key = (await self.admin.access.create("app", "admin", tenant=name)).key
@@ -218,14 +232,30 @@ class World:
 
     async def hire(self, tenant: Tenant, queues: str = "default", key: str = "") -> None:
         """Start a worker for the tenant, and wait until it has run a job."""
-        argv = [*WORKER, "chaos.live.programs.split_tasks:app", "--slots", "64", "--queues", queues]
+        argv = ["-m", "quorate", "worker", "split_tasks:app", "--slots", "64", "--queues", queues]
         env = {"QUORATE_NODES": self.urls(), "QUORATE_KEY": key or tenant.key}
         env |= {"SPLITS_BOOK": str(tenant.book), "QUORATE_LARGE_OUTPUTS": self.store}
-        worker = Child(f"worker-{tenant.name}-{next(self._numbers)}", argv, self.folder, env)
-        self.workers[tenant.name] = worker
-        self._children.append(worker)
-        await worker.start()
+        self.workers[tenant.name] = await self._start(f"worker-{tenant.name}", argv, env)
         await tenant.flowing()
+
+    async def submit_apart(self, tenant: Tenant, cell: str, count: int) -> None:
+        """Run jobs from a client in its own process, which knows only the nodes of `cell`."""
+        labels = [f"apart-{next(self._numbers)}" for _ in range(count)]
+        env = {"QUORATE_NODES": self.urls(cell), "QUORATE_KEY": tenant.key}
+        await self.finish(await self._start("client", ["-m", "split_tasks", *labels], env))
+        assert [len(tenant.starts(label)) for label in labels] == [1] * count
+
+    async def _start(self, name: str, argv: list[str], env: dict[str, str]) -> Child:
+        env = {**env, "PYTHONPATH": f"{self.release}{os.pathsep}{PROGRAMS}"}
+        argv = [sys.executable, "-P", *argv]  # -P keeps this checkout out of the import path.
+        child = Child(f"{name}-{next(self._numbers)}", argv, self.folder, env)
+        self._children.append(child)
+        await child.start()
+        return child
+
+    def another(self, name: str) -> World:
+        """Return a separate world with the same options."""
+        return World(self.folder / name, self._authority, self.rate, self.release)
 
     async def begin(self, *words: str, as_operator: bool = True) -> Child:
         """Start a `quorate` command with the admin's key."""
