@@ -1,0 +1,69 @@
+"""Splits of real nodes under faults. `python -m chaos.sim --world splits` runs many more."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from chaos.sim.splits.world import run_seed
+from cluster.cells import split_coordinator
+from cluster.history import History
+from cluster.machine import cells
+from cluster.machine.splitting import tenant_removal
+
+
+@pytest.mark.parametrize(
+    "seed", [7, 8, 15, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(16, 66))]
+)
+def test_a_split_keeps_its_invariants(seed: int) -> None:
+    report = run_seed(seed)
+    assert not report.failures, f"replay: python -m chaos.sim --world splits --seed {seed}"
+    assert report.acknowledged and report.outcome in ("done", "cancelled")
+
+
+@pytest.mark.nightly
+def test_a_seed_always_gives_the_same_run() -> None:
+    assert run_seed(15).digest == run_seed(15).digest != run_seed(8).digest
+
+
+def remove_nothing(*arguments: Any) -> Iterator[None]:
+    return iter(())
+
+
+async def wait_for_nothing(*arguments: Any) -> None:
+    return
+
+
+def erase_everything(history: History, tenants: Any, until_ms: int) -> None:
+    history._shown = frozenset(), until_ms
+
+
+def become_with_old_ids(state: Any, cell: Any, effects: Any, become: Any = cells.become) -> None:
+    next_job_id = state.next_job_id
+    become(state, cell, effects)
+    state.next_job_id = next_job_id
+
+
+MUTANTS = {
+    "the old cell keeps the jobs": (tenant_removal, "remove_tenants", remove_nothing, "kept data"),
+    "the new cell reuses ids": (cells, "become", become_with_old_ids, "ended twice"),
+    "the new cell loses the history": (History, "keep_only", erase_everything, "NotFound"),
+    "the new nodes are removed too early": (
+        split_coordinator.Splitter,
+        "_await_founding",
+        wait_for_nothing,
+        "exits",
+    ),
+}
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_broken_split_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, attribute, broken, text = MUTANTS[name]
+    monkeypatch.setattr(owner, attribute, broken)
+    failures = ("".join(run_seed(seed).failures) for seed in range(8, 40))
+    assert any(text in found for found in failures if found)
