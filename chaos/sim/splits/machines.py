@@ -10,6 +10,7 @@ import asyncio
 import dataclasses
 import functools
 import hashlib
+import itertools
 import os
 import random
 import shutil
@@ -22,8 +23,11 @@ from random import Random
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from aiohttp.client_proto import ResponseHandler
+
 import cluster.node
 from chaos.sim.raft.host import Pace, SimAside, SimDisk
+from cluster.api.http import fast_connection as served
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig
 from cluster.consensus.counters import Counters
@@ -42,6 +46,7 @@ from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 from cluster.vitals import Vitals
+from quorate.clients.connection import fast_connection as dialed
 from quorate.testing.simulation import network
 from quorate.testing.simulation.monkeypatching import replace
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
@@ -73,6 +78,24 @@ def patch_nodes(stack: ExitStack, world: World) -> None:
     replace(stack, hashlib, "scrypt", _scrypt)
     virtual = SimpleNamespace(monotonic=time.monotonic, random=random.random, token=os.urandom)
     stack.callback(surround, surround(virtual))
+    _order_sets(stack)
+
+
+def _order_sets(stack: ExitStack) -> None:
+    """Nodes and clients close their connections and cancel their tasks in the order of a set. Hash
+    those objects by a serial number, because their addresses differ from run to run."""
+    numbers = itertools.count()
+
+    def serial(self: Any) -> int:
+        try:
+            number: int = self._serial
+        except AttributeError:
+            number = self._serial = next(numbers)
+        return number
+
+    replace(stack, asyncio, "Task", type("Task", (asyncio.Task,), {"__hash__": serial}))
+    for kind in (Link, ResponseHandler, served.FastConnection, dialed.FastConnection):
+        replace(stack, kind, "__hash__", serial)
 
 
 class SlowLine(network.Line):
@@ -223,6 +246,10 @@ class SplitNode(Node):
         super().__init__(machine.settings, machine.world.clock, on_fatal=on_fatal)
         self.machine = machine
         self.host = MemoryHost(machine.pace)
+
+    def _build(self) -> None:
+        super()._build()
+        self.registry._verdicts._rng = Random(self.machine.name)
 
     def _consensus_config(self, support: Support = OWN) -> ConsensusConfig:
         sizes: dict[str, Any] = {"segment_bytes": SEGMENT_BYTES, **self.machine.world.log_sizes}
