@@ -15,7 +15,7 @@ from cluster.machine.splitting import tenant_removal
 
 
 @pytest.mark.parametrize(
-    "seed", [7, 8, 15, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(16, 66))]
+    "seed", [7, 345, 363, *(pytest.param(n, marks=pytest.mark.nightly) for n in range(8, 58))]
 )
 def test_a_split_keeps_its_invariants(seed: int) -> None:
     report = run_seed(seed)
@@ -25,7 +25,7 @@ def test_a_split_keeps_its_invariants(seed: int) -> None:
 
 @pytest.mark.nightly
 def test_a_seed_always_gives_the_same_run() -> None:
-    assert run_seed(15).digest == run_seed(15).digest != run_seed(8).digest
+    assert run_seed(363).digest == run_seed(363).digest != run_seed(7).digest
 
 
 def remove_nothing(*arguments: Any) -> Iterator[None]:
