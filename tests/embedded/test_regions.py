@@ -29,6 +29,7 @@ from cluster.consensus.members.member_list import config_entry, founded
 from cluster.consensus.members.regions_and_generations import Founding, Layout
 from cluster.consensus.read_only_views import applied_members, regions_of
 from cluster.consensus.regions import failover, lease, switchover_decisions
+from cluster.consensus.regions.new_generation_election import has_more_than
 from cluster.encryption_at_rest import TenantKeys
 from cluster.lost_jobs import find_losses
 from cluster.machine.audit.trail import Entry
@@ -254,6 +255,17 @@ def test_the_successor_changes_only_when_it_is_the_primary_or_is_removed() -> No
     assert successor("eu us", "us", "us") == "eu"
     assert successor("ap eu", "eu", "us") == "ap"
     assert successor("ap eu us", "ap eu us", "") == "ap"
+
+
+@pytest.mark.parametrize("committed", [31, 32])
+def test_the_tail_of_a_deposed_leader_neither_blocks_a_failover_nor_fences_a_member(
+    committed: int,
+) -> None:
+    """The founder's log ends with entry 32 of term 2. The member's log goes on to entry 40."""
+    founding = Founding(10**10, ("us1", "us2"), committed, 32, ((32, 2),))
+    deposed, ahead = (Mock(term_at=lambda i, t=term: 1 if i < 32 else t) for term in (1, 2))
+    assert not has_more_than(deposed, 31, founding)
+    assert has_more_than(ahead, 31, founding)
 
 
 async def test_one_late_reply_does_not_end_the_wait_for_the_lease(

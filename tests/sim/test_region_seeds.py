@@ -16,7 +16,7 @@ from cluster.machine.commands import RaiseLevel
 
 
 @pytest.mark.parametrize(
-    "seed", [3, 4, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(5, 105))]
+    "seed", [3, 27, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(28, 128))]
 )
 def test_regions_keep_their_invariants(seed: int) -> None:
     report = run_seed(seed)

@@ -32,7 +32,8 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
     """The start of a generation, which inherits the founder's log up to the index `cut`.
 
     The founder knew that the entries up to `committed` were committed. `tail` identifies the later
-    ones: it has a (first index, term) pair for each of their terms.
+    ones: it has a (first index, term) pair for each of their terms. If there are none, it has the
+    index and term of the entry at the cut.
 
     The operator `by` asked for it at the wall-clock time `at_ms`. `rank` is 0 if the founders were
     the designated successor. Otherwise another region may found the same generation, and `rank` is
@@ -61,6 +62,10 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
             return True
         terms = [own for first, own in self.tail if first <= index]
         return index <= self.cut and terms[-1:] == [term]
+
+    def ends_in(self, term: int) -> bool:
+        """Return whether the entry at the cut has this term. A restore does not record that."""
+        return not self.tail or self.tail[-1][1] == term
 
     def is_rival_of(self, other: Founding) -> bool:
         """Return whether two regions have founded the same generation. Two attempts of one region

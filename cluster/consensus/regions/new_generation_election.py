@@ -38,7 +38,8 @@ def has_more_than(journal: Journal, commit: int, founding: Founding) -> bool:
     if at_cut is None or after_cut is None:
         return False
     is_previous = generation_of(after_cut) < founding.generation
-    return is_previous and founding.inherits(founding.cut, at_cut)
+    # Entries that follow another entry at the cut are those of a deposed leader.
+    return is_previous and founding.ends_in(at_cut)
 
 
 class Founder(Side):
@@ -60,6 +61,7 @@ class Founder(Side):
         commit, tail = self._engine.commit_index, dict[int, int]()
         for index in range(commit + 1, journal.last_index + 1):
             tail.setdefault(journal.term_at(index) or 0, index)
+        tail = tail or {journal.last_term: journal.last_index}
         firsts = tuple((index, of) for of, index in tail.items())
         founding = Founding(
             term, founders, commit, journal.last_index, firsts, order.at_ms, order.by, rank
