@@ -49,7 +49,8 @@ class RegionWatch(Actor):
         self._call_in(CHECK_S, self.tell, "check")
 
     def check(self) -> None:
-        """Update this node's obstacle, and the number of entries that may be in flight."""
+        """Record which encryption keys this node lacks, and allow more log entries in flight if
+        the voters are in several regions."""
         if (regions := regions_of(self._raft.consensus)) is None:
             return
         regions.obstacle = self.missing_keys()

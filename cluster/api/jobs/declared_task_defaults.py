@@ -191,7 +191,8 @@ def given_options(request: Any) -> frozenset[str]:
 
 @lru_cache(maxsize=256)
 def _given(kinds: tuple[type, ...]) -> frozenset[str]:
-    """Takes the types of the values, which most requests have in common."""
+    """Returns the names of the options that a request sets. It takes only the types of their
+    values, which most requests have in common, so that the result can be cached."""
     pairs = zip(OPTIONS, kinds, strict=True)
     return frozenset(name for name, kind in pairs if kind not in (NoneType, UnsetType))
 
