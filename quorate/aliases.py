@@ -263,7 +263,7 @@ MOVED: dict[str, str] = {
     "quorate.contrib.outbox.databases": "quorate.contrib.outbox.database_drivers",
     "quorate.contrib.outbox.handing_over": "quorate.contrib.outbox.batch_submission",
     "quorate.contrib.outbox.lanes": "quorate.contrib.outbox.deferred_rows",
-    "quorate.contrib.outbox.models": "quorate.contrib.outbox.sqlalchemy_table",
+    "quorate.contrib.outbox.models": "quorate.contrib.outbox.sqlalchemy_metadata",
     "quorate.contrib.outbox.outbox_handles": "quorate.contrib.outbox.placeholder_handles",
     "quorate.contrib.outbox.sessions": "quorate.contrib.outbox.sqlalchemy_sessions",
     "quorate.contrib.outbox.submitting": "quorate.contrib.outbox.write_jobs",

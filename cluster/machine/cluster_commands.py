@@ -72,6 +72,10 @@ NOUN = Noun(
     },
     commands=(BeginLife, BeginFencedLife, BeginGeneration),
     audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},
-    reducers=("incarnation.restore_reducers", "time.set_back_reducer", "feature_level_upgrade"),
+    reducers=(
+        "incarnation.advance_ids_and_tokens",
+        "time.set_back_reducer",
+        "feature_level_upgrade",
+    ),
     look=_audit_view,
 )

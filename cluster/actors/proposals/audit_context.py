@@ -8,7 +8,7 @@ from contextvars import ContextVar
 
 import msgspec
 
-from cluster.machine.audit.audited_commands import AUDITED
+from cluster.machine.audit.apply_and_audit import AUDITED
 from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import Command
 from cluster.machine.levels import HOLDS

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import own_task, told
-from cluster.machine.audit.audited_commands import AUDITED
+from cluster.machine.audit.apply_and_audit import AUDITED
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.commands import decode_command
 from cluster.machine.queues import EVERY

@@ -12,5 +12,5 @@ NOUN = Noun(
     later={HOLDS: (AuditShares, AuditDefinitions)},
     tables=(Audit, AuditShares, AuditDefinitions),
     commands=(Signed, NoteAct),
-    reducers=("audit.audited_commands",),
+    reducers=("audit.apply_and_audit",),
 )

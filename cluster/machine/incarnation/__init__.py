@@ -2,5 +2,5 @@
 
 The restored cluster must not reuse ids, versions or fencing tokens that the old cluster issued
 after the backup. `restored_counters` chooses the new starting values on the leader, and
-`restore_reducers` applies them.
+`advance_ids_and_tokens` applies them.
 """

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from .placeholder_handles import NotSubmitted, Written
     from .relay import Relay
-    from .sqlalchemy_table import outbox_table
+    from .sqlalchemy_metadata import outbox_table
     from .table import OutboxMissing, table_sql
     from .write_jobs import submit, submit_sync
 
@@ -22,7 +22,7 @@ _HOME = {
     "submit": "write_jobs",
     "submit_sync": "write_jobs",
     "OutboxMissing": "table",
-    "outbox_table": "sqlalchemy_table",
+    "outbox_table": "sqlalchemy_metadata",
     "table_sql": "table",
     "NotSubmitted": "placeholder_handles",
     "Written": "placeholder_handles",

@@ -15,7 +15,7 @@ import sqlalchemy
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Mapper, Session, mapperlib, scoped_session
 
-from .sqlalchemy_table import declared_tables
+from .sqlalchemy_metadata import declared_tables
 from .table import TABLE
 
 logger = logging.getLogger("quorate.outbox")
