@@ -224,7 +224,9 @@ class LockLost(QuorateError):
     code = "lock_lost"
 
     def __init__(self, name: str) -> None:
-        super().__init__(f"lock {name} is lost: it could not be renewed in time")
+        super().__init__(
+            f"lock {name} is lost: its lease expired or the cluster refused to renew it"
+        )
         self.name = name
 
 

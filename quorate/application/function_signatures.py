@@ -197,7 +197,8 @@ def parameters_of(function: Callable[..., Any], name: str) -> list[inspect.Param
     for parameter in parameters:
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
             raise TaskDefinitionError(
-                f"task {name}: parameter {parameter} cannot be filled from a payload"
+                f"task {name}: parameter {parameter} cannot be filled from a payload, because "
+                "arguments are passed by name: avoid *args, **kwargs and positional-only parameters"
             )
     return parameters
 

@@ -231,7 +231,7 @@ def declare(
         if not isinstance(given, Flow) and given not in app.tasks.values():
             raise TaskDefinitionError(
                 "the decorators are in the wrong order, or the function is not a task: put "
-                "@app.template above @app.task, or call it with a flow"
+                "@app.template above @app.task, or call it with a workflow"
             )
         if isinstance(given, Flow) and options:
             raise TaskDefinitionError(

@@ -339,7 +339,8 @@ class Flow:
         unknown = [edge.step for edge in edges if edge.step not in self.steps]
         if unknown:
             raise TaskDefinitionError(
-                f"step {step_id} waits for {unknown[0]}, a step of another workflow"
+                f"step {step_id} waits for {unknown[0]}, which is a step of another workflow "
+                "or is not declared yet"
             )
         return {"after": edges, "join": "all" if join == "ended" else join}
 

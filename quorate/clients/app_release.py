@@ -62,5 +62,8 @@ def known_release(asked: str) -> str:
 def require_release(name: str) -> str:
     """Returns `name` if it is a valid release name, and raises ValueError otherwise."""
     if not isinstance(name, str) or not 0 < len(name) <= LABEL_CHARACTERS_MAX or not is_label(name):
-        raise ValueError(f"release {name!r} is invalid: write a commit or a version, such as 4f2c")
+        raise ValueError(
+            f"release {name!r} is invalid: write a commit or a version, such as 4f2c, as a string "
+            f"of 1 to {LABEL_CHARACTERS_MAX} printable characters without spaces at the ends"
+        )
     return name

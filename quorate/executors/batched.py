@@ -67,7 +67,8 @@ class Batched(Executor):
             hash(key)
         except (AttributeError, KeyError, TypeError) as error:
             raise PayloadInvalid(
-                f"the job has no key for its batch: {type(error).__name__}: {error}"
+                "the job has no key for its batch, because the key is missing from its payload, "
+                f"cannot be computed or is not hashable: {type(error).__name__}: {error}"
             ) from error
         return self._wait(key, item, get_context)
 

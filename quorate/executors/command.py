@@ -149,7 +149,7 @@ class Command(Executor):
         if exit_code is None:
             raise CommandFailed(
                 "the command has ended, but its exit code was taken by a task of this worker that "
-                "calls os.wait() or ignores SIGCHLD: run that one with a process of its own"
+                'calls os.wait() or ignores SIGCHLD: declare that task with kind="process"'
             )
         if exit_code != 0:
             raise CommandFailed(_describe(exit_code, err.text()))

@@ -157,7 +157,11 @@ def isolate(policy: Policy) -> None:
     if knows_system_calls():
         _filter_system_calls(libc, policy)
     elif not policy["namespaces"]:
-        raise OSError(errno.ENOTSUP, f"cannot deny the network on {os.uname().machine}")
+        raise OSError(
+            errno.ENOTSUP,
+            "the sandbox cannot deny the network: it has no system call filter for "
+            f"{os.uname().machine}, and namespaces are not available",
+        )
     _drop_capabilities(libc)
 
 

@@ -104,8 +104,9 @@ class SandboxSetup:
                 )
         if options.processes_max < 0 or (options.processes_max and not options.cgroup):
             raise ValueError(
-                "the sandbox's limit on processes must be positive and needs a cgroup: add "
-                "--sandbox-cgroup"
+                "the sandbox's limit on processes must not be negative"
+                if options.processes_max < 0
+                else "the sandbox's limit on processes needs a cgroup: add --sandbox-cgroup"
             )
         self._cgroup_limits = {"pids.max": options.processes_max or PROCESSES_MAX}
         if memory_bytes:

@@ -161,7 +161,9 @@ class Interruptions:
             async with asyncio.timeout(END_SECONDS):
                 return await self._run(stub)
         except TimeoutError:
-            raise NotDurable(f"task {self._task.name} does not finish {when}") from None
+            raise NotDurable(
+                f"task {self._task.name} does not finish within {END_SECONDS:g} s {when}"
+            ) from None
 
     def _difference(self, outcome: Outcome, again: Script | None, store: MemoryStore) -> str:
         """Describes how the replay differed from the uninterrupted run, or returns an empty

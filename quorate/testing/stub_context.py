@@ -126,7 +126,7 @@ class RecordingPort:
 def _logical_time(nominal_at: datetime, start: datetime | None) -> LogicalTime:
     zone = getattr(nominal_at.tzinfo, "key", "UTC")
     if zone == "UTC" and nominal_at.utcoffset() != timedelta(0):
-        raise ValueError("nominal_at needs a time zone: use UTC or a ZoneInfo")
+        raise ValueError("nominal_at needs a time zone: use UTC or a ZoneInfo, not a fixed offset")
     start = start or nominal_at - timedelta(days=1)
     nominal_ms, start_ms = (round(each.timestamp() * 1000) for each in (nominal_at, start))
     return LogicalTime(nominal_ms, start_ms, zone, "test")

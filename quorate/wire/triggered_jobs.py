@@ -38,7 +38,8 @@ def _has_no_key(request: Any) -> Broken | None:
     has_more = request.delay_max_seconds is not None or request.on_conflict != "in_order"
     if request.key is None and has_more:
         return "/key", (
-            "this needs a key: give the JSON pointer of the key in the body, such as /customer"
+            "delay_max_seconds and on_conflict need a key: give the JSON pointer of the key in "
+            "the body, such as /customer"
         )
     return None
 

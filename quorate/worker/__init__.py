@@ -172,7 +172,7 @@ class Worker:
         app = application_of(app)
         slots = slots if slots is not None else processes or DEFAULT_SLOTS
         if slots < 1 or (processes is not None and processes < 1):
-            raise ValueError("a worker needs at least one slot")
+            raise ValueError("a worker needs at least one slot, and processes must be at least 1")
         if protocol not in LINKS:
             raise ValueError(f"unknown protocol {protocol!r}: use {' or '.join(LINKS)}")
         if process_jobs_max < 0 or process_memory_max < 0:

@@ -36,14 +36,14 @@ class OutageLog:
             self._pause_seconds = min(2 * self._pause_seconds, AGAIN_MAX_SECONDS)
             self._again_at = now + self._pause_seconds
             logger.warning(
-                "the cluster has been unreachable for %.0f s, still trying: %s",
+                "the worker has failed to connect for %.0f s, still trying: %s",
                 now - self._since,
                 reason,
             )
         elif reason not in self._reasons and len(self._reasons) < REASONS_MAX:
-            logger.info("the cluster is not reachable yet: %s", reason)
+            logger.info("the worker cannot connect to the cluster yet: %s", reason)
         else:
-            logger.debug("the cluster is not reachable yet: %s", reason)
+            logger.debug("the worker cannot connect to the cluster yet: %s", reason)
         if len(self._reasons) < REASONS_MAX:
             self._reasons.add(reason)
 

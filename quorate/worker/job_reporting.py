@@ -99,8 +99,8 @@ class JobPort:
         after = len(self._waiting)
         if before == WAITING_MAX < after:
             logger.warning(
-                "%d jobs wait here for others. Further waiting jobs keep their slots, "
-                "which can cause a deadlock. Use a workflow, which holds no slots",
+                "%d jobs on this worker wait for other jobs. Further waiting jobs keep their "
+                "slots, which can cause a deadlock. Use a workflow, which holds no slots",
                 before,
             )
         if change := min(after, WAITING_MAX) - min(before, WAITING_MAX):

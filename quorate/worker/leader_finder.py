@@ -61,7 +61,8 @@ class LeaderFinder:
             reachable = node
         if reachable is None:
             raise LinkLost(
-                f"the worker cannot reach the cluster: none of {', '.join(sorted(asked))} answers"
+                f"the worker cannot reach the cluster: none of {', '.join(sorted(asked))} answers "
+                "as a current Quorate node"
             )
         # This node knows no leader, but may have become the leader when the worker connects.
         return Way(reachable, reachable)

@@ -23,8 +23,8 @@ class KeyRefused(Exception):
 
     def __init__(self, node: str) -> None:
         super().__init__(
-            f"{masked(node)} does not take this worker's key: give it one of role worker, in "
-            "QUORATE_KEY or with --key-file"
+            f"{masked(node)} does not take this worker's key, or the worker has none: set an API "
+            "key with the role worker in QUORATE_KEY or with --key-file"
         )
 
 

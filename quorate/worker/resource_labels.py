@@ -24,7 +24,10 @@ def resource_labels(resources: Mapping[str, float]) -> dict[str, str]:
     """Returns the labels for these resources. Raises ValueError for an invalid amount."""
     for name, amount in resources.items():
         if not name or not math.isfinite(amount) or not 0 <= amount <= AMOUNT_MAX:
-            raise ValueError(f"resource {name!r} takes 0 to {AMOUNT_MAX}, not {amount!r}")
+            raise ValueError(
+                f"a resource needs a name and an amount from 0 to {AMOUNT_MAX}, "
+                f"not {name!r}={amount!r}"
+            )
     return {
         RESOURCE + name: f"{amount:.3f}".rstrip("0").rstrip(".")
         for name, amount in resources.items()

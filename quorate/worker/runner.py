@@ -323,9 +323,10 @@ class Runner(JobTasks):
         if not run.is_hung and now - run.stop_since >= HUNG_SECONDS:
             run.is_hung = True
             logger.error(
-                "job %s (%s) hangs: nothing can stop it, although it was told to stop",
+                "job %s (%s) hangs: it is still running %g s after it was told to stop",
                 run.key[0],
                 run.kind.name,
+                HUNG_SECONDS,
             )
             self.on_hung(run)
             if self._changed is not None:

@@ -256,7 +256,11 @@ class StepLink:
         return [(await self._post([move]))[0] for move in moves]
 
     def _log_outage(self, error: QuorateError) -> None:
-        logger.warning("durable functions wait until the cluster can save their steps: %s", error)
+        logger.warning(
+            "durable functions are paused, because a request to read or save their steps failed; "
+            "retrying: %s",
+            error,
+        )
 
     async def close(self) -> None:
         for task in self._requests:

@@ -105,7 +105,7 @@ class StreamLink:
             async with asyncio.timeout(LEAVE_SECONDS):
                 await self._left.wait()
         except TimeoutError:
-            logger.warning("the worker stopped without deregistering, because no node answered")
+            logger.warning("the worker stopped before the cluster confirmed its deregistration")
 
     # -- one connection ------------------------------------------------------------------------
 
@@ -138,7 +138,10 @@ class StreamLink:
             self._learn(error)
             if error.status != NOT_LEADER_STATUS:  # The response did not come from a node.
                 self._finder.missed(way.leader)
-            raise LinkLost(f"{url} is not the leader (HTTP status {error.status})") from error
+            raise LinkLost(
+                f"{url} refused the worker's WebSocket with HTTP status {error.status}: it is "
+                "not the leader, or not a Quorate node, or a proxy does not forward WebSockets"
+            ) from error
         except (aiohttp.ClientError, TimeoutError, OSError):
             self._finder.missed(way.leader)
             raise
@@ -170,7 +173,10 @@ class StreamLink:
         async with asyncio.timeout(REGISTER_SECONDS):
             answer = await self._next(socket)
         if not isinstance(answer, from_node.Registered):
-            raise LinkLost(f"{url} did not answer the worker's registration")
+            raise LinkLost(
+                f"{url} answered the worker's registration with an unexpected frame "
+                f"({type(answer).__name__})"
+            )
         identity.worker_id = parts.runner.worker_id = answer.worker_id
         parts.runner.trace_seed, parts.runner.trace_below = traces.told(answer.speaks)
         self._ttl_seconds = max(0.3, answer.ttl_seconds)

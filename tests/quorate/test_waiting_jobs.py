@@ -112,4 +112,4 @@ async def test_beyond_a_bound_they_keep_their_slots(
     async with Worker(app, slots=4):
         for job in await parent.submit_many([None] * 5):
             await job.result(60)
-    assert "2 jobs wait here for others. Further waiting jobs keep their slots" in caplog.text
+    assert "2 jobs on this worker wait for other jobs. Further waiting jobs keep" in caplog.text

@@ -155,7 +155,7 @@ async def test_a_worker_whose_key_has_ended_says_so_once(
     await cluster.start_worker(protocol="poll")
     cluster.refuse = ["unauthorized"] * 4
     await cluster.until(lambda: not cluster.refuse)
-    said = [record for record in caplog.records if "not reachable yet" in record.getMessage()]
+    said = [record for record in caplog.records if "cannot connect to" in record.getMessage()]
     assert len(said) == 1
 
 

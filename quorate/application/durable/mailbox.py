@@ -132,7 +132,7 @@ def _id_of(message: Message[Any] | str) -> str:
     if not isinstance(found, str) or not re.fullmatch("[0-9]{1,15}", found):
         raise StepRefused(
             "A reply needs the message that ctx.receive has returned, or its id, and got "
-            f"{type(message).__name__}."
+            f"{repr(message[:40]) if isinstance(message, str) else type(message).__name__}."
         )
     return found
 

@@ -49,8 +49,8 @@ def send(context: Context, piece: Any) -> Awaitable[None]:
     text = payloads.encode_result(piece)
     if len(text) > PIECE_BYTES_MAX:
         raise PieceRefused(
-            f"a stream chunk may have at most {PIECE_BYTES_MAX >> 10} KiB, but this one "
-            f"has {len(text) >> 10} KiB: send it in parts, or return it as the result"
+            f"a stream chunk may have at most {PIECE_BYTES_MAX >> 10} KiB of JSON, but this one "
+            f"has {len(text):,} bytes: send it in parts, or return it as the result"
         )
     step = b""
     if context.has_steps and (running := STEP.get()) is not None:

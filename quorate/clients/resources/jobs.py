@@ -31,7 +31,8 @@ def _selection(ids: Iterable[str] | None, filters: Mapping[str, Any]) -> BulkReq
     chosen = {name: value for name, value in filters.items() if value is not None}
     if (ids is None) == (not chosen):
         raise ValueError(
-            "give either ids or at least one of status, queue, name, tag, metadata, description"
+            "select the jobs either by ids or by a filter, but not by both; the filters include "
+            "status, queue, name, tag, metadata and description"
         )
     if ids is None:
         return BulkRequest(filter=JobFilterRequest(**chosen))
