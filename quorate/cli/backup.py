@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from .command_helpers import Shown, ask, done
 from .offline_commands import offline
 from .options import Commands, leaf, option
-from .output import print_table
+from .output import counted, print_table
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -69,7 +69,7 @@ async def run_take(client: Client, args: argparse.Namespace) -> Shown:
     take = client.backups.put if is_address(args.to) else client.backups.save
     level = getattr(args, "consistency", None)
     manifest = await take(args.to, history=args.history, consistency=level)
-    live = f", {manifest['jobs']} live jobs" if "jobs" in manifest else ""
+    live = f", {counted(manifest['jobs'], 'live job')}" if "jobs" in manifest else ""
     at = f" at log index {manifest['index']}{live}{_history_gaps(manifest)}"
     to = without_credentials(args.to)  # The URL may be signed, and this output may be logged.
     return done(f"{to}: backup{at}", {"to": to, **manifest})
@@ -112,7 +112,8 @@ def _show_verified(result: dict[str, Any]) -> None:
         print(f"finished jobs in the backup: {result['history_rows']}")
     if log is not None:
         print(
-            f"the archived log in {log['at']} reaches {log['to_time']}, log index {log['to_index']}"
+            f"the archived log in {log['at']} reaches {log['to_time']}, log index "
+            f"{log['to_index']}: this is the latest point to which you can restore"
         )
 
 
@@ -123,9 +124,10 @@ def _show_list(result: list[dict[str, Any]]) -> None:
 
 def _show_restored(result: dict[str, Any]) -> None:
     print(
-        f"{result['data']}: node {result['node']} with the state of {result['state_at']}, "
-        f"{_counts(result)}"
+        f"{result['data']}: restored node {result['node']} from the backup taken at "
+        f"{result['created_at']}"
     )
+    print(f"the last applied log entry is from {result['state_at']}, {_counts(result)}")
     print(f"index {result['index']}, digest {result['digest']}: must be the same on all nodes")
     if result["quiet"]:
         print(
@@ -136,6 +138,6 @@ def _show_restored(result: dict[str, Any]) -> None:
 
 
 def _counts(result: dict[str, Any]) -> str:
-    names = {"jobs": "live jobs", "dead_letters": "dead letters", "schedules": "schedules"}
-    counts = ", ".join(f"{result[key]} {name}" for key, name in names.items())
+    names = {"jobs": "live job", "dead_letters": "dead letter", "schedules": "schedule"}
+    counts = ", ".join(counted(result[key], name) for key, name in names.items())
     return f"log index {result['index']}: {counts}"

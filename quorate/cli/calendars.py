@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from .command_helpers import Shown, ask, done, plain
 from .generated_crud_commands import add_list
 from .options import Commands, UsageError, leaf, option, with_client
-from .output import print_item, print_rows, print_table, wants_json
+from .output import counted, print_item, print_rows, print_table, wants_json
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -218,7 +218,7 @@ async def run_delete(client: Client, args: Namespace) -> Shown:
 
 
 def _days_of(view: CalendarView) -> Shown:
-    return done(f"calendar {view.name} has {len(view.days)} days", view)
+    return done(f"calendar {view.name} has {counted(len(view.days), 'day')}", view)
 
 
 def _labelled(words: list[str]) -> dict[Any, str]:

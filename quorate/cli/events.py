@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from ..errors import NotFound
 from .command_helpers import Shown, ask, done, rows
 from .options import Commands, UsageError, json_value, leaf, option, with_client
-from .output import print_done
+from .output import counted, print_done
 from .triggered_job_options import add_started, started
 
 if TYPE_CHECKING:
@@ -121,7 +121,8 @@ def run_send(args: argparse.Namespace) -> int:
     payload = msgspec.UNSET if args.payload is None else json_value(args.payload)
     sent = with_client(args, lambda client: client.events.send(args.name, payload, ttl=args.ttl))
     summary = (
-        f"event {sent.name} reached {sent.delivered} steps and started {len(sent.job_ids)} jobs"
+        f"event {sent.name} reached {counted(sent.delivered, 'step')} "
+        f"and started {counted(len(sent.job_ids), 'job')}"
     )
     data = {"name": sent.name, "delivered": sent.delivered, "job_ids": sent.job_ids}
     print_done(args, summary, data)

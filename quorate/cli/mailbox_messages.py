@@ -35,7 +35,7 @@ def add(verbs: Commands) -> None:
         )
         option(
             parser, "--submit", scope=SCOPE, nargs="?", const="", metavar="JSON",
-            help="submit the job, with this payload, unless a job has the key",
+            help="if no job has the --unique-key, first submit one with this payload",
         )  # fmt: skip
         option(
             parser,

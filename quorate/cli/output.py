@@ -122,6 +122,11 @@ def complain(problem: object) -> None:
     print(f"quorate: {masked(' '.join(str(problem).split()))}", file=sys.stderr)
 
 
+def counted(count: int, noun: str) -> str:
+    """Formats a count with a noun whose plural ends in s: `1 job`, `2 jobs`."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
 def money(micros: int) -> str:
     """Formats an amount with all six decimals, so that rows add up to the totals exactly."""
     return f"{micros // 1_000_000}.{micros % 1_000_000:06d}"

@@ -10,7 +10,7 @@ from .abort_countdown import goes_on, is_watched, yes_option
 from .command_helpers import Shown, ask, done, item, plain, rows
 from .generated_crud_commands import add_list, add_show
 from .options import Commands, UsageError, leaf, option, seconds, with_client
-from .output import print_done, wants_json
+from .output import counted, print_done, wants_json
 from .progress import progress
 from .undo import bulk_undo_hint
 
@@ -109,13 +109,13 @@ def add_tasks(verbs: Commands) -> None:
 async def run_pause(client: Client, args: Namespace) -> Shown:
     """Runs `quorate queues pause`."""
     view = await client.queues.pause(args.name, note=args.note)
-    return done(f"queue {view.name} is paused; {view.running} jobs still run", view)
+    return done(f"queue {view.name} is paused; {counted(view.running, 'job')} still running", view)
 
 
 async def run_resume(client: Client, args: Namespace) -> Shown:
     """Runs `quorate queues resume`."""
     view = await client.queues.resume(args.name)
-    return done(f"queue {view.name} is resumed, with {view.ready} jobs ready", view)
+    return done(f"queue {view.name} is resumed, with {counted(view.ready, 'job')} ready", view)
 
 
 async def run_limit(client: Client, args: Namespace) -> Shown:
@@ -139,13 +139,13 @@ def run_purge(args: Namespace) -> int:
     if is_watched(args):
         view = with_client(args, lambda client: client.queues.get(args.name))
         pending = view.scheduled + view.ready + view.retrying
-        if not goes_on(f"cancel {pending} jobs of queue {args.name}"):
+        if not goes_on(f"cancel {counted(pending, 'job')} of queue {args.name}"):
             print("nothing was changed")
             return 1
     with progress(lambda: PURGED_IN_PART) as tell:
         result = with_client(args, lambda client: client.queues.purged(args.name, tell=tell))
     undo_hint = bulk_undo_hint(args, result.undo)
-    text = f"cancelled {result.cancelled} jobs of queue {args.name}{undo_hint}"
+    text = f"cancelled {counted(result.cancelled, 'job')} of queue {args.name}{undo_hint}"
     print_done(args, text, {"cancelled": result.cancelled, "undo": result.undo})
     return 0
 

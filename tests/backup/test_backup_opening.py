@@ -162,7 +162,11 @@ def test_a_list_names_what_was_meant_to_be_a_backup(
     [
         (["list", "{}"], "CREATED_AT                INDEX  BYTES"),
         (["verify", "{}/b.tar"], "a valid backup taken at 1970-01-01T00:00:01.000Z, log index 30"),
-        (["restore", "{}/b.tar", "--", *FLAGS, "--data", "{}/d"], "state of 1970-01-01T00:00:03"),
+        (
+            ["restore", "{}/b.tar", "--", *FLAGS, "--data", "{}/d"],
+            "backup taken at 1970-01-01T00:00:01.000Z\n"
+            "the last applied log entry is from 1970-01-01T00:00:03",
+        ),
     ],
 )
 def test_people_at_a_terminal_read_text(

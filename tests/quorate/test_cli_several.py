@@ -86,10 +86,10 @@ async def test_people_see_how_many_jobs_they_cancel_before_they_do(
         code, text = await run(*cancel)
         assert (code, text.splitlines()[0]) == (0, "cancelled 3 jobs")
         assert text.splitlines()[1].startswith("to undo this within an hour: quorate undo ")
-        assert (await run(*purge))[1].startswith("cancelled 1 jobs of queue q\nto undo this")
+        assert (await run(*purge))[1].startswith("cancelled 1 job of queue q\nto undo this")
         assert told == [
             f"quorate: about to cancel {what} in 3 s; press Ctrl-C to abort"
-            for what in ("3 jobs", "4 jobs of queue q", "3 jobs", "1 jobs of queue q")
+            for what in ("3 jobs", "4 jobs of queue q", "3 jobs", "1 job of queue q")
         ]
         assert await run(*cancel, "--yes") == (0, "cancelled 0 jobs\n")
         assert await run(*purge, "--yes") == (0, "cancelled 0 jobs of queue q\n")

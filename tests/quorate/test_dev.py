@@ -98,7 +98,7 @@ async def test_dev_starts_works_and_ends_all_its_children(tmp_path: Path, number
     assert process.stdout is not None
     seen = ""
     async with asyncio.timeout(100):
-        while "1 nodes and 1 workers run" not in seen:
+        while "1 node and 1 worker run" not in seen:
             line = (await process.stdout.readline()).decode()
             assert line, seen
             seen += line

@@ -169,7 +169,8 @@ def _event(
         )
     if (last - first).days > EVENT_DAYS_MAX:
         raise CalendarRefused(
-            f"the holiday is too long: it lasts from {first} to {last}: correct one of these dates"
+            f"the holiday lasts from {first} to {last}, longer than the limit of "
+            f"{EVENT_DAYS_MAX} days: correct one of these dates"
         )
     begins = _time(start, _cell(cells, columns, "start_time"))
     ends = _time(end, _cell(cells, columns, "end_time")) if end is not None else None

@@ -9,7 +9,7 @@ from ...clients.connection.url_paths import path_of
 from ...wire.parsing.app_release_label import RELEASE
 from ..command_helpers import Shown, ask, done, rows
 from ..options import Commands, UsageError
-from ..output import complain, print_rows, wants_json
+from ..output import complain, counted, print_rows, wants_json
 from ..pagination import all_of
 
 if TYPE_CHECKING:
@@ -106,7 +106,9 @@ async def run_drain(client: Client, args: Namespace) -> Shown:
         raise UsageError("give either the id of a worker or --release")
     if args.release is not None:
         count = await _drain_release(client, args.release)
-        return done(f"{count} workers of release {args.release} are draining", {"count": count})
+        return done(
+            f"draining {counted(count, 'worker')} of release {args.release}", {"count": count}
+        )
     answer = await client.transport.json("POST", path_of("workers", args.id, "drain"))
     return done(f"worker {args.id} is draining", answer or {"worker_id": args.id})
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..command_helpers import Shown, ask, done
 from ..options import Commands, UsageError, seconds
+from ..output import counted
 from .job_options import NOTES, metadata_option, notes_of
 
 if TYPE_CHECKING:
@@ -46,13 +47,15 @@ async def run_clone(client: Client, args: Namespace) -> Shown:
     wanted = {name: value for name, value in flags.items() if value is not None}
     if args.id is not None:
         if wanted or args.dry_run or args.ended_within is not None:
-            raise UsageError("give an id, or a filter with its options, but not both")
+            raise UsageError(
+                "a job id cannot be combined with a filter, --dry-run or --ended-within"
+            )
         view = await client.jobs.clone(args.id, from_step=args.from_step)
         return done(f"job {view.job_id} is a clone of job {args.id}", view)
     if not wanted or "" in wanted.values() or args.from_step is not None:
         raise UsageError(
-            "select the jobs with an id (optionally with --from STEP), or with "
-            f"--{', --'.join([*FILTERS, *NOTES])}"
+            "give a job id, or a filter with non-empty values "
+            f"(--{', --'.join([*FILTERS, *NOTES])}); --from works only with a job id"
         )
     body: dict[str, Any] = {"filter": wanted, "dry_run": args.dry_run}
     if args.ended_within is not None:
@@ -60,7 +63,8 @@ async def run_clone(client: Client, args: Namespace) -> Shown:
         since = now - timedelta(seconds=min(args.ended_within, now.timestamp() - 1))
         body["ended_since"] = since.isoformat()
     count = await _clone(client, body)
-    summary = f"{count} jobs match; nothing was changed" if args.dry_run else f"cloned {count} jobs"
+    jobs, match = counted(count, "job"), "matches" if count == 1 else "match"
+    summary = f"{jobs} {match}; nothing was changed" if args.dry_run else f"cloned {jobs}"
     return done(summary, {"count": count})
 
 

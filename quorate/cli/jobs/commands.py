@@ -16,6 +16,7 @@ from ..for_each_item import do_each
 from ..options import Commands, UsageError, command, json_value, leaf, option, seconds, with_client
 from ..output import (
     complain,
+    counted,
     money,
     print_done,
     print_item,
@@ -314,9 +315,10 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
         body |= {"dry_run": True, **steps.failed_steps_of(args)}
         answer = with_client(args, lambda c: c.transport.json("POST", f"/v1/jobs/{verb}", body))
         count, more = len(answer["items"]), answer["more"]
-        jobs = f"{'more than ' * more}{count} jobs"
+        jobs = f"{'more than ' * more}{counted(count, 'job')}"
         if args.dry_run or not goes_on(f"{verb} {jobs}"):
-            print_done(args, f"{jobs} match; nothing was changed", {"count": count, "more": more})
+            match = "matches" if count == 1 else "match"
+            print_done(args, f"{jobs} {match}; nothing was changed", {"count": count, "more": more})
             return 0 if args.dry_run else 1
     if wanted:
         result: dict[str, Any] = {"count": 0}
@@ -325,7 +327,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
             with_client(args, lambda client: _act_on_all(client, verb, chosen, result, tell))
         print_done(
             args,
-            f"{past} {result['count']} jobs{bulk_undo_hint(args, result.get('undo'))}",
+            f"{past} {counted(result['count'], 'job')}{bulk_undo_hint(args, result.get('undo'))}",
             result,
         )
         return 0

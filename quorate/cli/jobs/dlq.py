@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from ...clients.connection.url_paths import path_of
 from ..command_helpers import Shown, ask, item, rows
 from ..options import Commands, UsageError, json_value, leaf, option, with_client
-from ..output import complain, print_done
+from ..output import complain, counted, print_done
 from ..pagination import first_of
 from ..progress import progress
 from ..undo import bulk_undo_hint, undo_hint_after_interrupt
@@ -112,7 +112,7 @@ def _post(
 ) -> int:
     """Sends the replay or purge request, prints the count, and reports the ids that failed."""
     if bool(args.ids) + args.all + (args.group is not None) != 1:
-        raise UsageError("no dead jobs were selected: give ids, --group or --all")
+        raise UsageError("select the dead jobs with exactly one of: ids, --group or --all")
     body: dict[str, Any] = {"all": True} if args.all else {"ids": args.ids}
     if args.group is not None:
         body = {"filter": {"group": args.group}}
@@ -127,7 +127,9 @@ def _post(
     with progress(undo_hint_after_interrupt):
         answer = with_client(args, post)
     left = "; there are more, run the command again" if answer["more"] else ""
-    summary = f"{past} {answer['count']} jobs{left}{bulk_undo_hint(args, answer.get('undo'))}"
+    summary = (
+        f"{past} {counted(answer['count'], 'job')}{left}{bulk_undo_hint(args, answer.get('undo'))}"
+    )
     print_done(args, summary, answer)
     if verb == "replay" and not args.ids:
         explain_refusals(answer["items"])

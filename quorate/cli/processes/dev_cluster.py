@@ -27,6 +27,7 @@ from ...launch import command_of
 from ...utils.child_processes import end_all
 from ...utils.source_change_detection import Sources
 from ..options import json_value, variable
+from ..output import counted
 
 T = TypeVar("T")
 
@@ -148,7 +149,8 @@ class DevCluster:
         if access and not await self._unless_stopped(self._add_cells()):
             return
         await self._start_workers()
-        counts = f"{len(self._urls)} nodes and {len(self._workers)} workers running"
+        nodes, workers = counted(len(self._urls), "node"), counted(len(self._workers), "worker")
+        counts = f"{nodes} and {workers} running"
         steps = first_steps(self._home, self._args.workers, self._args.first_job)
         if (message := await self._unless_stopped(steps)) is not None:
             print(f"{counts}; data in {self._folder}\n{self._about_cells()}{message}", flush=True)

@@ -28,7 +28,7 @@ RUN_COLUMNS = ("job_id", "nominal_at", "status", "attempt", "started_at", "finis
 EVENT_COLUMNS = ("at", "kind", "count", "text")
 PAGE = 200
 MARKS = {"completed": ".", "failed": "F", "cancelled": "c", "skipped": "s"}
-LEGEND = "recent: . completed  F failed  c cancelled  s skipped  > running"
+LEGEND = "recent runs, newest last: . completed  F failed  c cancelled  s skipped  > running"
 
 
 def add(verbs: Commands) -> None:
@@ -86,9 +86,16 @@ def add(verbs: Commands) -> None:
 async def run_list(client: Client, args: Namespace) -> Shown:
     """Runs `quorate schedules list`."""
     items = await all_of(client, "/v1/schedules", limit=PAGE)
-    if not wants_json(args):
-        items = [{**item, "when": when(item), "recent": strip(item)} for item in items]
-    return rows(items, COLUMNS)
+    if wants_json(args):
+        return rows(items, COLUMNS)
+    items = [{**item, "when": when(item), "recent": strip(item)} for item in items]
+
+    def show(args: Namespace) -> None:
+        rows(items, COLUMNS)(args)
+        if any(item["recent"] for item in items):
+            print(LEGEND)
+
+    return show
 
 
 def when(item: Mapping[str, Any]) -> str:

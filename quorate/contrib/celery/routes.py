@@ -88,7 +88,7 @@ def priority_of(app: Celery, priority: int | None) -> int | None:
     a priority has 0. Raises ImproperlyConfigured if `broker_url` does not say which order applies.
     """
     if priority is not None and (not isinstance(priority, int) or not 0 <= priority <= 255):
-        raise ValueError(f"a priority is a number from 0 to 9, not {priority!r}")
+        raise ValueError(f"a priority is an integer from 0 to 255, not {priority!r}")
     conf = app.conf
     steps = (conf.broker_transport_options or {}).get("priority_steps") or REDIS_STEPS
     highest = conf.task_queue_max_priority

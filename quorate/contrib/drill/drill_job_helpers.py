@@ -195,5 +195,6 @@ class TestJobs:
             found = await until_status(self._client, self.ids[kind], (status,), 60.0)
             if set(found) - {status}:
                 raise DrillError(
-                    f"the drill failed: the drill's jobs that should be {status} are {found}"
+                    f"the drill's test jobs did not all reach the status {status}; their "
+                    f"statuses are {found}"
                 )

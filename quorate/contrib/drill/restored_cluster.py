@@ -120,7 +120,7 @@ class Region:
         for url, node in zip(self.urls, self._nodes, strict=True):
             while not await _is_ready(session, url):
                 if not node.is_running:
-                    result = f"ended with {node.returncode}: {node.last_words()}"
+                    result = f"exited with code {node.returncode} at startup: {node.last_words()}"
                     raise DrillError(f"a restored node {result}")
                 await asyncio.sleep(POLL_SECONDS)
 

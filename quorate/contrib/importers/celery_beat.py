@@ -258,8 +258,8 @@ def _relative(span: timedelta, timezone: str) -> dict[str, Any]:
         return {"schedule": "0 * * * *", "timezone": timezone}
     if unit >= units[1] and timezone != "UTC":
         raise CannotCarry(
-            "the entry cannot be imported, because a `relative` interval of several hours or "
-            "days is local: use a crontab"
+            "a `relative` interval of several hours or days is rounded to local time, and can be "
+            f"imported only in UTC, not in {timezone}: use a crontab"
         )
     return interval((span // unit * unit).total_seconds(), datetime(2000, 1, 1, tzinfo=UTC))
 
@@ -275,7 +275,7 @@ def _timing_of_model(
     if row["kind"] == "clocked":
         return {"at": [to_rfc3339(_instant(row["clocked_time"]))]}
     raise CannotCarry(
-        "the entry cannot be imported, because it follows the sun or has no schedule: give it a "
+        "the entry has a solar schedule, which is not supported, or no schedule: give it a "
         "crontab or an interval"
     )
 

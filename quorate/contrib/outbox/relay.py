@@ -286,7 +286,9 @@ class OutageLog:
         """Records an error, and returns the seconds to wait before the retry."""
         if not self._pause_seconds:
             message = " ".join(str(error).split()) or type(error).__name__
-            logger.warning("%r waits for %s: %s", self._relay, whose, message)
+            logger.warning(
+                "%r got an error from %s, and will retry: %s", self._relay, whose, message
+            )
         longer = max(self._pause_seconds * 2, TROUBLE_PAUSE_MIN_SECONDS)
         self._pause_seconds = min(longer, TROUBLE_PAUSE_MAX_SECONDS)
         return self._pause_seconds

@@ -220,7 +220,10 @@ def _detect(file: CSV, path: Path) -> tuple[_Shape, str]:
         else:
             if file.names:
                 return _Shape(path, delimiter or ",", skip, False, file.names), ""
-            raise LoadRefused(f"{file.path} is empty. A CSV file needs at least a header line.")
+            skipped = f" after skip={file.skip}" if file.skip else ""
+            raise LoadRefused(
+                f"{file.path} is empty{skipped}. A CSV file needs at least a header line."
+            )
         sample = line + source.read(SAMPLE_CHARACTERS) + source.readline()
     delimiter = delimiter or _delimiter(sample, skip + 1)
     rows = _sampled(sample, delimiter, skip + 1)

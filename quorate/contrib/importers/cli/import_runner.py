@@ -214,9 +214,9 @@ def _require_familiar(source: Source, steps: Sequence[Step]) -> None:
     left = [step for step in ran if step.does == "pause"]
     if len(left) == len(ran) > 1:
         raise UsageError(
-            f"none of the {len(left)} schedules imported from {source.name} is still in it. This "
-            "may be the wrong file, or the lines were removed from cron. Nothing was changed. To "
-            "stop those schedules, pass --replace"
+            f"none of the {len(left)} active schedules imported from {source.name} is still in it. "
+            "This may be the wrong file, or the lines were removed from cron. Nothing was "
+            "changed. To stop those schedules, pass --replace"
         )
 
 
