@@ -231,7 +231,9 @@ async def test_a_list_shows_triggers_and_how_the_last_runs_went(
     await api.node.registry.fail(worker.id, [AttemptError(3, 1, "cancelled", "", retryable=False)])
     observed.page_size = 2
     code, out = await cli("list")
-    assert (code, len(out.splitlines())) == (0, 4)
+    *table, legend = out.splitlines()
+    assert (code, len(table)) == (0, 4)
+    assert ". completed" in legend
     assert ("every 300 s" in out, ".Fc>" in out) == (True, True), out
     shown = (await cli("show", "b"))[1]
     assert ".Fc>" in shown

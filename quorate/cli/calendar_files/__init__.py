@@ -76,7 +76,7 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
     calendars = [text for text in texts if "BEGIN:VCALENDAR" in text[:10_000].upper()]
     if given := wanted.dates if calendars else wanted.timezone:
         flag, kind = ("--dates", "CSV") if calendars else ("--timezone", "ICS")
-        raise CalendarRefused(f"{flag} {given} is for calendars in {kind} files only: leave it out")
+        raise CalendarRefused(f"{flag} {given} is for {kind} calendar files only: leave it out")
     if calendars:
         from .ics import events_of
 

@@ -220,7 +220,7 @@ def test_tables_of_django_celery_beat() -> None:
     found = celery_beat.read_models(celery_beat.tables_of_fixture(fixture), "UTC")
     mail, ten, once, sun = found
     assert isinstance(sun, Refused)
-    assert "sun" in sun.why
+    assert "solar schedule" in sun.why
     bodies = [each.body for each in (mail, ten, once) if isinstance(each, Planned)]
     assert [b.get("schedule") or b.get("every_seconds") or b.get("at") for b in bodies] == [
         "30 7 1,15 * +1-5", 600.0, ["2027-01-01T00:00:00.000Z"],
