@@ -131,7 +131,10 @@ async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
     for pointer, text in (("/url", row.url), ("/secret", row.secret)):
         if len(text) > TEXT_CHARACTERS_MAX:
             raise refuse(
-                pointer, "This field has too many secret references. Use one secret://name."
+                pointer,
+                f"This field has {len(text):,} characters after the tenant's name is added to each "
+                f"secret://name, and {TEXT_CHARACTERS_MAX:,} are allowed. Shorten it, or use "
+                "fewer secret references.",
             )
     await propose(call.services, SetChannel(name, row))
     return _answer(call.services, channels(call.services.raft.state).by_name.get(name) or row)

@@ -123,7 +123,9 @@ def _left_out(text: str) -> tuple[str, str]:
     if kind not in LEFT_OUT or not name:
         kinds = ", ".join(LEFT_OUT)
         raise ProblemError(
-            "validation", f"`without` must start with one of {kinds}, as in queue:mail"
+            "validation",
+            f"`without` must start with one of {kinds}, followed by a colon and a name, "
+            "as in queue:mail",
         )
     if kind == "task":
         tenant = WHO.get().tenant

@@ -60,7 +60,11 @@ def _count_and_period(text: str) -> tuple[int, int]:
     count, units, unit = found.groups()
     period_ms = int(units or 1) * UNITS_MS[unit]
     if not int(count) or not period_ms:
-        raise refuse("/rate", "a rate of 0 would never start a job: pause it instead")
+        raise refuse(
+            "/rate",
+            "the count and the period of a rate must be above 0: "
+            "to start no jobs, pause it instead",
+        )
     if int(count) > COUNT_MAX or period_ms > PERIOD_MS_MAX:
         raise refuse(
             "/rate",

@@ -207,12 +207,14 @@ async def _own(services: Services, command: RenewLock | ReleaseLock) -> None:
     if result is Rejected.STALE_ATTEMPT:
         raise ProblemError(
             "lock_lost",
-            f"{command.owner!r} does not have this lock: its lease has expired, or it "
-            "never acquired the lock",
+            f"{command.owner!r} does not have this lock: its lease has expired, the lock "
+            "was released, or this owner never acquired it",
         )
     if result is Rejected.IN_USE:
         raise ProblemError(
-            "lock_lost", f"{command.owner} holds the lock while it runs: cancel it to free the lock"
+            "lock_lost",
+            f"{command.owner} holds the lock while it runs, so the lock cannot be renewed or "
+            "released by request: cancel it to free the lock",
         )
     if isinstance(result, Rejected):
         await propose(services, command)

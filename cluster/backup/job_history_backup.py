@@ -95,8 +95,8 @@ async def _write_stored_chunks(history: History, index: int, file: BinaryIO) -> 
                 await history.flushed(index)
     except TimeoutError as error:
         raise BackupError(
-            "the history cannot be written, so a copy would lack its last jobs: free space on its "
-            "disk, or take the backup without history"
+            f"the history cannot be written within {FLUSH_S:g} s, so a copy would lack its last "
+            "jobs: check whether its disk is full or slow, or take the backup without history"
         ) from error
     file.write(LENGTH.pack(0))
     last: int | None = 0

@@ -62,7 +62,10 @@ def require_known(address: str) -> None:
         for scheme in schemes:
             fsspec.get_filesystem_class(scheme)
     except (ImportError, ValueError) as error:  # The error names the missing package.
-        raise BackupError(f"the backup store {address} cannot be reached: {error}") from error
+        raise BackupError(
+            f"the backup store {address} cannot be used, because its URL scheme is unknown or "
+            f"needs a package that is not installed: {error}"
+        ) from error
 
 
 class Store:
@@ -80,7 +83,7 @@ class Store:
             # Avoid a cached connection, which may have broken.
             self._files, self._root = fsspec.url_to_fs(address, skip_instance_cache=True)
         except ValueError as error:
-            raise BackupError(f"the backup store {address} cannot be reached: {error}") from error
+            raise BackupError(f"the backup store {address} cannot be opened: {error}") from error
         self._is_folder = isinstance(self._files, LocalFileSystem)
         self._is_sftp = "sftp" in self._files.protocol
         # Bucket-based stores have no folders, and creating one would create the bucket.

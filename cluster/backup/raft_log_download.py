@@ -167,7 +167,8 @@ def unpack_log(path: Path, into: Path) -> None:
                 part = tar.extractfile(member) if NAME.fullmatch(member.name) else None
                 if not isinstance(part, io.BufferedIOBase):
                     raise BackupError(
-                        f"the file {path} is not the log of a node: it has {member.name!r}"
+                        f"the file {path} is not the log of a node: it contains the "
+                        f"unexpected entry {member.name!r}"
                     )
                 target = into / member.name
                 target.parent.mkdir(parents=True, exist_ok=True)

@@ -217,7 +217,11 @@ async def _invite(call: Call[CellRequest, Query], invitation: JoinRequest) -> Jo
     with contextlib.suppress(msgspec.DecodeError):
         if reply.status == 200:
             return msgspec.msgpack.decode(reply.body, type=JoinAnswer)
-    raise refuse("/nodes", "No Quorate node that knows cells answers there. Check the address.")
+    raise refuse(
+        "/nodes",
+        f"The server at that address did not accept the request to become a cell (status "
+        f"{reply.status}). Check that it is a running Quorate node whose release supports cells.",
+    )
 
 
 def _require_free(services: Services, name: str, found: JoinAnswer) -> None:

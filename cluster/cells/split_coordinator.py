@@ -247,7 +247,7 @@ class Splitter:
             if report is None or report.id != member_id:
                 raise WaitError(f"The node {member_id} does not answer at {urls[member.folder]}.")
             if report.applied_index < commit_index - BEHIND_ENTRIES_MAX or peer.disk_full:
-                raise WaitError(f"The node {member_id} is copying the state.")
+                raise WaitError(f"The node {member_id} is copying the state, or has a full disk.")
             if report.history_lacks > own.history_lacks:
                 raise WaitError(f"The node {member_id} is copying the history.")
             if report.missing_keys not in ("", own.missing_keys):

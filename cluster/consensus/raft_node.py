@@ -256,7 +256,10 @@ class Consensus:
             try:
                 await restore_in_background(self._machine, store, snapshot, self._host.offload)
             except FatalError as error:
-                raise ConsensusStartError(f"{error}; use the release that wrote it") from error
+                raise ConsensusStartError(
+                    f"{error}; if another release wrote this snapshot, use the release that "
+                    "wrote it"
+                ) from error
         applied = snapshot.index if snapshot is not None else 1
         members = store.members(snapshot) if snapshot is not None else identity.first
         journal = self._journal = Journal(found, applied, guards)

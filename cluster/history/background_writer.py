@@ -404,8 +404,9 @@ class History:
         if self._index_missing is None:
             self._index_missing = index
             log.critical(
-                "the job history %s cannot be written and memory is full: finished jobs from log "
-                "index %d on are left out until the disk has space and the node is restarted",
+                "the job history %s cannot be written, or not fast enough, and its write buffer is "
+                "full: finished jobs from log index %d on are left out. Check whether the disk is "
+                "full or slow, then restart the node",
                 self._path,
                 index,
             )

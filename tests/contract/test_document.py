@@ -46,7 +46,7 @@ BEYOND_TEXTS = (
     *("a time zone applies only to minimums", "a lease must last"),
     *("is not an address", "is not a host name", "given twice", "both added and removed"),
     *("printable characters", "nested too", "is not a JWT"),
-    *("the URL has the schedule id", "the job has no such key", "steps only"),
+    *("the URL has the schedule id", "the job has no such key", "`join` is too large"),
     *("has to look like smtp://", "secret is not base64", "belongs to a task"),
     *("there is no word in this", "gives the same name with two values"),
     "has no step",

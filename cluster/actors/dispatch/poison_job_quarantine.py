@@ -266,8 +266,8 @@ class Quarantine:
                 self._excuse_all()
             return False
         log.info(
-            "job %d may crash workers, because two were lost while running it: it now runs "
-            "alone on w%d",
+            "job %d may crash workers, because two workers were lost while running it: it now "
+            "runs alone on w%d",
             job.id,
             session.worker_id,
         )

@@ -50,7 +50,12 @@ def jobs_quota(services: Services, who: Principal, count: int) -> Quota | None:
 
     def room() -> int:
         if (has := pending(services, who.tenant)) + count > maximum:
-            raise _exceeded("jobs", maximum, f"{has} jobs are pending", who)
+            raise _exceeded(
+                "jobs",
+                maximum,
+                f"{has} jobs are pending, which leaves no room for {count} more",
+                who,
+            )
         return maximum - has
 
     return Quota(f"jobs {who.tenant}", count, room) if maximum else None

@@ -317,7 +317,11 @@ def _unchecked(token: str) -> dict[str, Any]:
     except (IndexError, ValueError, RecursionError):
         unverified = None
     if not isinstance(unverified, dict):
-        raise refuse("/token", "this token is not a JWT, which has three parts separated by dots")
+        raise refuse(
+            "/token",
+            "this token is not a JWT, which has three parts separated by dots, with a "
+            "base64url-encoded JSON object in the middle",
+        )
     return unverified
 
 

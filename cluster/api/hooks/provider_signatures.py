@@ -218,7 +218,9 @@ def _hex(secrets: list[str], received: Received, prefix: str = "") -> Iterator[s
 
 
 def _require(
-    right: Iterable[str], given: Iterable[str], reason: str = "it is signed with another secret"
+    right: Iterable[str],
+    given: Iterable[str],
+    reason: str = "it is signed with another secret, or was changed after it was signed",
 ) -> None:
     """Raises Refused unless a given value is right. All pairs are compared, to prevent timing
     attacks."""

@@ -133,7 +133,12 @@ async def put_hook(call: Call[HookRequest, Query]) -> HookView:
     row = Hook(name, wanted.sender, secrets, job, tuple(wanted.events), WHO.get().tenant)
     for secret in row.secrets:
         if len(secret) > SECRET_CHARACTERS_MAX:
-            raise refuse("/secret", "The secret has too many references. Use one secret://name.")
+            raise refuse(
+                "/secret",
+                f"The secret has {len(secret):,} characters after the tenant's name is added to "
+                f"each secret://name, and {SECRET_CHARACTERS_MAX:,} are allowed. Shorten it, or "
+                "use fewer secret references.",
+            )
         _resolve_secret(call, secret)
     await propose(services, PutHook(row))
     call.kept(Counters).pop(name, None)

@@ -40,8 +40,8 @@ class Origins:
         if host is not None and not self.answers_to(host):
             raise ProblemError(
                 "cross_origin",
-                f"this node is not called {host:.200}: use its IP address or localhost, or name it "
-                "with advertise_http",
+                f"this node is not called {host:.200}, which is the request's Host header: use the "
+                "node's IP address or localhost, or put that name in the setting advertise_http",
             )
         origin = request.headers.get("Origin")
         if _is_foreign(request, origin):

@@ -268,7 +268,7 @@ class BodyDecoder(Generic[T]):
             return
         name = yield from crowded_field(raw, most)
         if name:
-            message = f"this takes at most {most[name]:,} items"
+            message = f"this field takes at most {most[name]:,} items"
             raise ProblemError("validation", message, pointer=_pointer([name]))
         if name is not None:
             message = f"a request has at most {FIELDS_MAX:,} fields"

@@ -170,7 +170,7 @@ async def call_again(services: Services, worker_id: int, move: wire.Move) -> wir
             return refused(code) if code else wire.MoveAnswer()
     return wire.MoveAnswer(
         "overloaded",
-        "the jobs that this call refers to end faster than they can be looked up; try again",
+        "jobs that this call refers to kept finishing while it was processed; try again",
     )
 
 

@@ -72,7 +72,9 @@ async def submit_linked(
         if result is not Rejected.FINISHED:
             return result
     raise ProblemError(
-        "overloaded", "the jobs in depends_on end faster than they can be looked up; try again"
+        "overloaded",
+        "jobs in depends_on kept finishing while this request was processed, so nothing was "
+        "submitted; try again",
     )
 
 

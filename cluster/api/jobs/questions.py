@@ -66,7 +66,10 @@ def require_askable(services: Services, asked: wire.Asked) -> None:
             message = f"the reminder interval must be {wire.REMIND_SECONDS_MIN:.0f} s or more"
             raise ProblemError("validation", message)
     if len(schema) > wire.SCHEMA_BYTES_MAX or is_too_deep(schema):
-        message = "the type of the answer is too large: ask for less at a time"
+        message = (
+            f"the type of the answer is too large (over {wire.SCHEMA_BYTES_MAX:,} bytes as a JSON "
+            "Schema) or nested too deeply: use a simpler type"
+        )
         raise ProblemError("validation", message)
     if unknown := unknown_part(_read(schema, "/question/schema")):
         raise ProblemError(
@@ -212,7 +215,8 @@ def _linked(call: Call[Any, Any]) -> Question:
         known = ""
     if row is None or not known or not hmac.compare_digest(known.encode(), secret.encode()):
         raise ProblemError(
-            "unknown_question", "this link is incomplete, or its question was closed long ago"
+            "unknown_question",
+            "this link is incomplete or wrong, or its question was closed long ago",
         )
     return row
 

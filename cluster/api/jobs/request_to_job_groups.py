@@ -102,7 +102,9 @@ def instant_ms(instant: datetime, pointer: str) -> int:
     ProblemError if the date is too far in the future to be shown."""
     epoch_ms = round(instant.timestamp() * 1000)
     if epoch_ms >= INSTANT_MS_END:
-        raise refuse(pointer, "this time is beyond the year 9989; choose an earlier one")
+        raise refuse(
+            pointer, "this time is beyond the supported range; choose one before 9989-09-01"
+        )
     return epoch_ms
 
 
@@ -279,7 +281,9 @@ def logical_time_of(request: LogicalTimeRequest | None) -> LogicalTime | None:
     nominal_ms = instant_ms(request.nominal_at, "/logical_time/nominal_at")
     start_ms = 0 if start is None else instant_ms(start, "/logical_time/interval_start")
     if not 0 < nominal_ms < INSTANT_MS_END - 86_400_000:
-        raise refuse("/logical_time/nominal_at", "this time must be between 1970 and 9999")
+        raise refuse(
+            "/logical_time/nominal_at", "this time must be after 1970-01-01 and before 9989-08-31"
+        )
     if not 0 <= start_ms <= nominal_ms:
         raise refuse(
             "/logical_time/interval_start",

@@ -249,7 +249,8 @@ async def get_backfill(call: Call[None, ReadQuery]) -> wire.BackfillProgress:
         if progress.backfill_id == number:
             return progress
     raise ProblemError(
-        "unknown_backfill", f"none of the last backfills has the number {number} in this schedule"
+        "unknown_backfill",
+        f"this schedule has no backfill {number}: it never existed, or is no longer kept",
     )
 
 

@@ -225,7 +225,8 @@ def _own_attempt(services: Services, job_id: int, attempt: int | None, worker_id
         return NO_ATTEMPT
     raise ProblemError(
         "validation",
-        f"job {job_id} was earlier assigned to a worker that may still report: name the attempt",
+        f"job {job_id} was earlier assigned to a worker that may still report: give the "
+        "attempt's number in `attempt`",
         pointer="/attempt",
     )
 

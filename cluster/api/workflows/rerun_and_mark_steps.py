@@ -188,7 +188,9 @@ async def _runs_in(
     if len(records) > RUNS_MAX or sum(len(flow.steps) for flow in flows) > STEPS_IN_RUNS_MAX:
         raise refuse(
             "/to",
-            f"The range has {len(records):,} runs. One rerun can cover {RUNS_MAX:,} runs with "
+            f"The range has {len(records):,} runs with "
+            f"{sum(len(flow.steps) for flow in flows):,} steps. "
+            f"One rerun can cover {RUNS_MAX:,} runs with "
             f"{STEPS_IN_RUNS_MAX:,} steps in total. Split the range.",
         )
     if who.queues and not all(who.sees(plan.spec.queue) for flow in flows for plan in flow.plans):

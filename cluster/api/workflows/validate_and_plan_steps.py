@@ -152,8 +152,8 @@ def _edges(
     if isinstance(request.join, int) and request.join > len(after):
         raise refuse(
             f"/steps/{place}/join",
-            f"`join` is too large: this step waits for {len(after)} steps only, so it cannot "
-            "require more",
+            f"`join` is too large: it is {request.join}, but the number of steps that this step "
+            f"waits for is {len(after)}",
         )
     return after
 

@@ -131,7 +131,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         if idx != self.last_index + 1 or term < self.last_term:
-            end = f"{self.last_index} ({self.last_term})"
+            end = f"entry {self.last_index} (term {self.last_term}): wrong index, or a lower term"
             raise FatalError(
                 f"internal error in the Raft journal: entry {idx} (term {term}) does not follow "
                 f"{end}"

@@ -185,7 +185,9 @@ def _replay(found: Recovered, kind: int, a: int, b: int, payload: bytes) -> None
     if kind == records.ENTRY:
         if a != found.last_index + 1 or b < found.last_term:
             raise ValueError(
-                f"the journal's entry {a} of term {b} does not follow entry {found.last_index}"
+                f"the journal's entry {a} of term {b} does not follow entry {found.last_index} "
+                f"of term {found.last_term} (the index must rise by one, and the term must "
+                "not decrease)"
             )
         found.entries.append((payload, a, b))
     elif kind == records.HARD_STATE:
@@ -218,7 +220,7 @@ def _begin_segment(found: Recovered, segment: Segment, index: int, term: int) ->
         found.base_index, found.base_term = index, term
     elif (index, term) != (found.last_index, found.last_term):
         raise ValueError(
-            f"the journal segment begins after entry {index}, but the log ends at "
-            f"{found.last_index}"
+            f"the journal segment begins after entry {index} of term {term}, but the log ends at "
+            f"{found.last_index} of term {found.last_term}"
         )
     segment.base_index = index

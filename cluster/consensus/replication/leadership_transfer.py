@@ -95,7 +95,9 @@ def choose(core: Core, target: str | None) -> str:
     connected = [peer for peer in core.roster.voters if core.network.epoch(peer)]
     if target is None:
         if not connected:
-            raise TransferError("no other node is connected, so none can become the leader")
+            raise TransferError(
+                "no other voting member is connected, so none can become the leader"
+            )
         lately = now() - core.config.election_min_ms / 1000
         return max(
             connected,

@@ -195,7 +195,8 @@ def _check_header(data: bytes, cluster: bytes, index: int, term: int) -> None:
         )
     if (at_index, at_term) != (index, term):
         raise SnapshotFileError(
-            f"the snapshot is not the expected one: it holds index {at_index}, not {index}"
+            f"the snapshot is not the expected one: it holds index {at_index}, not {index} "
+            f"(its term is {at_term}, and term {term} was expected)"
         )
 
 

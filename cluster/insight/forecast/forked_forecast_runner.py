@@ -219,7 +219,9 @@ async def _in_child(
         async with asyncio.timeout(TIME_S):
             answer = await asyncio.shield(heard)
     except TimeoutError:
-        raise ForecastError(f"the forecast would take longer than {TIME_S:.0f} seconds") from None
+        raise ForecastError(
+            f"the forecast was stopped, because it took longer than {TIME_S:.0f} seconds"
+        ) from None
     finally:
         if not heard.done():  # once the child is reaped, its pid may be reused
             with contextlib.suppress(ProcessLookupError):

@@ -145,7 +145,9 @@ def _sections(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
             section, raw = _envelope.decode(record)
             decoder = _bodies.get(section)
             if decoder is None:
-                raise ValueError("the snapshot has an unknown section, written by a newer release")
+                raise ValueError(
+                    "the snapshot has an unknown section, probably written by a newer release"
+                )
             body = decoder.decode(raw)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise ValueError(f"snapshot section {section!r} is malformed: {error}") from error

@@ -163,7 +163,7 @@ def _spans(spans: tuple[Span, ...]) -> tuple[Span, ...]:
     joined: list[Span] = []
     for place, span in enumerate(spans):
         if span.until_ms <= span.from_ms:
-            raise TimingError("this blackout ends before it starts", f"/blackouts/{place}/to")
+            raise TimingError("this blackout must end after it starts", f"/blackouts/{place}/to")
     for span in sorted(spans, key=lambda span: span.from_ms):
         if joined and span.from_ms <= joined[-1].until_ms:
             joined[-1] = Span(joined[-1].from_ms, max(joined[-1].until_ms, span.until_ms))

@@ -68,7 +68,10 @@ async def test_a_forged_one_is_refused_and_counted(api: Api) -> None:
     refused = await deliver(api, "{}", secret="guessed it")
     assert (refused.status, refused.code) == (401, "unauthorized")
     view = await api.get("/v1/hooks/code")
-    assert (view["refused"], view["refusal"]) == (1, "it is signed with another secret")
+    assert (view["refused"], view["refusal"]) == (
+        1,
+        "it is signed with another secret, or was changed after it was signed",
+    )
     assert (await deliver(api, "{}", hook="other")).code == "unknown_hook"
     assert (await api.get("/v1/jobs"))["items"] == []
 

@@ -50,7 +50,7 @@ BAD = [
     ({"name": "t", "at": ["2027-02-29T00:00:00Z"]}, "/at/0", "datetime"),
     ({"name": "t", "at": ["2027-01-01T00:00:00"]}, "/at/0", "timezone"),
     ({"name": "t", "at": ["1969-01-01T00:00:00Z"]}, "/at/0", "before 1970"),
-    ({"name": "t", "at": ["9999-12-31T23:59:59-23:59"]}, "/at/0", "beyond the year 9989"),
+    ({"name": "t", "at": ["9999-12-31T23:59:59-23:59"]}, "/at/0", "before 9989-09-01"),
     ({**CRON, "end_at": "9999-12-31T23:59:59-23:59"}, "/end_at", "beyond"),
     ({**EVERY, "anchor": "9999-12-31T23:59:59Z"}, "/anchor", "beyond"),
     ({**CRON, "blackouts": [window(LATER, "9999-12-31T23:59:59Z")]}, "/blackouts/0/to", "beyond"),

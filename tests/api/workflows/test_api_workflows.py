@@ -236,7 +236,7 @@ A = {"id": "a", "name": "t"}
         ([{**A, "max_parallel": 3}], "/steps/0/max_parallel", "`each`"),
         ([{"id": "a"}], "/steps/0/name", "required"),
         ([{**A, "id": "a b"}], "/steps/0/id", ""),
-        ([A, {**A, "id": "b", "after": ["a"], "join": 2}], "/steps/1/join", "1 steps only"),
+        ([A, {**A, "id": "b", "after": ["a"], "join": 2}], "/steps/1/join", "waits for is 1"),
         ([], "/steps", ""),
     ],
 )  # fmt: skip

@@ -273,7 +273,7 @@ DAILY = Trigger(cron="0 9 * * *")
             "/blackouts",
             "the blackouts",
         ),
-        (Plan((DAILY,), blackouts=(Span(9, 9),)), "/blackouts/0/to", "ends before"),
+        (Plan((DAILY,), blackouts=(Span(9, 9),)), "/blackouts/0/to", "must end after"),
         (Plan((DAILY,), start_ms=9_000, end_ms=9_000), "/end_at", "not after start_at"),
         (Plan((DAILY,), end_ms=5), "/end_at", "has passed"),
         (Plan((Trigger(at_ms=(5,)),)), "/at", "has passed"),
