@@ -165,7 +165,7 @@ def _spawn(
 ) -> ProcessGroup:
     argv = [SHELL, "-c", asked.command] if isinstance(asked.command, str) else asked.command
     if not argv or not argv[0]:
-        raise NonRetryable("the command is empty")
+        raise NonRetryable('the list in `command` names no program: write it as ["df", "-h"]')
     if asked.cwd is not None and not Path(asked.cwd).is_dir():
         raise NonRetryable(f"the working directory {asked.cwd!r} does not exist")
     env = _account() | {name: os.environ[name] for name in PASSED_ON if name in os.environ}

@@ -194,7 +194,9 @@ class NoteJobs(Struct, array_like=True, frozen=True, gc=False, tag=147):
 
     def __post_init__(self) -> None:
         if self.places and max(self.places) > len(self.texts):
-            raise ValueError("a job refers to notes that are not in the command")
+            raise ValueError(
+                "a log entry gives a job a description or metadata that the entry lacks"
+            )
 
 
 @reduces(NoteJobs)

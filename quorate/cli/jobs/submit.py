@@ -69,7 +69,8 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--cache",
         scope="submit",
-        help="reuse a job with an equal payload that completed within this time, e.g. 1h",
+        help="reuse a job with an equal payload that is unfinished or has completed within this "
+        "time, e.g. 1h",
     )
     option(
         parser, "--tag", scope="submit", action="append", help="a tag for the job; may be repeated"

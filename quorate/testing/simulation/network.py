@@ -63,7 +63,7 @@ class Network:
             port, self._next_port = self._next_port, self._next_port + 1
         address = HOSTS.get(host, host), int(port)
         if address in self._listening:
-            raise OSError(errno.EADDRINUSE, f"address {host}:{port} is in use")
+            raise OSError(errno.EADDRINUSE, f"a simulated server already listens on {host}:{port}")
         listener = self._listening[address] = Listener(self, address, factory)
         return listener
 
