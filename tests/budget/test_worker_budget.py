@@ -103,7 +103,7 @@ def test_an_ordinary_job_takes_no_more_instructions_than_its_budget(
 async def test_a_job_that_does_not_use_its_context_gets_none(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(RunningAttempt, "_make")
+    monkeypatch.delattr(RunningAttempt, "_create_context")
     async with slots() as worker:
         await worker.run_group(name)
 
