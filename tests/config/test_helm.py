@@ -251,3 +251,13 @@ def test_a_further_cell_shares_the_keys_of_home_and_adds_itself() -> None:
     (worker,) = pod_of(resources["Deployment/quorate-worker-default"])["containers"]
     assert {"name": "QUORATE_CELL", "value": "c2"} in worker["env"]
     assert "belong together" in helm("template", "quorate", values="cell: {name: c2}").stderr
+
+
+def test_the_notes_of_a_cell_name_the_pools_that_serve_no_tenant() -> None:
+    values = """
+    cell: {name: c2, home: first}
+    pools: {red: {key: {existingSecret: red}}, shared: {queues: ["*"]}}
+    """
+    done = helm("install", "c2", "--dry-run=client", values=values)
+    assert "exec first-0 -- quorate cells place TENANT c2" in done.stdout, done.stderr
+    assert re.findall(r'The pool "(\w+)" has neither', done.stdout) == ["default"]

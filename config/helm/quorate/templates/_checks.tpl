@@ -46,6 +46,14 @@
 {{- if and $needsViewer (not .Values.keys.viewerKey.existingSecret) -}}
 {{- fail (printf "%s needs a key to read from the API. Create one with `quorate access create monitoring --role viewer`, store it in a Secret, and set keys.viewerKey.existingSecret." $needsViewer) -}}
 {{- end -}}
+
+{{- if and .Values.cell.name (eq $needsViewer "keda") -}}
+{{- $viewer := .Values.keys.viewerKey -}}
+{{- $key := lookup "v1" "Secret" .Release.Namespace $viewer.existingSecret | dig "data" $viewer.key "" | b64dec | trim -}}
+{{- if and $key (not (hasSuffix (print "@" .Values.cell.name) $key)) -}}
+{{- fail (printf "The key in the Secret %s does not end with @%s, so KEDA could scale this cell's workers by the backlog of home. Store the key with that suffix in a Secret for this cell, and set keys.viewerKey.existingSecret." $viewer.existingSecret .Values.cell.name) -}}
+{{- end -}}
+{{- end -}}
 {{- end -}}
 
 {{/* Changes that a rolling update cannot make. These checks need access to the cluster. */}}
