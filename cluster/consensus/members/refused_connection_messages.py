@@ -78,13 +78,8 @@ def report(counters: Counters, reason: str, whom: str) -> None:
     if times < OFTEN_HARMLESS.get(reason, 1):
         return
     if reason in WORDS and times & (times - 1) == 0:
-        logger.warning(
-            "connection with %s refused: %s (reason %s, seen %d times)",
-            whom,
-            WORDS[reason],
-            reason,
-            times,
-        )
+        text = "connection with %s refused: %s (%s, occurrence %d)"
+        logger.warning(text, whom, WORDS[reason], reason, times)
 
 
 def report_known_otherwise(counters: Counters, peer: str) -> None:
@@ -94,8 +89,8 @@ def report_known_otherwise(counters: Counters, peer: str) -> None:
     if times & (times - 1) == 0:
         logger.warning(
             "%s knows this node with another data folder: either that peer is behind, or you "
-            "must remove this node from the cluster before adding it with its new folder (seen "
-            "%d times)",
+            "must remove this node from the cluster before adding it with its new folder "
+            "(occurrence %d)",
             peer,
             times,
         )

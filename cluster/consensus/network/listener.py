@@ -143,7 +143,7 @@ class Listener:
         times = self._counters.errors[name]
         if times & (times - 1) == 0:
             logger.error(
-                "cannot accept connections: %s (seen %d times); raise the limit of open files, "
+                "cannot accept connections: %s (occurrence %d); raise the limit of open files, "
                 "or free memory if the error is about memory or buffers",
                 error.strerror,
                 times,

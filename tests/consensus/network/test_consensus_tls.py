@@ -169,7 +169,7 @@ def test_a_bad_certificate_is_refused_on_both_sides(
             assert not good.epoch(b)
             assert not good.inbox
         lines = [r.getMessage() for r in caplog.records if reason in r.getMessage()]
-        assert len([line for line in lines if line.endswith(f"({reason}, 1)")]) == 1
+        assert len([line for line in lines if line.endswith(f"({reason}, occurrence 1)")]) == 1
 
     on_both_loops(work)
 
