@@ -135,7 +135,7 @@ def break_reading(node: TestNode, index: int) -> None:
 
     class Unreadable(type(store.storage)):  # type: ignore[misc]
         def read_at(self, descriptor: int, count: int, offset: int) -> bytes:
-            if str(index) in Path(f"/proc/self/fd/{descriptor}").readlink().name:
+            if Path(f"/proc/self/fd/{descriptor}").readlink().match(f"snap-{index:020d}-*"):
                 raise OSError(5, "Input/output error")
             return bytes(super().read_at(descriptor, count, offset))
 
