@@ -379,6 +379,11 @@ def test_a_schedule_that_stops_firing_is_found() -> None:
     assert recurring(*range(1000, 7000, 1000)) == silent
 
 
+def test_a_run_that_ends_before_the_first_occurrence_is_owed_none() -> None:
+    told = Recurrence(2000, *answerable(2000, 210, 1900, []), [])
+    assert [*occurrences.judge(History(recurrences={"s": told}))] == []
+
+
 def test_a_schedule_that_never_fires_or_begins_late_is_found() -> None:
     assert len(recurring()) == 8
     assert recurring(*range(2000, 10_000, 1000)) == []  # planned before its creation was booked

@@ -69,7 +69,9 @@ def answerable(
     of them or not. One step more is forgiven there, as the first was planned a little before the
     creation was in the log."""
     begin_ms = created_ms + 2 * step_ms
-    first, last = min(spoken_of, default=begin_ms), max(spoken_of, default=begin_ms)
+    if not spoken_of:  # The range is empty if the run ended before `begin_ms`.
+        return begin_ms, until_ms
+    first, last = min(spoken_of), max(spoken_of)
     return (
         first - max(first - begin_ms, 0) // step_ms * step_ms,
         last + max(until_ms - last, 0) // step_ms * step_ms,
