@@ -173,7 +173,11 @@ class StepStore:
             await asyncio.sleep(0)
             return
         values = [record.value for _, _, record in moves]
-        _swap(moves, await asyncio.to_thread(self._scratch.write, values))
+        written = await asyncio.to_thread(self._scratch.write, values)
+        _swap(moves, written)
+        # The thread may still hold both lists, and their values would count as live disk space.
+        values.clear()
+        written.clear()
         if self._is_failing:
             self._is_failing = False
             log.info("Step results are written to disk again")

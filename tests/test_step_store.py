@@ -6,6 +6,8 @@ import asyncio
 import errno
 import os
 import random
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -115,7 +117,22 @@ async def test_a_row_that_is_rewritten_during_a_write_keeps_its_new_records(tmp_
     assert kinds(replicas.state) == {Spilled}
 
 
+class RetainingExecutor(ThreadPoolExecutor):
+    """A pool's thread keeps the arguments and the result of a call for a moment after it has
+    reported the result. This pool keeps them forever."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.retained: list[object] = []
+
+    def submit(self, function: Callable[..., object], /, *args: object) -> Future[object]:
+        future = super().submit(function, *args)
+        self.retained += [function, args, future]
+        return future
+
+
 async def test_the_space_of_finished_functions_returns(tmp_path: Path) -> None:
+    asyncio.get_running_loop().set_default_executor(RetainingExecutor())
     replicas = Replicas(tmp_path)
     for _ in range(5):
         replicas.save()
