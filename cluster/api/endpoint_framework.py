@@ -1,4 +1,5 @@
-"""The route table. Routing, decoding and the OpenAPI document are derived from its `Endpoint`s.
+"""The framework with which handlers declare their routes as `Endpoint`s. Routing, request decoding
+and the OpenAPI document are derived from those declarations.
 
 A handler gets a decoded `Call`. It returns a struct, raw JSON bytes or its own response, and raises
 `ProblemError` instead of choosing an error status.

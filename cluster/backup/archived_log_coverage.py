@@ -1,4 +1,5 @@
-"""Determines how far the kept log extends a backup, and detects a missing end.
+"""Determines how far beyond a backup the archived Raft log reaches, and detects that the end of
+that log is missing.
 
 A log whose newest files are lost looks like a log that simply ended. A newer full backup in the
 same folder reveals the loss.

@@ -1,4 +1,5 @@
-"""The kept log: a copy of every applied entry, stored with the backups for point-in-time restore.
+"""Archives a copy of every applied log entry next to the backups, for point-in-time restore. The
+code calls this archive the *kept log*.
 
 Each entry is stored with the state's digest after it. A replay compares the digests, so it detects
 a gap, or a release that applies an entry differently, instead of restoring a wrong state.

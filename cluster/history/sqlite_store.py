@@ -1,7 +1,7 @@
 """`Store`, a SQLite connection that reads and writes finished jobs in chunks (many jobs per row).
 
 sqlite3 releases the GIL at every step, so next to a busy event loop one row per job is slow
-(measured: 2,500 jobs/s, against 100,000 in chunks). See `chunk` and `columns` for the encoding.
+(measured: 2,500 jobs/s, against 100,000 in chunks). The package `chunks` defines the encoding.
 
 A chunk holds ids of one band (4096 consecutive ids), so a lookup reads only that band's chunks: a
 few under high load, many tiny ones under low load. Each chunk has a summary of its statuses,

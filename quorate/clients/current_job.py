@@ -1,4 +1,4 @@
-"""The job that the calling code runs in, as far as a client needs to know it.
+"""Tells a client which job, if any, the calling code runs in.
 
 A client behaves differently inside a job: it records child jobs, frees the job's slot while the job
 waits, and reports waits for deadlock detection. `Context` implements `RunningJob`.

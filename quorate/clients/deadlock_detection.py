@@ -1,4 +1,4 @@
-"""The client side of deadlock detection.
+"""Reports the waits of a running job to the cluster, so that the cluster can detect deadlocks.
 
 A job that waits for a job, a workflow or a lock reports the wait to the cluster after one second.
 The cluster rejects a wait that can never end because its target depends on the waiting job.

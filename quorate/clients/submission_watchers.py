@@ -1,4 +1,4 @@
-"""The registry of watchers, and the calls that a client makes to them when it submits jobs.
+"""Notifies telemetry integrations (watchers), such as tracing, when a client submits jobs.
 
 `application/telemetry_observers.py` adds the calls that are made when a job runs.
 """

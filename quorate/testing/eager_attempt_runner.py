@@ -1,4 +1,5 @@
-"""Runs the attempts of a job in the thread of the test. The node decides what follows from each."""
+"""Runs the attempts of a job in the test's thread, for the fixture `eager`. The in-memory node
+decides whether a failed attempt is retried."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The test kit for all applications of a program at once, as pytest's fixtures use it."""
+"""Implements the pytest fixtures, which apply the test kit to all applications of a program at
+once."""
 
 from __future__ import annotations
 

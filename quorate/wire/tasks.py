@@ -1,4 +1,5 @@
-"""Tasks: the options that workers declare for them, and the pauses and limits of operators."""
+"""Request and response types for tasks: the options that workers declare, and the pauses and limits
+that operators set."""
 
 from __future__ import annotations
 

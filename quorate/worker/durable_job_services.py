@@ -1,4 +1,5 @@
-"""The worker's services for durable functions, in addition to those of `JobPort`."""
+"""`FunctionPort` extends `JobPort` with what durable functions need from the worker: a step store,
+suspension and restart (continue-as-new)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""`JobPort`, which receives the reports of running jobs from any thread."""
+"""`JobPort` passes the progress, logs, checkpoints and stream chunks of running jobs from their
+`Context` to the worker. Any thread may call it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Keeps the steps of dead letters from taking the room that live functions need.
+"""A leader duty that purges dead letters when their saved steps use storage that running durable
+functions need.
 
 A dead letter keeps its steps so that a retry can resume it. While there is room, it keeps them for
 as long as it exists. When new functions are about to wait, dead letters may keep an eighth of the

@@ -1,8 +1,8 @@
 """A leader duty that sets the replicated time back when it is ahead of the real time.
 
 This happens after the cluster has followed a wrong clock. Nothing would become due until the real
-time has caught up. `machine/setback` defines the effect on jobs and schedules. This module decides
-when the correction is safe without an operator.
+time has caught up. `cluster.machine.time` defines the effect on jobs and schedules. This module
+decides when the correction is safe without an operator.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""Closes streams and long polls when their key expires or is revoked. The guard checks such a
-request only at its start, and the request may last for minutes."""
+"""Closes streams and long polls when their API key expires or is revoked. The authentication
+middleware checks a request only at its start, and such a request may last for minutes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Decides which references to secrets in a request body are explicit.
+"""Finds the references to secrets that a client marked in a request body with `quorate.Secret`, and
+tells them from ordinary data that only looks like such a reference.
 
 Invariant: a stored payload has the explicit spelling only if the request's headers vouched for it.
 The body alone cannot, because the sender may have copied a stranger's bytes into it.

@@ -1,4 +1,4 @@
-"""Interrupts the requests that a split has overtaken.
+"""Aborts the requests in progress when a split moves their tenant to another cell.
 
 A request is routed to a cell once, at its start. If its tenant moves while the request runs, the
 handler would wait for a job that is gone, report it as unknown, or write into the wrong cell. The

@@ -1,4 +1,5 @@
-"""The commonest submission: a batch of one job with plain options, as the SDK sends it.
+"""Caches the validated options of single-job submissions, so that the node validates them once for
+all jobs that repeat them.
 
 An application submits the same few tasks again and again, with different payloads. The node
 therefore derives a `Plan` once for each principal and set of options, through the general code in

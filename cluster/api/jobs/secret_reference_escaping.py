@@ -1,4 +1,5 @@
-"""Keeps the data that a durable function has received from becoming references to secrets.
+"""Escapes text that looks like a reference to a secret in the data that a durable function has
+received, so that outside input cannot make a job read a secret.
 
 A function decodes step results, events, answers and its own payload, so quoting them is not enough:
 the function encodes them again when it passes them to `ctx.call` or begins again. The node has all

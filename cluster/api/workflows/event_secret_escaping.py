@@ -1,4 +1,5 @@
-"""Keeps an event's data from becoming references to secrets in the workflow that it starts.
+"""Escapes text that looks like a reference to a secret in an event's data, so that the sender of an
+event cannot make the workflow that it starts read a secret.
 
 `app.on(...)(flow)` starts a job named `begin <flow>`. That job decodes the event and submits the
 workflow with the key `job <id>`, which loses the quoting. The node restores it, so that workers of

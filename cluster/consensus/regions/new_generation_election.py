@@ -1,4 +1,5 @@
-"""Founding: some members, usually learners, become the voters of a new generation.
+"""The election in which members of a standby region, usually learners, become the voters of a new
+generation during a failover. The code calls this election a *founding*.
 
 It is an election among the founders. The candidate asks them to vote in a term of the new
 generation. With a majority, it appends a configuration that has only the founders, and then

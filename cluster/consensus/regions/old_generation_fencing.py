@@ -1,4 +1,5 @@
-"""Tells every peer about this cluster's foundings, and stops a node that a founding left behind.
+"""Announces failovers (foundings) to every peer, and stops a node that a failover has excluded from
+the cluster.
 
 The previous voters keep dialling the founders, which they still take for their learners. So they
 hear of the founding as soon as the network allows. A node that is left behind passes the news on,

@@ -1,4 +1,5 @@
-"""The leader's decisions about where the votes and the leadership belong.
+"""Decides on the leader which members to promote or demote, and where to transfer leadership,
+during a switchover between regions.
 
 A switchover is a sequence of single membership changes: promote every member of the target region,
 transfer leadership there, and demote all other voters. Its target is replicated, and each step

@@ -1,4 +1,5 @@
-"""A hash index of the job notes in each chunk, which lets a search by notes skip other chunks.
+"""A hash index of the job descriptions and metadata (notes) in each chunk, which lets a search skip
+the chunks that cannot match.
 
 Each name-value pair and each word of a description is hashed to three bytes. Hashes can collide, so
 false positives are possible. A chunk without notes has no index row.

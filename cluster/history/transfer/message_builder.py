@@ -1,4 +1,5 @@
-"""Builds a `Piece` for a peer: the next rows of this node's history in log order.
+"""Builds the next message (`Piece`) of a history transfer to a peer. The message holds the next
+rows of this node's history in log order.
 
 Chunks are ordered by job id, so the chunks that overlap the next log entries are decoded and their
 rows sorted. `span_max`, the most entries that any chunk spans, limits the search for them.

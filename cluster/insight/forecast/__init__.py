@@ -1,7 +1,8 @@
 """Predicts when queues will be empty and whether schedules and workflows will finish in time.
 
-`Forecasts` forks a child process. There, `look` builds a simulation input from the state and the
-history, and `tell` runs the simulation and builds the result. Nothing here changes the state.
+`Forecasts` forks a child process. There, `build_input` builds a simulation input from the state and
+the history, and `run_forecast` runs the simulation and builds the result. Nothing here changes the
+state.
 
 A *lane* is a (queue, task) pair. A *kind* is a class of jobs that the simulation treats as equal. A
 *part* is a group of jobs whose finish time is tracked, such as a workflow step.

@@ -1,6 +1,6 @@
-"""Workers of several releases of the same code are one pool, while one replaces the other and when
-the older ones have left. Workers with a `pool` label are joined by that label, whatever queues they
-serve, and the others by their queues and tasks.
+"""Treats workers that run different releases of the same application as one pool, during and after
+a rollout. Workers with a `pool` label are grouped by that label, whatever queues they serve. Other
+workers are grouped by their queues and tasks.
 
 The replicated state remembers departed workers by label and queues. This module joins those entries
 when they are read, so the stored data is the same at every feature level.

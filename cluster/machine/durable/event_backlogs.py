@@ -1,4 +1,4 @@
-"""The events that durable functions can still ask for, from feature level 12 on.
+"""Stores published events until durable functions wait for them, from feature level 12 on.
 
 A function gets each event of a name once and in order, from the creation of its job on. The cluster
 cannot know which names a function will ask for later, so it keeps a backlog for every name. The

@@ -1,4 +1,5 @@
-"""Stops a running call that has an undo, without losing its result.
+"""Stops a running child job that has an undo (saga compensation), and keeps its result if the job
+completes anyway.
 
 An ordinary cancellation ends a job at once and discards what its worker reports later. But a plain
 function cannot be interrupted, and may still complete its work. So from feature level 12 on such a

@@ -1,5 +1,6 @@
-"""Applies the moves of durable functions, such as saving a step, opening a wait, suspending or
-restarting (continue-as-new). Also applies the commands that notify and answer questions."""
+"""Applies the operations (moves) that workers report for durable functions, such as saving a step,
+opening a wait, suspending or restarting (continue-as-new). Also applies the commands that notify
+and answer questions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The step journal of a durable function, and the moves with which a worker changes it.
+"""The step journal of a durable function, and the operations (moves) with which a worker changes
+it.
 
 Names and values are JSON text, possibly in encrypted envelopes. The state machine never parses
 them.

@@ -1,4 +1,5 @@
-"""Chooses the numbers with which a restored cluster continues.
+"""Chooses the next ids, versions, attempt numbers and fencing tokens of a restored cluster, so that
+it reuses none that the old cluster has issued.
 
 The old cluster went on after the backup, and the same backup may have been restored before. The new
 cluster knows nothing of either, so its first leader decides:

@@ -1,5 +1,5 @@
-"""Moves jobs between the lock wait queues and the ready state as locks change hands: see
-`turns`."""
+"""Makes waiting jobs ready when their locks become free, and moves ready jobs into the lock wait
+queues (`lock_queues.py`) when their locks are taken."""
 
 from __future__ import annotations
 

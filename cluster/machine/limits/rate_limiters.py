@@ -1,4 +1,5 @@
-"""The state of the rate limiters (GCRA): for each subject, the time at which its debt is paid off.
+"""The state of the rate limiters, which use the generic cell rate algorithm (GCRA). For each limit,
+the table stores the time at which all earlier starts are paid off.
 
 Each start adds one interval of *debt*. If a rate allows only one start at a time, a late start
 would delay all later ones. The next start may therefore come earlier, and the times of the recent

@@ -1,4 +1,5 @@
-"""Finds live things that connect the tenants of a split with the rest of their cell.
+"""Finds jobs and other resources that link the tenants who move in a split to the rest of their
+cell.
 
 A tenant's key cannot create such a thing, but a key without a tenant can. After the split, one end
 would wait forever for the other, so the split is refused.

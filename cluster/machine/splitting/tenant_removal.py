@@ -1,4 +1,4 @@
-"""Removes one side of a split from the state.
+"""Removes from the state the tenants that belong to the other cell after a split.
 
 The removed work continues in the other cell, so it must not appear to end here. Rows are therefore
 deleted directly, without the reducers that cancel jobs or release locks. No follow-up job is

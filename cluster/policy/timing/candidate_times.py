@@ -1,4 +1,5 @@
-"""Hits: the candidate instants that triggers produce, each either kept or marked as omitted."""
+"""Defines `Hit`, a candidate fire time that a schedule's trigger produces. Later filters keep a hit
+or mark it as omitted."""
 
 from __future__ import annotations
 

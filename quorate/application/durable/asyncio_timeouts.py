@@ -1,4 +1,5 @@
-"""The asyncio timers around a durable call: `asyncio.timeout`, `wait_for` and `wait(timeout=...)`.
+"""Finds and controls the asyncio timers around a durable call, so that a replay repeats their
+outcome. It covers `asyncio.timeout`, `wait_for` and `wait(timeout=...)`.
 
 A resumed function passes in milliseconds through code that once took hours, so its timers must not
 follow the clock. They are paused while saved results are replayed, and a timer that had expired is

@@ -1,4 +1,5 @@
-"""The mailbox of a job, as its function uses it.
+"""Implements the calls with which a durable function receives messages, replies to them and
+publishes its state.
 
 A receive is a wait. A reply, a published value and the closing of the mailbox are steps whose work
 is one move, so a replay does not repeat them. The cluster takes such a move twice without harm.

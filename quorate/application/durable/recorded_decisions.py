@@ -1,4 +1,5 @@
-"""Decisions: what happened to a call apart from its own result.
+"""Records which durable calls were cancelled and which timers expired, so that a replay takes the
+same branches. Such a record is a *decision*.
 
 A result alone does not tell which way a function went. The call may have been cancelled before the
 result reached the code, or a timer may have let the code go on without it. Each such decision is

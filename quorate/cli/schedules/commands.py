@@ -1,5 +1,5 @@
-"""`quorate schedules`: inspect and operate existing schedules. `define` has the subcommands that
-create and change them, `forecast` has the previews, and `backfill` the runs of past dates."""
+"""`quorate schedules`: inspect and operate existing schedules. The other modules of this package
+have the subcommands that create, change, preview and backfill schedules."""
 
 from __future__ import annotations
 

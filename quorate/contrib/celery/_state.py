@@ -1,4 +1,5 @@
-"""Programs import these functions from `celery._state`, although that module is private."""
+"""A replacement for `celery._state`. That module is private, but programs import it to get the
+current application and task."""
 
 from __future__ import annotations
 

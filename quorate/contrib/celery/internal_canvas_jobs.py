@@ -1,4 +1,5 @@
-"""The internal jobs that move a canvas on. They send no signals.
+"""The internal jobs that advance a Celery canvas: they start the body of a chord and call errbacks.
+They send no signals.
 
 `celery.chord_unlock` depends on the unfinished jobs of a chord's header, so it occupies no worker
 while it waits. When it runs, the header may have grown: a chain has sent its next step, or a task

@@ -1,4 +1,4 @@
-"""The signal `task_revoked`.
+"""Sends Celery's signal `task_revoked` for tasks that the cluster has cancelled or expired.
 
 The cluster cancels or expires a waiting job without telling any worker. So a worker that has
 receivers declares a follow-up job (`on_failure`) for each task. The cluster submits that job

@@ -1,4 +1,4 @@
-"""Fills the Scheduler of a Celery application with what a worker needs: its tasks, its schedules,
+"""Registers what a worker needs on the Scheduler of a Celery application: its tasks, its schedules,
 its worker settings, and hooks that send its signals."""
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The announcement: a marker job that makes a running drill visible and lets anyone stop it.
+"""Manages the marker job (the announcement) that makes a running drill visible and lets anyone stop
+it.
 
 No worker runs this job. It waits in the drill's queue, where `quorate jobs list --tag
 quorate-drill` shows who started which drill. Its unique key allows one drill at a time. The drill

@@ -1,4 +1,5 @@
-"""Records the runs of a job's external work in the cluster.
+"""Records in the cluster when a job's work starts and ends on an external engine, so that another
+worker can take over after a crash.
 
 A *life* is one run. It starts when its name is committed, before the engine hears that name, and
 finishes when its outcome is saved. If a worker dies, the next worker continues the same life

@@ -1,4 +1,5 @@
-"""Where rows wait when they cannot be submitted yet, so that the rows after them can pass.
+"""Sets aside the outbox rows that the relay cannot submit yet, so that they do not block later
+rows.
 
 The column `batch` holds the state of a row. It is indexed together with `id`:
 

@@ -1,4 +1,5 @@
-"""Copies a job's keys, locks and notes into its `Finished` effect before the tables drop them.
+"""Copies a job's keys, locks, description and metadata into its `Finished` effect before the tables
+drop them.
 
 The history stores them, so that a clone of the job can request the same. For a job with keys and no
 locks, the effect refers to the key row directly.

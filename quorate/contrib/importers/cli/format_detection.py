@@ -1,4 +1,4 @@
-"""Detects the format of a source from its content, and calls its reader in `schedule_files`."""
+"""Detects the format of a source from its content, and calls the importer for that format."""
 
 from __future__ import annotations
 
