@@ -19,7 +19,7 @@ from consensus_helpers import until
 
 from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.row_claims import Claims
-from quorate.outbox import Relay, connection, databases
+from quorate.outbox import Relay, databases, relay_connection
 
 pytestmark = pytest.mark.e2e
 on_servers = pytest.mark.parametrize("address", ["postgresql", "mariadb"], indirect=True)
@@ -79,9 +79,9 @@ async def proxy_to(address: str) -> AsyncIterator[Proxy]:
 @pytest.fixture
 def short_limits(any_shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only for relays. The shop connects first, so its own connection keeps the long limits."""
-    monkeypatch.setattr(connection, "SILENCE_SECONDS", 1.0)
-    monkeypatch.setattr(connection, "IDLE_SECONDS", 1.0)
-    monkeypatch.setattr(connection, "LOCK_SECONDS", 0.1)
+    monkeypatch.setattr(relay_connection, "SILENCE_SECONDS", 1.0)
+    monkeypatch.setattr(relay_connection, "IDLE_SECONDS", 1.0)
+    monkeypatch.setattr(relay_connection, "LOCK_SECONDS", 0.1)
 
 
 @on_servers
@@ -119,8 +119,10 @@ async def test_psycopg2_gives_up_on_a_silent_connection_too(
 @pytest.mark.parametrize("address", ["postgresql"], indirect=True)
 async def test_sigterm_ends_a_relay_whose_connection_is_silent(any_shop: Any) -> None:
     program = (
-        "import sys; from quorate.cli import main; from quorate.outbox import connection, relay;"
-        "connection.SILENCE_SECONDS = 3600; relay.LAST_SECONDS = relay.CLOSE_SECONDS = 0.1;"
+        "import sys; from quorate.cli import main;"
+        "from quorate.outbox import relay_connection, relay;"
+        "relay_connection.SILENCE_SECONDS = 3600;"
+        "relay.LAST_SECONDS = relay.CLOSE_SECONDS = 0.1;"
         "sys.exit(main())"
     )
     any_shop.write(range(1))
@@ -140,12 +142,12 @@ async def test_sigterm_ends_a_relay_whose_connection_is_silent(any_shop: Any) ->
 
 @on_servers
 def test_a_locked_table_is_reported(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "LOCK_SECONDS", 0.1)
+    monkeypatch.setattr(relay_connection, "LOCK_SECONDS", 0.1)
     is_mysql = address.startswith("mysql")
     lock = "LOCK TABLES quorate_outbox WRITE" if is_mysql else "BEGIN; LOCK TABLE quorate_outbox"
     with closing(database_at(address).connect()) as migration:
         migration.cursor().execute(lock)
-        with pytest.raises(connection.Locked, match="has locked the outbox"):
+        with pytest.raises(relay_connection.Locked, match="has locked the outbox"):
             Claims(database_at(address)).listing(1)
 
 
@@ -192,7 +194,7 @@ async def test_relays_leave_the_sessions_of_pgbouncer_as_they_found_them(
     assert await shop.submitted() == [*range(200)]
     assert [each.message for each in caplog.records if each.name == "quorate.outbox"] == []
     assert pooled_sessions(shop.address) == before
-    with closing(connection.Connection(database_at(shop.address))) as link:
+    with closing(relay_connection.Connection(database_at(shop.address))) as link:
         asked = (
             "SELECT current_setting('transaction_isolation'), current_setting('synchronous_commit')"
         )

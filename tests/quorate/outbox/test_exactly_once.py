@@ -10,7 +10,7 @@ import pytest
 
 from quorate import PayloadTooLarge, Unavailable
 from quorate.clients.transport import Transport
-from quorate.outbox import Relay, claims, connection, relay
+from quorate.outbox import Relay, claims, relay, relay_connection
 
 JOBS = 3
 
@@ -24,7 +24,7 @@ class Steps:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.left = -1  # until it is killed; below 0: never
-        execute, request = connection.execute_retrying_locks, Transport.request
+        execute, request = relay_connection.execute_retrying_locks, Transport.request
 
         def watched_execute(*asked: Any) -> None:
             self._step()
@@ -39,7 +39,7 @@ class Steps:
             self._step()
             return answer
 
-        patch.setattr(connection, "execute_retrying_locks", watched_execute)
+        patch.setattr(relay_connection, "execute_retrying_locks", watched_execute)
         patch.setattr(Transport, "request", watched_request)
 
     def _step(self) -> None:

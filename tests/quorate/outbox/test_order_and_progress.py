@@ -17,7 +17,7 @@ from quorate.clients.transport import Transport
 from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.row_claims import Claims, Outcome
 from quorate.errors import error_from_problem
-from quorate.outbox import Relay, claims, connection, lanes, relay
+from quorate.outbox import Relay, claims, deferred_rows, relay, relay_connection
 
 IN_ORDER = {"key": "page", "on_conflict": "in_strict_order"}
 on_servers = pytest.mark.parametrize("address", ["postgresql", "mariadb"], indirect=True)
@@ -25,7 +25,7 @@ on_servers = pytest.mark.parametrize("address", ["postgresql", "mariadb"], indir
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lanes, "PAUSE_MAX_SECONDS", 0.05)
+    monkeypatch.setattr(deferred_rows, "PAUSE_MAX_SECONDS", 0.05)
     monkeypatch.setattr(claims, "REVIEW_EVERY_SECONDS", 0.02)
 
 
@@ -349,7 +349,7 @@ async def test_a_batch_that_stays_locked_does_not_stop_its_relay(
 ) -> None:
     """As when a frozen server process still holds the locks of the relay's previous connection."""
     shop, hand_over = any_shop, relay.hand_over
-    monkeypatch.setattr(connection, "LOCK_SECONDS", 0.1)
+    monkeypatch.setattr(relay_connection, "LOCK_SECONDS", 0.1)
     monkeypatch.setattr(claims, "CLAIM_SECONDS", 0)
     monkeypatch.setattr(relay, "LOOK_EVERY_SECONDS", 0.02)
     frozen = shop.connect()
