@@ -11,6 +11,7 @@ from pathlib import Path
 from aiohttp import web
 
 from cluster.actors.services_for_api import Services
+from cluster.api.access.auth_middleware import GUARD
 from cluster.api.access.bootstrap_admin_key import (
     NAME,
     RECOVERY,
@@ -53,6 +54,7 @@ class Serving:
         first_key = _key_in(settings.access_key_file, NAME)
         recovery_key = _key_in(settings.access_recovery_key_file, RECOVERY)
         app = build_app(self._services)
+        app[GUARD].unapplied.recovery_key = recovery_key
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=settings.drain_seconds)
         await self._runner.setup()
         assert self._runner.server is not None
@@ -72,6 +74,8 @@ class Serving:
             await ask_for_keys(self._services, first)
         if recovery_key is not None:
             await recover(self._services, recovery_key)
+            assert self._runner is not None
+            self._runner.app[GUARD].unapplied.recovery_key = None  # It can be revoked from now on.
         await log_notice(self._services)
 
     async def stop(self, *, at_once: bool = False) -> None:

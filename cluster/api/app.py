@@ -15,7 +15,7 @@ from aiohttp.typedefs import Handler
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access import secrets
-from cluster.api.access.auth_middleware import Guard
+from cluster.api.access.auth_middleware import GUARD, Guard
 from cluster.api.access.principals import Keyring
 from cluster.api.access.quota_enforcement import SUBMISSIONS, SubmissionQuotas
 from cluster.api.access.response_decryption import Decryption
@@ -49,6 +49,7 @@ def build_app(services: Services) -> web.Application:
     """Builds the node's HTTP application. The caller runs it with an aiohttp runner."""
     edge, keyring, submissions = _Edge(services), Keyring.of(services), SubmissionQuotas()
     interruption = Interruption(services.raft, keyring)
+    guard = Guard(services, keyring, submissions)
     app = web.Application(
         client_max_size=services.settings.request_max_bytes,
         middlewares=(
@@ -56,13 +57,14 @@ def build_app(services: Services) -> web.Application:
             edge.problems,
             edge.same_origin,
             Decryption(services.data_keys).middleware,
-            Guard(services, keyring, submissions).middleware,
+            guard.middleware,
             SharedAnswers().middleware,
-            Forwarding(services).middleware,
+            Forwarding(services, guard.check_again).middleware,
         ),
         handler_args=HANDLER_ARGS,
     )
     app[SERVICES] = services
+    app[GUARD] = guard
     app[INTERRUPTION] = interruption
     app[stream.CONNECTIONS] = set()
     app[stream.KEYRING] = keyring

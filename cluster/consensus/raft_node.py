@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
@@ -526,15 +526,24 @@ class Consensus:
                 )
 
     async def fail_over(
-        self, region: str, *, ignore_obstacles: bool = False, at_ms: int = 0, by: str = ""
+        self,
+        region: str,
+        *,
+        ignore_obstacles: bool = False,
+        at_ms: int = 0,
+        by: str = "",
+        approve: Callable[[], Awaitable[None]] | None = None,
     ) -> FailedOver:
         """Make this node's region the primary without the consent of the voters. Writes that the
         region has not received are lost. `at_ms` is the wall-clock time, and `by` is the operator
-        for the audit trail. Raises MembershipError."""
+        for the audit trail. `approve()` runs once a majority of the region answers, and may raise
+        to prevent the failover. Raises MembershipError."""
         from .regions.failover import fail_over
 
         core = self._leading()
-        return await fail_over(core, region, ignore_obstacles=ignore_obstacles, at_ms=at_ms, by=by)
+        return await fail_over(
+            core, region, ignore_obstacles=ignore_obstacles, at_ms=at_ms, by=by, approve=approve
+        )
 
     def _leading(self) -> Core:
         if self._running is None:

@@ -1,4 +1,5 @@
-"""Read-only views into a running Raft node, for health checks, backups and log replay.
+"""Read-only views into a running Raft node, for health checks, backups, log replay and access
+control.
 
 They are separate from the `Consensus` interface because no protocol decision may depend on them.
 """
@@ -11,6 +12,7 @@ from typing import NamedTuple, SupportsBytes
 
 from cluster.scratch_files import Spilled
 
+from .log.recovery import Entry
 from .members.member_list import NOBODY, MemberList
 from .raft_node import Consensus
 from .regions.region_coordinator import Regions
@@ -65,11 +67,99 @@ def applied_entries(consensus: Consensus, after: int) -> list[tuple[int, Support
         return None
     count = core.engine.applied_index - after
     entries = journal.held_entries(after + 1, journal.log_bytes, count) if count > 0 else []
+    return _commands(entries)
+
+
+def _commands(entries: list[Entry]) -> list[tuple[int, SupportsBytes]]:
     return [
         (index, _Applied(command))
         for command, index, _ in entries
         if isinstance(command, Spilled) or command[:1] == COMMAND
     ]
+
+
+class LogTail(NamedTuple):
+    """The end of the log. `entries` are as in `applied_entries`, and may be uncommitted. `size` is
+    their number of bytes."""
+
+    entries: list[tuple[int, SupportsBytes]]
+    size: int
+    last_index: int
+    last_term: int
+
+
+def log_tail(consensus: Consensus, after: int) -> LogTail:
+    """Return all entries after the index `after`, which must not be below the applied index."""
+    core = consensus._core
+    if core is None:
+        return LogTail([], 0, 0, 0)
+    journal = core.journal
+    count = journal.last_index - after
+    held = journal.held_entries(after + 1, journal.log_bytes, count) if count > 0 else []
+    size = sum(len(entry[0]) for entry in held)
+    return LogTail(_commands(held), size, journal.last_index, journal.last_term)
+
+
+def term_at(consensus: Consensus, index: int) -> int | None:
+    """Return the term of an entry, or None if the log does not have it."""
+    return None if consensus._core is None else consensus._core.journal.term_at(index)
+
+
+def hears_leader(consensus: Consensus) -> bool:
+    """Return whether this node leads or has heard from its leader lately. A learner never
+    campaigns, so it goes on naming a leader that has failed."""
+    core = consensus._core
+    if core is None or core.engine.is_leader:
+        return True
+    leader = core.engine.leader()
+    if leader is None or not core.network.epoch(leader):
+        return False
+    return core.lease.silent_s() * 1000 < core.config.election_max_ms
+
+
+def is_current(consensus: Consensus) -> bool:
+    """Return whether this node has applied all that a live leader has reported as committed. A new
+    leader's commit index counts only once an entry of its own term is committed."""
+    core = consensus._core
+    if core is None:
+        return True
+    applied = core.engine.applied_index
+    return (
+        applied >= core.known_commit_index()
+        and core.journal.term_at(applied) == core.engine.term
+        and hears_leader(consensus)
+    )
+
+
+def may_lack_entries(consensus: Consensus) -> bool:
+    """Return whether this node's log may lack more than the latest writes: it has not heard from a
+    leader since its start, or has not received all that the leader has committed."""
+    core = consensus._core
+    if core is None or core.engine.is_leader:
+        return False
+    acceptor = core.acceptor
+    if not acceptor.leader_commit_term:
+        return not core.counters.leaderships
+    return (
+        acceptor.leader_commit > core.engine.commit_index
+        or core.journal.last_term < acceptor.leader_commit_term
+    )
+
+
+def is_empty(consensus: Consensus) -> bool:
+    """Return whether this node has neither a snapshot nor any command in its log."""
+    core = consensus._core
+    return core is not None and core.journal.first_index <= 1 and core.journal.is_blank
+
+
+def connected_peers(consensus: Consensus) -> dict[str, dict[str, str]]:
+    """Return the handshake metadata of each connected node. Unlike `Consensus.peers`, this includes
+    a leader that is missing from the membership that this node knows so far."""
+    core = consensus._core
+    if core is None or (mesh := consensus._mesh) is None:
+        return {}
+    known = sorted({*core.roster.links, *core.config.peers, core.engine.leader() or ""})
+    return {peer: mesh.meta(peer) for peer in known if mesh.epoch(peer)}
 
 
 class _Applied(NamedTuple):

@@ -93,8 +93,10 @@ def _own_region(view: View) -> str | None:
     return next((m.get("region") for m in view["members"] if m["id"] == view["node_id"]), None)
 
 
-def _progress(view: View) -> tuple[int, int]:
-    return view["term"], view["consensus"].get("members_epoch", 0)
+def _progress(view: View) -> tuple[int, int, int]:
+    """Orders nodes by how much they know. The longest log also has the latest API keys."""
+    consensus = view["consensus"]
+    return view["term"], consensus.get("members_epoch", 0), consensus.get("last_index", 0)
 
 
 def _lease_seconds(view: View) -> float:

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
+from cluster.api.access.auth_middleware import access_state
 from cluster.api.access.principals import (
     SECRET_BYTES,
     WHO,
@@ -105,8 +106,8 @@ def require_on(services: Services) -> None:
 )
 async def get_access(call: Call[None, Query]) -> AccessView:
     services = call.services
-    opening = views.opening(services.raft.state)
-    row = views.keys(services.raft.state).find(WHO.get().id)
+    state = access_state(call.request, services)
+    opening, row = views.opening(state), views.keys(state).find(WHO.get().id)
     has_grace = opening is not None and opening.grace_until_ms > services.clock.now_ms()
     return AccessView(
         enabled=opening is not None,

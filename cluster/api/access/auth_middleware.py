@@ -1,7 +1,8 @@
 """The middleware that authenticates and authorizes every request, on every node.
 
 The leader checks forwarded requests again. Once a revocation has been acknowledged, the revoked key
-therefore cannot write through any node.
+therefore cannot write through any node. For requests that a node answers by itself while its state
+may be out of date, see `unapplied_keys`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import cast
+from contextlib import suppress
+from typing import NoReturn, TypeGuard, cast
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -24,14 +26,18 @@ from cluster.api.access.queue_scope import require_schedule
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.role_permissions import Need
 from cluster.api.access.tenant_name_prefixes import own
-from cluster.api.endpoint_framework import Served
+from cluster.api.access.unapplied_keys import UnappliedKeys, keys_changed
+from cluster.api.endpoint_framework import Endpoint, Served
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import confirm
+from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.proposal_helpers import propose
+from cluster.consensus.read_only_views import is_current
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.audit.trail import NoteAct
 from cluster.machine.jobs import lifecycle
+from cluster.machine.state import State
 
 log = logging.getLogger("quorate.access")
 
@@ -44,6 +50,8 @@ GUESSERS_MAX = 10_000
 # The most requests with wrong keys that are delayed at one time. Further requests are refused
 # immediately.
 WAITING_MAX = 1_000
+# The keys with which a request was checked, if that node is not the leader and answers by itself.
+LOCAL_KEYRING = web.RequestKey("local_keyring", Keyring)
 
 
 class Guesses:
@@ -88,6 +96,7 @@ class Guard:
     def __init__(self, services: Services, keyring: Keyring, submissions: SubmissionQuotas) -> None:
         self._services = services
         self._keyring = keyring
+        self.unapplied = UnappliedKeys(services, keyring)
         self._guesses = Guesses()
         self._keyless = Guesses("workers without a key")
         self._submissions = submissions
@@ -96,17 +105,18 @@ class Guard:
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         served = getattr(request.match_info.handler, "__self__", None)
-        if not self._keyring.is_on or not isinstance(served, Served):
+        keyring = self._keyring
+        if not self._services.raft.is_leader and _is_checked_only_here(served, request):
+            keyring = request[LOCAL_KEYRING] = await self._latest_keys(request, served.endpoint)
+            handler = handler if keyring.is_on else _until_keys_are_on(keyring, served, handler)
+        if not keyring.is_on or not isinstance(served, Served):
             WHO.set(ANYBODY)  # Requests on one connection share a context.
             SIGNER.set("")
             return await handler(request)
         need = served.endpoint.need
-        who = await self._identify(request, need)
+        who = await self._identify(request, need, keyring)
         if not need.is_open and not who.may(need):
-            if who == STRANGER and "work" in need.rights:
-                # Workers of earlier releases retry immediately and forever.
-                await self._keyless.met(request.remote or "")
-            raise _refusal(who, need)
+            await self._refuse(request, who, need)
         WHO.set(who)
         if (cells := self._services.cells) is not None:
             if (forwarded := await cells.forward(request, served, who)) is not None:
@@ -130,11 +140,51 @@ class Guard:
         elif not is_long_lived(served.endpoint):
             answer = await handler(request)
         else:
-            with close_when_key_ends(self._keyring, credential_in(request.headers), need, request):
+            with close_when_key_ends(keyring, credential_in(request.headers), need, request):
                 answer = await handler(request)
         if not who.sees_payloads and not need.is_open:
             return await without_payloads(answer)
         return answer
+
+    async def _latest_keys(self, request: web.Request, endpoint: Endpoint) -> Keyring:
+        """Returns the keys for a request that this node answers without the leader. Raises
+        not_ready if the cluster may have keys that this node has not received."""
+        if request.method != "POST" and is_current(self._services.raft.consensus):
+            return self._keyring
+        keyring = await self.unapplied.keyring()
+        if keyring.is_on or endpoint.need.is_open:
+            return keyring
+        try:
+            await self.unapplied.require_known_off(request.app[SESSION], endpoint.path)
+        except ProblemError:
+            if credential_in(request.headers) and self._services.raft.leader_id is not None:
+                with suppress(ProblemError):
+                    await confirm(self._services)  # The keys may be on their way.
+            if not (keyring := await self.unapplied.keyring()).is_on:
+                raise
+            return keyring
+        return await self.unapplied.keyring()  # More entries may have arrived meanwhile.
+
+    async def check_again(self, request: web.Request) -> None:
+        """Checks a request's key again, after this node has caught up or become the leader while
+        the request waited. Raises ProblemError unless the caller still has the same rights."""
+        served = getattr(request.match_info.handler, "__self__", None)
+        if not self._keyring.is_on or not isinstance(served, Served):
+            return
+        need = served.endpoint.need
+        if need.is_open:
+            return
+        who = await self._identify(request, need, self._keyring)
+        if not who.may(need):
+            await self._refuse(request, who, need)
+        if who != WHO.get():
+            raise keys_changed()
+
+    async def _refuse(self, request: web.Request, who: Principal, need: Need) -> NoReturn:
+        if who == STRANGER and "work" in need.rights:
+            # Workers of earlier releases retry immediately and forever.
+            await self._keyless.met(request.remote or "")
+        raise _refusal(who, need)
 
     async def _open(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Runs a route that needs no key. Sign-on takes its credential in the request instead of a
@@ -146,12 +196,12 @@ class Guard:
                 await self._guesses.met(request.remote or "")
             raise
 
-    async def _identify(self, request: web.Request, need: Need) -> Principal:
+    async def _identify(self, request: web.Request, need: Need, keyring: Keyring) -> Principal:
         credential = credential_in(request.headers)
         if not credential:
             has_ended = need.reports and self._reports_old(request)
-            return self._keyring.guest(or_ended=has_ended)
-        who = self._keyring.find(credential, or_ended=need.finishes)
+            return keyring.guest(or_ended=has_ended)
+        who = keyring.find(credential, or_ended=need.finishes)
         if who is None and need.is_open:
             if need.tells_who:  # The response would reveal whether a guess was right.
                 await self._guesses.met(request.remote or "")
@@ -194,6 +244,39 @@ class Guard:
             for view in found
             if view is not None
         )
+
+
+GUARD = web.AppKey("guard", Guard)
+
+
+def access_state(request: web.Request, services: Services) -> State:
+    """Returns the state with whose keys this request was checked. Read only its access tables."""
+    keyring = request.get(LOCAL_KEYRING)
+    return services.raft.state if keyring is None else keyring.state
+
+
+def _is_checked_only_here(served: object, request: web.Request) -> TypeGuard[Served]:
+    """Whether the response depends on the caller's key, and comes from this node's state as it is.
+    The leader checks forwarded requests, and `check_again` checks linearizable reads."""
+    if not isinstance(served, Served):
+        return False
+    endpoint, need = served.endpoint, served.endpoint.need
+    if need.is_open and not need.tells_who and endpoint.path != "/readyz":
+        return False
+    return endpoint.local or endpoint.level_of(request) == "stale"
+
+
+def _until_keys_are_on(keyring: Keyring, served: Served, handler: Handler) -> Handler:
+    """Makes a stream or long poll end if this node learns that its caller needs a key."""
+    need = served.endpoint.need
+    if need.is_open or not is_long_lived(served.endpoint):
+        return handler
+
+    async def watched(request: web.Request) -> web.StreamResponse:
+        with close_when_key_ends(keyring, credential_in(request.headers), need, request):
+            return await handler(request)
+
+    return watched
 
 
 def _unknown(*, is_expired: bool, signs_on: bool) -> ProblemError:

@@ -33,7 +33,7 @@ def close_when_key_ends(
 
     def check_key() -> None:
         nonlocal timer
-        who = keyring.find(credential) if credential else keyring.guest()
+        who = keyring.holder(credential)
         if who is not None and who.may(need):
             timer = loop.call_later(LOOK_S, check_key)
         elif request.transport is not None:

@@ -10,7 +10,7 @@ import hmac
 import secrets
 from collections.abc import Collection, Mapping
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import ROLES, Need, Right
@@ -22,7 +22,6 @@ from cluster.machine.queues import SomeQueues
 if TYPE_CHECKING:
     from cluster.clock import Clock
     from cluster.machine.state import State
-    from cluster.raft_state import RaftState
 
 KEY_HEADER = "X-Quorate-Key"  # For deployments in which a proxy uses Authorization.
 KEY_HEADERS = ("Authorization", KEY_HEADER)
@@ -124,11 +123,23 @@ def credential_in(headers: Mapping[str, str]) -> str:
     return headers.get(KEY_HEADER, "").strip()
 
 
+class StateSource(Protocol):
+    """Where a keyring reads the keys. Usually this is the node's `RaftState`."""
+
+    @property
+    def state(self) -> State: ...
+
+
 class Keyring:
     """Looks up API keys in this node's copy of the replicated state."""
 
     def __init__(
-        self, raft: RaftState, clock: Clock, cluster_secret: str | None, *, is_closed: bool = False
+        self,
+        raft: StateSource,
+        clock: Clock,
+        cluster_secret: str | None,
+        *,
+        is_closed: bool = False,
     ) -> None:
         """With `is_closed`, keys are required even before the cluster has stored its first key."""
         self._is_closed = is_closed
@@ -143,6 +154,17 @@ class Keyring:
         settings = services.settings
         is_closed = settings.access_key_file is not None
         return cls(services.raft, services.clock, settings.cluster_secret, is_closed=is_closed)
+
+    def reading(self, source: StateSource) -> Keyring:
+        """Returns a keyring with the same settings that reads another state."""
+        return Keyring(
+            source, self._clock, self._cluster_secret.decode(), is_closed=self._is_closed
+        )
+
+    @property
+    def state(self) -> State:
+        """The state in which this keyring looks up keys."""
+        return self._raft.state
 
     @property
     def is_on(self) -> bool:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
 import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, web
@@ -98,8 +98,12 @@ async def session_context(app: web.Application) -> AsyncIterator[None]:
 class Forwarding:
     """The middleware that decides whether to answer a request here or forward it to the leader."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(
+        self, services: Services, check_key: Callable[[web.Request], Awaitable[None]]
+    ) -> None:
+        """`check_key` authorizes a request again after this node's state has moved ahead."""
         self._services = services
+        self._check_key = check_key
         # The requests that await response headers, with the leader's URL and the time of sending.
         self._waiting: dict[asyncio.Timeout, tuple[str, float]] = {}
         self._leader_changed = asyncio.Event()
@@ -142,6 +146,7 @@ class Forwarding:
                 return answer
         if served.endpoint.upgrade:
             if await self._leads_soon():
+                await self._check_key(request)
                 return await self._answer(request, handler)
             leader = self._services.raft.leader_http
             if leader is not None and ASKED in request.headers:
@@ -164,6 +169,7 @@ class Forwarding:
         """Serves a stale or linearizable read locally. The handler rejects an unknown level."""
         if level == "linearizable":
             await confirm(self._services)
+            await self._check_key(request)
         if level in LEVELS:
             self._services.metrics.count_read(level)
         if level == "stale":
@@ -198,8 +204,9 @@ class Forwarding:
             await request.read()  # Buffer the body, because a stream can be sent only once.
         leader = await self._leader(None)
         for last in (False, True):
-            if leader is None:
-                return await handler(request)  # this node became the leader meanwhile
+            if leader is None:  # This node became the leader meanwhile.
+                await self._check_key(request)
+                return await handler(request)
             try:
                 return await send_on(request, endpoint, leader, headers, self._waiting)
             except ClientLeftError:

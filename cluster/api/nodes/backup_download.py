@@ -10,6 +10,7 @@ from functools import partial
 from aiohttp import web
 
 from cluster.actors.services_for_api import Services
+from cluster.api.access.auth_middleware import GUARD
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import HISTORY_HEADER, Call, Consistency, Query, Routes
 from cluster.api.errors import ProblemError
@@ -57,6 +58,7 @@ async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
     services, query = call.services, call.query
     if query.consistency == "linearizable":
         await confirm(services)
+        await call.request.app[GUARD].check_again(call.request)
     try:
         taken = await take(
             services.backups,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cluster.actors.maintenance.feature_level_upgrader import UpgradeRefused
 from cluster.actors.services_for_api import Services
+from cluster.api.access.auth_middleware import access_state
 from cluster.api.access.role_permissions import ADMIN, READ_QUEUE, Need
 from cluster.api.endpoint_framework import Call, Consistency, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
@@ -56,7 +57,7 @@ async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
         commit_index=raft.commit_index,
         digest=status["digest"],
         feature_level=_feature_level(call.services),
-        access="off" if views.opening(raft.state) is None else "on",
+        access="off" if views.opening(access_state(call.request, call.services)) is None else "on",
         members=members_of(call.services),
         warnings=warnings_of(call.services),
         consensus={name: value for name, value in status.items() if name not in _SHOWN_APART},

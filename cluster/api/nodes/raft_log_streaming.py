@@ -10,9 +10,11 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.maintenance.raft_log_streaming import LogFeed, LogGoneError
+from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
+from cluster.machine import views
 from quorate.wire.archived_log_format import MAGIC
 
 routes = Routes("cluster")
@@ -83,3 +85,5 @@ async def _stream(call: Call[None, FeedQuery], feed: LogFeed, response: web.Stre
         if feed.is_late:
             return
         chunk = await feed.take(SILENT_S)
+        if WHO.get() is ANYBODY and views.opening(call.services.raft.state) is not None:
+            return  # The entry that turns keys on contains the secret that nodes authenticate with.

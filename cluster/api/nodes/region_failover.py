@@ -7,10 +7,12 @@ import logging
 
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
-from cluster.api.access.auth_middleware import TARGET_MAX
+from cluster.api.access.auth_middleware import GUARD, TARGET_MAX
+from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.access.role_permissions import ADMIN, Need
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, outcome_unknown
+from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.nodes.members import CHANGE_MS, failover_view, regions_view
@@ -90,10 +92,17 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     log.warning(
         "a failover to the region %s is requested by %s", request.to, SIGNER.get() or "an operator"
     )
+
+    async def require_permission() -> None:
+        """The region's most complete log survives, and it may have keys that this one lacks."""
+        if WHO.get() is ANYBODY:
+            app = call.request.app
+            await app[GUARD].unapplied.require_off_everywhere(app[SESSION])
+
     try:
         done = await raft.consensus.fail_over(
             request.to, ignore_obstacles=request.force, at_ms=services.clock.now_ms(),
-            by=SIGNER.get(),
+            by=SIGNER.get(), approve=require_permission,
         )  # fmt: skip
     except MembershipError as error:
         code = "failover_unfinished" if error.code == "unknown" else "region_refused"

@@ -9,7 +9,7 @@ region is the successor, because the operator may override that rule.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import NamedTuple
 
@@ -46,10 +46,17 @@ class FailedOver(NamedTuple):
 
 
 async def fail_over(
-    core: Core, region: str, *, ignore_obstacles: bool, at_ms: int, by: str
+    core: Core,
+    region: str,
+    *,
+    ignore_obstacles: bool,
+    at_ms: int,
+    by: str,
+    approve: Callable[[], Awaitable[None]] | None = None,
 ) -> FailedOver:
     """Make the members of `region`, which include this node, the voters of a new generation.
-    `at_ms` is the wall-clock time of this call, and `by` is the operator.
+    `at_ms` is the wall-clock time of this call, and `by` is the operator. `approve()` runs when the
+    failover has become possible and nothing has changed yet, and its exceptions pass through.
 
     Raises MembershipError. Its code is "unsafe" if nothing was changed, and "unknown" if the
     founding was started and should be repeated.
@@ -65,6 +72,9 @@ async def fail_over(
     def is_done() -> bool:
         return _applied(core) != before and core.engine.leader() is not None
 
+    if approve is not None:
+        await _until_safe(core, region, is_done, ignore_obstacles=ignore_obstacles)
+        await approve()  # This may take a while, so the founding needs a new survey.
     for attempt in count():
         try:
             replies = await _until_safe(core, region, is_done, ignore_obstacles=ignore_obstacles)
