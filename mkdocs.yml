@@ -97,6 +97,7 @@ nav:
       - use/delegation.md
       - use/testing.md
       - use/integrations.md
+      - use/extensions.md
       - use/http.md
       - use/protocol.md
   - Migrate:

@@ -12,11 +12,11 @@ A third-party extension is a module that calls `add_command` or `add_task` when 
     extend.add_command("hello", "greet somebody", "acme.commands:add_hello")
     extend.add_task("acme.tasks:ping")
 
-`HELPERS` lists what an extension may import from here to write commands, to run the tasks of
-another framework, to build requests and to observe jobs. Each helper's module is imported on first
-use. The section "Extensions" of `docs/understand/contribute.md` describes them.
+`__all__` is the whole interface, and `docs/use/extensions.md` describes it. Most of its names are
+defined in the core; `HELPERS` says where, and each module is imported on first use.
 
-The extensions that come with Quorate are listed in the tables of this module.
+The extensions that come with Quorate are listed in the tables of this module. Those tables, and
+the functions that are not in `__all__`, are for the core.
 """
 
 from __future__ import annotations
@@ -26,68 +26,73 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-__all__ = [
-    "LOG_FORMAT", "Commands", "ExtensionError", "Hooks", "NeedsOptions", "Outcome", "ThreadCall",
-    "Transport", "UsageError", "Watcher", "WorkerDefaults", "WorkerFlags", "add_command",
-    "add_task", "add_worker_options", "check_schedule", "check_schedule_request", "check_task",
-    "checked_requests", "command", "complain", "compute_keys", "configure_logging",
-    "encode_payload", "encode_result", "hide_in", "hide_in_text", "is_default_log_handler",
-    "is_failure_record", "leaf", "load_module", "log_event", "masked", "option", "outcome_of",
-    "print_done", "print_json", "print_rows", "run_command", "run_worker", "scheduler_of",
-    "seconds", "short_traceback", "wants_json", "watch", "with_client",
+__all__ = [  # noqa: RUF022 (grouped by purpose)
+    # Register commands and tasks.
+    "add_command", "add_task", "ExtensionError",
+    # Write a command.
+    "command", "Subcommands", "option", "seconds", "with_client", "load_module", "UsageError",
+    "print_done", "print_rows", "wants_json", "complain",
+    # Observe jobs.
+    "Watcher", "watch", "Outcome",
+    # Log, and mask secrets.
+    "configure_logging", "LOG_FORMAT", "is_default_log_handler", "log_event", "mask_secrets",
+    "mask_urls",
+    # Build requests.
+    "Transport", "encode_payload", "check_task", "check_schedule_request", "checked_requests",
+    "compute_keys",
+    # Run the tasks of another framework or engine.
+    "FrameworkScheduler", "WorkerDefaults", "WorkerFlags", "Hooks", "add_worker_options",
+    "run_worker", "ThreadCall", "short_traceback", "StepRecords",
 ]  # fmt: skip
 
 # The helpers of each module. With `new=old`, a helper has another name here than in its module.
 HELPERS = {
-    "quorate.application.attempts.exception_reports": "is_failure_record short_traceback",
+    "quorate.application.attempts.exception_reports": "short_traceback",
     "quorate.application.attempts.log_and_print_capture": "log_event",
     "quorate.application.computed_keys": "compute_keys=computed",
     "quorate.application.durable.interruptible_thread_call": "ThreadCall",
-    "quorate.application.find_scheduler_in_app": "scheduler_of",
+    "quorate.application.durable.step_store_interface": "StepRecords",
+    "quorate.application.find_scheduler_in_app": "FrameworkScheduler",
     "quorate.application.lifecycle_hooks": "Hooks",
     "quorate.application.option_validation": (
-        "check_schedule_request=check_definition check_schedule check_task checked_requests"
+        "check_schedule_request=check_definition check_task checked_requests"
     ),
-    "quorate.application.telemetry_observers": "Outcome Watcher outcome_of watch",
+    "quorate.application.telemetry_observers": "Outcome Watcher watch",
     "quorate.application.worker_defaults": "WorkerDefaults WorkerFlags",
-    "quorate.cli": "run_command=main",
-    "quorate.cli.options": "Commands UsageError command leaf option seconds with_client",
-    "quorate.cli.output": "complain print_done print_json print_rows wants_json",
+    "quorate.cli.options": "Subcommands UsageError command option seconds with_client",
+    "quorate.cli.output": "complain print_done print_rows wants_json",
     "quorate.cli.processes.worker": "add_worker_options load_module run_worker",
-    "quorate.clients.payloads": "encode_payload=encode encode_result",
-    "quorate.clients.job_request_builder": "NeedsOptions",
+    "quorate.clients.payloads": "encode_payload=encode",
     "quorate.clients.texts.log_formats": (
         "LOG_FORMAT=TEXT configure_logging=configure is_default_log_handler=is_default_handler"
     ),
-    "quorate.clients.texts.log_masking": "hide_in hide_in_text",
-    "quorate.clients.texts.secret_masking": "masked",
+    "quorate.clients.texts.log_masking": "mask_secrets=hide_in",
+    "quorate.clients.texts.secret_masking": "mask_urls=masked",
     "quorate.clients.transport": "Transport",
 }
 
 if TYPE_CHECKING:
-    from .application.attempts.exception_reports import is_failure_record, short_traceback
+    from .application.attempts.exception_reports import short_traceback
     from .application.attempts.log_and_print_capture import log_event
     from .application.computed_keys import computed as compute_keys
     from .application.durable.interruptible_thread_call import ThreadCall
-    from .application.find_scheduler_in_app import scheduler_of
+    from .application.durable.step_store_interface import StepRecords
+    from .application.find_scheduler_in_app import FrameworkScheduler
     from .application.lifecycle_hooks import Hooks
     from .application.option_validation import check_definition as check_schedule_request
-    from .application.option_validation import check_schedule, check_task, checked_requests
+    from .application.option_validation import check_task, checked_requests
     from .application.static_task_types import TaskOptions as TaskOptions  # noqa: PLC0414
-    from .application.telemetry_observers import Outcome, Watcher, outcome_of, watch
+    from .application.telemetry_observers import Outcome, Watcher, watch
     from .application.worker_defaults import WorkerDefaults, WorkerFlags
-    from .cli import main as run_command
-    from .cli.options import Commands, UsageError, command, leaf, option, seconds, with_client
-    from .cli.output import complain, print_done, print_json, print_rows, wants_json
+    from .cli.options import Subcommands, UsageError, command, option, seconds, with_client
+    from .cli.output import complain, print_done, print_rows, wants_json
     from .cli.processes.worker import add_worker_options, load_module, run_worker
-    from .clients.job_request_builder import NeedsOptions
     from .clients.payloads import encode as encode_payload
-    from .clients.payloads import encode_result
     from .clients.texts.log_formats import TEXT as LOG_FORMAT
     from .clients.texts.log_formats import configure as configure_logging
     from .clients.texts.log_formats import is_default_handler as is_default_log_handler
-    from .clients.texts.log_masking import hide_in, hide_in_text
-    from .clients.texts.secret_masking import masked
+    from .clients.texts.log_masking import hide_in as mask_secrets
+    from .clients.texts.secret_masking import masked as mask_urls
     from .clients.transport import Transport
 else:
 
@@ -107,23 +112,20 @@ class ExtensionError(ValueError):
 
 
 class CommandEntry(NamedTuple):
-    """A subcommand of `quorate`. If it `has_verbs`, the target gets subparsers, not a parser."""
+    """A subcommand of `quorate`. The arguments are those of `add_command`."""
 
     help: str
     target: str
-    has_verbs: bool = False
 
 
 BUNDLED_COMMANDS = {
     "outbox": CommandEntry(
         "manage the transactional outbox: jobs that commit with your database's data",
         "quorate.contrib.outbox.cli:add",
-        has_verbs=True,
     ),
     "drill": CommandEntry(
         "run a failure drill on the live cluster and report whether it passed",
         "quorate.contrib.drill.cli:add",
-        has_verbs=True,
     ),
     "mcp": CommandEntry(
         "serve the cluster to an AI assistant (Model Context Protocol)",

@@ -48,7 +48,7 @@ from .option_validation import (
 from .outbox_option import submit_to_outbox, submit_to_outbox_sync
 from .task_kinds import Kind, kind_of
 from .tasks import Task
-from .worker_defaults import WorkerDefaults, WorkerFlags
+from .worker_defaults import WorkerDefaults
 
 if TYPE_CHECKING:
     from ..clients.resources.locks import Lock
@@ -115,14 +115,6 @@ class Scheduler:
         MADE.add(self)
         for callback in ON_MADE:
             callback(self)
-
-    def _load_tasks(self) -> None:
-        """Lets a subclass register tasks that are declared elsewhere and are still missing."""
-
-    def _prepare_worker(self, flags: WorkerFlags) -> bool:
-        """Called once by `quorate worker`, before its event loop exists. A subclass returns True if
-        pool processes are to be forked from the state that it leaves."""
-        return False
 
     def _new_client(self) -> Client:
         return Client(

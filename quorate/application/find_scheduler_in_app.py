@@ -1,7 +1,8 @@
 """Finds the Scheduler inside another application object, such as a Celery-compatible app.
 
 The class of such an object defines `__quorate_scheduler__`. That method takes the name of the
-module in which the object was found, and returns a Scheduler with all its tasks.
+module in which the object was found, and returns a Scheduler with all its tasks. It usually
+returns a `FrameworkScheduler`, which adds hooks that the worker and the test kit call.
 """
 
 from __future__ import annotations
@@ -9,8 +10,37 @@ from __future__ import annotations
 from typing import Any
 
 from .app import Scheduler
+from .worker_defaults import WorkerFlags
 
 CARRIER = "__quorate_scheduler__"
+
+
+class FrameworkScheduler(Scheduler):
+    """The base class of a Scheduler whose tasks are declared with another framework's API.
+
+    The hooks are not methods of `Scheduler`, because a user's subclass of `Scheduler` may have
+    unrelated methods with the same names.
+    """
+
+    def load_tasks(self) -> None:
+        """Registers the framework's tasks that are still missing. The test kit calls this hook
+        before it runs jobs, and may call it many times."""
+
+    def prepare_worker(self, flags: WorkerFlags) -> bool:
+        """Runs once in `quorate worker`, before the event loop exists and before the worker reads
+        `tasks` and `worker_defaults`. Return True to have pool processes forked from the state
+        that this hook leaves. Otherwise each pool process imports the application itself."""
+        return False
+
+    @staticmethod
+    def connection_options(app: Scheduler) -> dict[str, Any]:
+        """Returns the keyword arguments with which a new Scheduler connects as `app` does."""
+        return {
+            "nodes": app.nodes,
+            "key": app.key,
+            "retry_seconds": app._retry_seconds,
+            "large_outputs": app._large_outputs,
+        }
 
 
 def scheduler_of(value: Any, module: str = "") -> Scheduler | None:

@@ -17,6 +17,8 @@ from ..errors import NonRetryable, RetryLater
 from .context import Context, current
 
 if TYPE_CHECKING:
+    from logging import LogRecord
+
     from .tasks import Task
 
 
@@ -40,6 +42,20 @@ class Watcher(SubmissionWatcher):
 
     def ended(self, name: str, queue: str, seconds: float, outcome: Outcome) -> None:
         """Called when any attempt on this worker has ended."""
+
+    @staticmethod
+    def outcome_of(context: Context, error: BaseException | None, task: Task[Any]) -> Outcome:
+        """Returns the outcome of an attempt whose function has returned, or has raised `error`.
+        Call it in `running`."""
+        return outcome_of(context, error, task)
+
+    @staticmethod
+    def is_failure_record(record: LogRecord | None) -> bool:
+        """Returns whether this is the worker's own log record of a failed attempt. A watcher that
+        also reads the log would otherwise report the failure twice."""
+        from .attempts import exception_reports
+
+        return getattr(record, "pathname", "") == exception_reports.__file__
 
 
 def watch(watcher: Watcher, *, is_first: bool = False) -> None:

@@ -16,7 +16,7 @@ class WorkerDefaults(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WorkerFlags(msgspec.Struct, frozen=True, kw_only=True):
-    """The worker's command-line flags, as passed to `Scheduler._prepare_worker`."""
+    """The worker's command-line flags, as passed to `FrameworkScheduler.prepare_worker`."""
 
     name: str | None = None
     queues: list[str] | None = None

@@ -74,8 +74,7 @@ class Extension(NamedTuple):
         return self.entry.help
 
     def declare(self, name: str, parser: argparse.ArgumentParser) -> None:
-        add = extend.load_added(self.entry.target)
-        add(verbs_of(parser) if self.entry.has_verbs else parser)
+        extend.load_added(self.entry.target)(parser)
 
 
 COMMANDS: dict[str, Command | Noun | Simple | Extension] = {

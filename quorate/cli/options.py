@@ -231,6 +231,23 @@ def leaf(
     return command(verbs.add_parser(name, help=help, description=help), run, heeds)
 
 
+class Subcommands:
+    """The subcommands of an extension's command. Without a subcommand, it prints its help."""
+
+    def __init__(self, parser: argparse.ArgumentParser) -> None:
+        self._verbs = verbs_of(parser)
+
+    def add(
+        self,
+        name: str,
+        run: Callable[[argparse.Namespace], int | None],
+        help: str,
+        heeds: Container[str] = COMMON,
+    ) -> argparse.ArgumentParser:
+        """Adds a subcommand and returns its parser. `run` and `heeds` are as for `command`."""
+        return leaf(self._verbs, name, run, help, heeds)
+
+
 def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
     """Creates a client from the global options, runs `work(client)` and returns its result."""
     import asyncio

@@ -95,7 +95,7 @@ def print_item(args: argparse.Namespace, item: Mapping[str, Any]) -> None:
         print(f"{name.ljust(width)}  {_text(value)}")
 
 
-def print_done(args: argparse.Namespace, text: str, data: Mapping[str, Any]) -> None:
+def print_done(args: argparse.Namespace, text: str, data: object) -> None:
     """Prints `text`, or `data` in JSON mode."""
     if wants_json(args):
         print_json(data)

@@ -12,9 +12,10 @@
 
 Programs import them by their documented names, such as `quorate.celery` (see `quorate.aliases`).
 
-Invariants, which `.importlinter` checks:
+Invariants, which `.importlinter` and `tests/quorate/test_extend.py` check:
 
 * The core never imports an extension. It finds extensions in the tables of `quorate.extend`.
 * An extension imports only the public API, `quorate.extend`, the types of the HTTP API in
   `quorate.wire`, and the general helpers in `quorate.utils`.
+* An extension neither uses nor overrides a private attribute of an object of the core.
 """

@@ -27,6 +27,7 @@ import msgspec
 
 from ..application.attempts.exception_reports import text_of
 from ..application.durable.blocking_calls import in_thread
+from ..application.find_scheduler_in_app import FrameworkScheduler
 from ..clients import payloads, secret
 from ..clients.batching import submit_all
 from ..clients.client import Client
@@ -352,8 +353,8 @@ class FakeCluster:
     async def _declare(self) -> None:
         """Tells the node what a worker would tell it, also of tasks that are defined later."""
         app = self._app
-        if self._runs_tasks:
-            app._load_tasks()
+        if self._runs_tasks and isinstance(app, FrameworkScheduler):
+            app.load_tasks()
         declared = len(app.tasks) + len(self._results), len(app.reactions), len(app.templates)
         with self._lock:
             if declared == self._declared:

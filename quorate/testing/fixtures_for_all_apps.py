@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
 from ..application.app import MADE, ON_MADE, Scheduler
+from ..application.find_scheduler_in_app import FrameworkScheduler
 from ..worker import Worker
 from . import faked
 from .fake_cluster import FakeCluster, SubmittedJobs
@@ -63,7 +64,8 @@ def working(url: str, thread: LoopThread) -> Iterator[None]:
         stack.callback(app.use_nodes, app.nodes)
         app.use_nodes(url)
         stack.callback(lambda client: thread.run(client.close()), app.client)
-        app._load_tasks()
+        if isinstance(app, FrameworkScheduler):
+            app.load_tasks()
         if not app.tasks:
             return
 

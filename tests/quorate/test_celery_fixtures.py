@@ -130,7 +130,7 @@ def test_task_revoked_is_sent_from_a_queue_that_the_worker_serves(
     app.conf.task_default_queue = "mail"
     mail_task(app, [])
     signals.task_revoked.connect(receiver)
-    app.scheduler._prepare_worker(WorkerFlags(queues=served))
+    app.scheduler.prepare_worker(WorkerFlags(queues=served))
     signals.task_revoked.disconnect(receiver)
     assert app.scheduler.tasks["mail"].options["on_failure"].queue == queue
 

@@ -2,21 +2,28 @@
 
 import ast
 import asyncio
+import logging
+import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib import import_module
 from importlib.util import resolve_name
+from itertools import chain
 from pathlib import Path
 
 import pytest
 
 import quorate
-from quorate import Client, extend
+from quorate import Client, Context, Scheduler, extend
 from quorate.aliases import current_name
 from quorate.cli import main
+from quorate.clients.submission_watchers import WATCHERS
 from quorate.executors import Tools, executors_for
-from quorate.testing import local_node
+from quorate.testing import eager, local_node
 from quorate.worker import Worker
+
+PACKAGE = Path(quorate.__file__).parent
+MANUAL = PACKAGE.parent / "docs/use/extensions.md"
 
 PLUGIN = """
 from quorate import Scheduler, extend
@@ -35,7 +42,7 @@ def add_count(parser):
         queues = extend.with_client(args, count)
         extend.print_done(args, f"{queues} queues", {"queues": queues})
 
-    extend.command(parser, run)
+    extend.Subcommands(parser).add("queues", run, "count the queues")
 
 def add_hello(parser):
     parser.add_argument("name")
@@ -55,15 +62,80 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setenv("QUORATE_EXTENSIONS", "acme_plugin")
     monkeypatch.setattr(extend, "_commands", {})
     monkeypatch.setattr(extend, "_tasks", [])
+    watchers = [*WATCHERS]
     yield
-    sys.modules.pop("acme_plugin", None)
+    WATCHERS[:] = watchers
+    for name in ("acme_plugin", "acme_extension"):
+        sys.modules.pop(name, None)
+
+
+async def test_the_example_of_the_manual_runs(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    code = MANUAL.read_text(encoding="utf-8").split("```python\n")[1].partition("```")[0]
+    (tmp_path / "acme_extension.py").write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("QUORATE_EXTENSIONS", "acme_extension")
+    caplog.set_level(logging.INFO, "acme")
+    async with local_node() as url, Client(url) as client:
+        handle = await client.submit("ping")
+        assert await asyncio.to_thread(main, ["depth", "--nodes", url, "--no-json"]) == 0
+        async with Worker(nodes=url):
+            assert await handle.result(timeout=30) == "pong"
+    assert capsys.readouterr().out == "1 jobs are pending\n"
+    assert "ping completed after" in caplog.text
+
+
+def test_the_manual_lists_exactly_the_interface() -> None:
+    text = MANUAL.read_text(encoding="utf-8").partition("## Attributes for extensions")[0]
+    first_cells = re.findall(r"^\| (`.*?) \|", text, re.MULTILINE)
+    assert sorted(re.findall(r"\w+", " ".join(first_cells))) == sorted(extend.__all__)
+
+
+async def test_only_a_framework_scheduler_has_its_hooks_called() -> None:
+    class Framework(extend.FrameworkScheduler):
+        def load_tasks(self) -> None:
+            if not self.tasks:
+                self.task("answer")(lambda: 42)
+
+    class Users(Scheduler):
+        def load_tasks(self, folder: str) -> None:
+            raise AssertionError("this method only has the name of a hook")
+
+    users = Users()
+    users.task("answer")(lambda: 42)
+    for app in (Framework(), users):
+        with eager(app):
+            assert await (await app.submit("answer")).result() == 42
+
+
+async def test_a_later_attempt_reads_the_step_records_of_an_earlier_one() -> None:
+    async with local_node() as url:
+        app = Scheduler(url)
+
+        @app.task(max_retries=1, retry={"base_seconds": 0.001}, metadata={"team": "data"})
+        async def track(ctx: Context) -> list[object]:
+            records = extend.StepRecords(ctx)
+            saved = (await records.read()).items
+            if not saved:
+                await records.save(["run", 1], "remote-7")
+                raise ConnectionError("the engine is away")
+            return [saved[0].name, bytes(saved[0].result).decode(), await records.metadata()]
+
+        async with Worker(app):
+            result = await (await track.submit()).result(timeout=30)
+        await app.close()
+    assert result == [["run", 1], '"remote-7"', {"team": "data"}]
 
 
 async def test_a_command_uses_the_global_options_through_the_helpers(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async with local_node() as url:
-        assert await asyncio.to_thread(main, ["count", "--nodes", url, "--json"]) == 0
+        assert await asyncio.to_thread(main, ["count", "queues", "--nodes", url, "--json"]) == 0
     assert capsys.readouterr().out == '{"queues":0}\n'
 
 
@@ -126,6 +198,7 @@ def test_bundled_extensions_import_only_public_names() -> None:
     lines = Path(__file__).with_name("released_names.txt").read_text().splitlines()
     released = {(current_name(line.split()[0]), line.split()[1]) for line in lines}
     core = ("quorate.clients", "quorate.application", "quorate.executors", "quorate.worker")
+    core += ("quorate.cli",)
     internal = []
     for path in sorted((package / "contrib").rglob("*.py")):
         parent = ".".join(path.relative_to(package.parent).parts[:-1])
@@ -142,3 +215,99 @@ def test_bundled_extensions_import_only_public_names() -> None:
                     if each.name not in public and (module, each.name) not in released
                 ]
     assert internal == []
+
+
+# Private attributes of an extension's own classes that happen to have the same name as one in the
+# core. Never add a name here in order to use an attribute of the core.
+SAME_NAMES = {
+    "celery": {"_app", "_ended", "_job_id", "_store", "_tasks", "_wait"},
+    "engines": {"_read"},
+}
+INTERNAL_METHODS = ("function", "step_store")  # Of `Context`. `StepRecords` replaces them.
+Classes = dict[str, list[ast.ClassDef]]
+
+
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.endswith("__")
+
+
+def is_self(node: ast.expr) -> bool:
+    return getattr(getattr(node, "func", node), "id", "") in ("self", "cls", "super")
+
+
+def classes_in(trees: Iterable[ast.AST]) -> Classes:
+    found: Classes = {}
+    for tree in trees:
+        for node in getattr(tree, "body", ()):
+            if isinstance(node, ast.ClassDef):
+                found.setdefault(node.name, []).append(node)
+    return found
+
+
+def private_members(kind: ast.ClassDef) -> set[str]:
+    """The private names that a class defines, or uses on itself or on its base classes."""
+    names = {getattr(each, "name", "") for each in kind.body}
+    for node in ast.walk(kind):
+        if isinstance(node, ast.Attribute) and is_self(node.value):
+            names.add(node.attr)
+    for each in kind.body:
+        if isinstance(each, ast.Assign | ast.AnnAssign):
+            names.add(ast.unparse(each.targets[0] if isinstance(each, ast.Assign) else each.target))
+    return set(filter(is_private, names))
+
+
+def inherited_from_core(kind: ast.ClassDef, own: Classes, core: Classes) -> set[str]:
+    """The private members of the core's classes from which `kind` derives, directly or not."""
+    names: set[str] = set()
+    for base in kind.bases:
+        name = ast.unparse(base).partition("[")[0].rpartition(".")[2]
+        if parents := [each for each in own.get(name, ()) if each is not kind]:
+            names.update(*(inherited_from_core(each, own, core) for each in parents))
+            continue
+        for parent in core.get(name, ()):
+            if parent is not kind:
+                names |= private_members(parent) | inherited_from_core(parent, {}, core)
+    return names
+
+
+def private_uses(trees: list[ast.Module], core: Classes, private: set[str]) -> set[str]:
+    """What the modules of one extension use of the core's internals. The check goes by name."""
+    found, own = set(), classes_in(trees)
+    for kind in chain(*own.values()):
+        shared = private_members(kind) & inherited_from_core(kind, own, core)
+        found |= {f"{kind.name}.{name}" for name in shared}
+    for node in chain(*map(ast.walk, trees)):
+        match node:
+            case ast.Attribute(value, name) | ast.Call(
+                ast.Name("getattr" | "setattr" | "hasattr") | ast.Attribute(attr="__setattr__"),
+                [value, ast.Constant(str(name)), *_],
+            ) if name in private and not is_self(value):
+                found.add(name)
+            case ast.Call(ast.Attribute(attr=name), [], []) if name in INTERNAL_METHODS:
+                found.add(f"{name}()")
+    return found
+
+
+def test_bundled_extensions_use_no_private_attribute_of_the_core() -> None:
+    def parse(*folders: Path) -> list[ast.Module]:
+        return [ast.parse(path.read_bytes()) for each in folders for path in each.rglob("*.py")]
+
+    layers = ("clients", "application", "executors", "worker")
+    core = classes_in(parse(*(PACKAGE / name for name in layers)))
+    private = set(chain(*map(private_members, chain(*core.values()))))
+    found = [
+        f"{folder.name}: {name}"
+        for folder in (PACKAGE / "contrib").iterdir()
+        for name in private_uses(parse(folder), core, private)
+        if name not in SAME_NAMES.get(folder.name, ())
+    ]
+    assert found == []
+
+    wrong = """
+class Middle(FrameworkScheduler): ...
+class Mine(Middle):
+    def _new_client(self): return self._sync, self._my_own
+first._retry_seconds, getattr(ctx, "_port"), ctx.function(), other._not_of_the_core
+"""
+    expected = {"Mine._new_client", "Mine._sync", "_retry_seconds", "_port", "function()"}
+    assert private_uses([ast.parse(wrong)], core, private) == expected

@@ -164,12 +164,6 @@ def log_failure(
         traceback.print_exc()
 
 
-def is_failure_record(record: logging.LogRecord | None) -> bool:
-    """Returns whether this is the worker's own log record of a failed attempt. An error tracker
-    that also watches attempts would otherwise report the failure twice."""
-    return getattr(record, "pathname", "") == __file__
-
-
 def _log_failure(
     key: tuple[int, int],
     task: str,
@@ -187,7 +181,7 @@ def _log_failure(
         return masked(safe(mask(text)))
 
     shown = _exc_info(error)
-    record = logger.makeRecord(
+    record = logger.makeRecord(  # `Watcher.is_failure_record` recognises it by its path.
         *(logger.name, logging.ERROR, __file__, 0, "job %d (%s) failed at attempt %d: %s: %s"),
         (job_id, task, attempt, error_type, sanitized(message)),
         shown,

@@ -984,10 +984,6 @@ class Function:
             return any(map(self.has_raised, error.exceptions))
         return any(error is each for each in self._failed)
 
-    async def save_record(self, key: bytes, text: bytes, began: int, *, is_shown: bool) -> None:
-        """Saves JSON text as a completed step, for an executor that keeps records of its own."""
-        await self.send_move(StepMove("completed", key, Raw(text), began, is_shown=is_shown))
-
     async def send_move(self, move: StepMove, *, is_result: bool = True) -> MoveAnswer:
         """Sends a move to the store, and retries while the cluster is full. Raises StepRefused if
         the refusal is permanent. `is_result=False` means that no code waits for the saved value."""

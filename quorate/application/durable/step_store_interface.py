@@ -1,17 +1,24 @@
-"""The interface through which a durable function saves its steps, to the cluster or in a test."""
+"""The interface through which a durable function saves its steps, to the cluster or in a test.
+
+`StepRecords` offers a part of it to extensions.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from datetime import UTC, datetime
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from msgspec import UNSET, Raw, Struct, UnsetType
+from msgspec import UNSET, Raw, Struct, UnsetType, json, structs
 
+from ...clients.payloads import encode_result
 from ...errors import RetryLater
-from ...wire.durable import Kind, MoveAnswer, StepsAnswer
+from ...wire.durable import Kind, MoveAnswer, StepsAnswer, StepView
 from ...wire.questions import Asked
+
+if TYPE_CHECKING:
+    from ..context import Context
 
 LOST = ("stale_attempt", "unknown_job", "not_cancellable")  # The attempt no longer owns the job.
 
@@ -122,3 +129,48 @@ class NoStore(Store):
             )
             return MoveAnswer("no_cluster", f"{message}quorate.testing.run_task")
         return MoveAnswer("news" if move.kind == "leave" else "")
+
+
+class StepRecords:
+    """Reads and writes a job's steps directly, for an extension that tracks work outside Quorate.
+
+    Nothing is replayed: an attempt calls `read` first, and decides for itself how to continue. Use
+    it on the worker's event loop, and not in a job that also calls `ctx.run` or `ctx.sleep`.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._function = context.function()
+        self._function.expects_past = False
+        self._count = 0  # The number of saved steps.
+
+    async def read(self) -> StepsAnswer:
+        """Returns all steps that the job has saved, in one page. A step's `result` is JSON."""
+        saved: dict[bytes, StepView] = {}
+        after: int | None = 0
+        while after is not None:
+            answer = await self._function.store.read(after)
+            saved |= {json.encode(item.name): item for item in answer.items}
+            after = int(answer.next_cursor) if answer.next_cursor is not None else None
+        self._count = len(saved)
+        return structs.replace(answer, items=[*saved.values()])
+
+    async def save(self, name: str | list[str | int], value: Any, *, mask: bool = False) -> None:
+        """Saves a completed step, and returns when the cluster has committed it. With `mask`, the
+        job's secrets are masked in the saved value."""
+        text = Raw(encode_result(value))
+        move = StepMove("completed", json.encode(name), text, self._count, is_shown=mask)
+        await self._function.send_move(move)
+        self._count += 1
+
+    async def offload(self, output: Any, *, above_bytes: int) -> Any:
+        """Returns what to save in place of the job's output. An output whose JSON is longer than
+        `above_bytes` is passed to the worker's store for large outputs, which may replace it with
+        a reference. Raises PayloadInvalid if the output cannot be converted to JSON."""
+        text = encode_result(output)
+        if len(text) <= above_bytes:
+            return output
+        return json.decode(await self._function.store.keep_output(text))
+
+    async def metadata(self) -> Mapping[str, str]:
+        """Returns the job's metadata."""
+        return await self._function.store.metadata()

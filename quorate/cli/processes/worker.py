@@ -254,6 +254,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
+    from ...application.find_scheduler_in_app import FrameworkScheduler
     from ...errors import QuorateError
     from ...executors import JobLimits
     from ...worker import DEFAULT_GRACE_SECONDS, Worker, WorkerAborted
@@ -261,7 +262,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
 
     nodes = getattr(args, "nodes", None) or bare(os.environ.get("QUORATE_NODES", "")) or None
     app = _application(args, nodes)
-    forks = app is not None and app._prepare_worker(_flags(args, queues))
+    forks = isinstance(app, FrameworkScheduler) and app.prepare_worker(_flags(args, queues))
     said = _settings(args, app)
     labels = pairs_of(args.label, "--label", "zone=eu")
     resources = amounts_of(args.resource)

@@ -80,7 +80,9 @@ def add(verbs: Commands) -> None:
     next_runs_and_diff.add(verbs)
     backfill_and_rerun.add(verbs)
     all_but_payload = flags.OVERRIDES[1:]
-    extend.hook("schedules.import")(verbs, all_but_payload, flags.fields)
+    text = "import schedules from cron or another scheduler"
+    importing = verbs.add_parser("import", help=text, description=text)
+    extend.hook("schedules.import")(importing, all_but_payload, flags.fields)
 
 
 async def run_list(client: Client, args: Namespace) -> Shown:

@@ -66,7 +66,8 @@ def hide_in_text(text: str) -> str:
 
 
 def hide_in(event: Any) -> Any:
-    """Masks secrets in an error tracker's event, including the local variables under `vars`."""
+    """Masks secrets in a string, or in nested lists and dicts such as an error tracker's event.
+    The local variables under a key `vars` are checked by their `repr`."""
     return _hidden(event) if _active_masks() else event
 
 

@@ -18,7 +18,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...clients.resources.schedules import ScheduleSpec
-from ...extend import check_schedule
+from ...clients.schedule_options import schedule_fields
+from ...errors import PayloadInvalid, TaskDefinitionError
+from ...extend import check_schedule_request
 from ...utils import django_connections
 from . import signals
 from . import task_ids as ids
@@ -83,7 +85,7 @@ def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
             payload=msgspec.to_builtins(message),
             options={**options, **when, "overlap": "allow_all"},
         )
-        check_schedule(spec.id, spec)
+        _check(spec)
     except KeyError as error:
         raise ImproperlyConfigured(
             f"beat_schedule {name!r} has no {error}, which is a required field"
@@ -93,6 +95,13 @@ def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
             f"the beat_schedule entry {name!r} is invalid: {error}"
         ) from error
     return spec
+
+
+def _check(spec: ScheduleSpec) -> None:
+    try:
+        check_schedule_request(spec.id, {"name": spec.name, **schedule_fields(spec.options)})
+    except (PayloadInvalid, ValueError) as error:
+        raise TaskDefinitionError(f"schedule {spec.id} cannot be declared: {error}") from None
 
 
 def _id(main: str | None, name: str) -> str:

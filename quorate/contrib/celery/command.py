@@ -165,7 +165,7 @@ def _place_of(app: Celery) -> tuple[str, Celery]:
 
 
 def _worker(args: Any, spec: str, app: Celery) -> int:
-    from ...extend import run_command
+    from ...cli import main as run_command
     from .worker import CeleryScheduler, queues_of
     from .worker_signals import SETTINGS_VARIABLE
 

@@ -11,7 +11,7 @@ from ...application.app import Scheduler
 from ...application.context import current
 from ...clients.job_request_builder import job_request
 from ...clients.response_types import EndedJob
-from ...extend import WorkerDefaults, WorkerFlags
+from ...extend import FrameworkScheduler, WorkerDefaults, WorkerFlags
 from . import beat, signals, task_revoked_signal
 from . import task_ids as ids
 from .exceptions import ImproperlyConfigured
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 WARM_SECONDS = 86_400.0  # Like Celery, let running tasks finish at shutdown.
 
 
-class CeleryScheduler(Scheduler):
+class CeleryScheduler(FrameworkScheduler):
     """`app.scheduler`. It may have native tasks too, declared with `@app.scheduler.task()`."""
 
     def __init__(self, celery: Celery) -> None:
@@ -42,7 +42,7 @@ class CeleryScheduler(Scheduler):
         vars(celery)["scheduler"] = self
         super().__init__()
 
-    def _load_tasks(self) -> None:
+    def load_tasks(self) -> None:
         self.celery.finalize()
         for name, task in [*self.celery.tasks.items()]:
             if name not in self.celery_tasks:
@@ -50,11 +50,11 @@ class CeleryScheduler(Scheduler):
                 _add(self, task, self.home)
                 self.celery_tasks.add(name)
 
-    def _prepare_worker(self, flags: WorkerFlags) -> bool:
+    def prepare_worker(self, flags: WorkerFlags) -> bool:
         app = self.celery
         equip(app, "")
         self.lifecycle.initialise(flags)
-        self._load_tasks()  # receivers may have added tasks, or changed settings
+        self.load_tasks()  # receivers may have added tasks, or changed settings
         for name in self.celery_tasks:
             self.tasks[name].options.update(_options_of(app.tasks[name]))
             self.tasks[name].fallback_timeout = self.tasks[name].options["timeout"]
@@ -78,7 +78,7 @@ def equip(app: Celery, module: str) -> Scheduler:
     scheduler.home = scheduler.home or module
     app.finalize()
     run_django_checks()
-    scheduler._load_tasks()
+    scheduler.load_tasks()
     if app.conf.task_always_eager:
         raise ImproperlyConfigured(
             "task_always_eager is set, so tasks run in the process that sends them and a "

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from msgspec import Struct
 
+from ...application.app import Scheduler
+from ...clients.job_request_builder import SubmitOptions
 from ...errors import TaskDefinitionError
-from ...extend import NeedsOptions, check_task
+from ...extend import check_task
 
 if TYPE_CHECKING:
     from ...extend import TaskOptions
@@ -20,8 +23,9 @@ BACKEND_VARIABLE = "QUORATE_DJANGO_BACKEND"  # Selects the backend of a worker.
 OF_FUNCTION = "quorate_options"  # the attribute that `job_options` sets
 # Job options that are set through Django's own arguments, with Django's names for them.
 SET_BY_DJANGO = {"queue": "queue_name", "priority": "priority"}
-JOB_OPTIONS = frozenset(NeedsOptions.__annotations__)
-JOB_OPTIONS -= {*SET_BY_DJANGO}
+# The options that both a task and a submission have. A Django task cannot be cached.
+JOB_OPTIONS = frozenset(SubmitOptions.__annotations__)
+JOB_OPTIONS &= {*inspect.signature(Scheduler.task).parameters} - {*SET_BY_DJANGO, "cache"}
 FOR_WORKERS = frozenset({"kind", "non_retryable"})  # Not sent with a submission.
 
 

@@ -17,7 +17,7 @@ from django.conf import settings
 
 from ...application.app import Scheduler
 from ...errors import TaskDefinitionError
-from ...extend import Hooks, WorkerDefaults, WorkerFlags, scheduler_of
+from ...extend import FrameworkScheduler, Hooks, WorkerDefaults, WorkerFlags
 from ..outbox import Relay
 from . import shared_client
 from .backend import TaskBackend
@@ -54,7 +54,7 @@ class _Hooks(Hooks):
             await self._relays.pop().__aexit__(None, None, None)
 
 
-class Project(Scheduler):
+class Project(FrameworkScheduler):
     """A Scheduler that combines the tasks, schedules and hooks of the project's applications."""
 
     def __init__(self) -> None:
@@ -66,12 +66,7 @@ class Project(Scheduler):
         self.members = list(_schedulers())
         backend = self._backend()
         first = backend.scheduler if backend is not None else (*self.members, Scheduler())[0]
-        super().__init__(
-            first.nodes,
-            key=first.key,
-            retry_seconds=first._retry_seconds,
-            large_outputs=first._large_outputs,
-        )
+        super().__init__(**self.connection_options(first))
         self.hooks = _Hooks(self, self.members)
         # Jobs may go to every queue that the settings name, whatever the task says.
         self.queues = {queue for each in _backends().values() for queue in each.queues}
@@ -108,8 +103,9 @@ class Project(Scheduler):
         if self.worker_defaults == WorkerDefaults():
             self.worker_defaults = member.worker_defaults
 
-    def _prepare_worker(self, flags: WorkerFlags) -> bool:
-        forks = [member._prepare_worker(flags) for member in self.members]
+    def prepare_worker(self, flags: WorkerFlags) -> bool:
+        frameworks = [each for each in self.members if isinstance(each, FrameworkScheduler)]
+        forks = [member.prepare_worker(flags) for member in frameworks]
         self.worker_defaults = WorkerDefaults()
         for member in self.members:  # their start-up code may have changed the settings
             self._gather_worker_settings(member)
@@ -152,13 +148,19 @@ def _schedulers() -> Iterator[Scheduler]:
         if not any(name == each or name.startswith(f"{each}.") for each in names):
             continue
         for value in list(getattr(module, "__dict__", {}).values()):
-            # Inspect only the type, so that Django's lazy objects are not evaluated.
-            kind = type(value)
-            is_one = issubclass(kind, Scheduler) or hasattr(kind, "__quorate_scheduler__")
-            found = scheduler_of(value, name) if is_one else None
+            found = _scheduler_of(value, name)
             if found is not None and id(found) not in seen:
                 seen.add(id(found))
                 yield found
+
+
+def _scheduler_of(value: Any, module: str) -> Scheduler | None:
+    """Inspects only the type of the value, so that Django's lazy objects are not evaluated."""
+    kind = type(value)
+    if not issubclass(kind, Scheduler):
+        give = getattr(kind, "__quorate_scheduler__", None)
+        value = give(value, module) if callable(give) else None
+    return value if isinstance(value, Scheduler) else None
 
 
 app = Project()

@@ -10,17 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from ...extend import (
-    Commands,
-    UsageError,
-    leaf,
-    option,
-    print_done,
-    print_json,
-    seconds,
-    wants_json,
-    with_client,
-)
+from ...extend import Subcommands, UsageError, option, print_done, seconds, with_client
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -39,10 +29,11 @@ DRILLS = (
 RESTORING = ("backup", "dr")
 
 
-def add(verbs: Commands) -> None:
+def add(group: argparse.ArgumentParser) -> None:
     """Adds the subcommands to the parser."""
+    verbs = Subcommands(group)
     for name, text in DRILLS:
-        parser = leaf(verbs, name, run_drill, text)
+        parser = verbs.add(name, run_drill, text)
         parser.set_defaults(drill=name)
         _common(parser)
         if name == "failover":
@@ -53,7 +44,7 @@ def add(verbs: Commands) -> None:
             _region_failover(parser)
         if name in RESTORING:
             _restoring(parser, name)
-    leaf(verbs, "abort", run_abort, "stop the running drill, and clean up after any killed drill")
+    verbs.add("abort", run_abort, "stop the running drill, and clean up after any killed drill")
 
 
 def _common(parser: argparse.ArgumentParser) -> None:
@@ -178,7 +169,7 @@ def run_drill(args: argparse.Namespace) -> int:
             is_saved = False
             _say(f"the report could not be written: {error}")
     try:
-        print_json(report) if wants_json(args) else print(markdown(report))
+        print_done(args, markdown(report), report)
         sys.stdout.flush()
     except OSError:  # stdout is closed, but the exit code still gives the verdict.
         _discard_output(sys.stdout)

@@ -30,6 +30,7 @@ import msgspec
 
 from ...application.context import Context
 from ...errors import NonRetryable, RetryLater
+from ...extend import StepRecords
 from .program_output_parser import Transcript, place_of
 from .run_records import Incarnation, Outcome, StartRecord
 from .stdout_protocol import INPUT_BYTES_MAX, variables_of
@@ -313,7 +314,7 @@ async def wait_removed() -> None:
 async def _environment(
     context: Context, mark: str, payload: Any, checkpoint: Any
 ) -> dict[str, str]:
-    metadata = await context.step_store().metadata()
+    metadata = await StepRecords(context).metadata()
     environment = {
         "QUORATE_JOB_ID": context.job_id,
         "QUORATE_ATTEMPT": str(context.attempt),

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ...application.context import Context
-from ...extend import encode_result
+from ...extend import StepRecords
 from ...wire.durable import StepView
 
 LARGE_BYTES = 64 << 10  # The cluster stores smaller outputs itself.
@@ -83,9 +83,7 @@ class Incarnation:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._function = context.function()
-        self._function.expects_past = False  # No step is replayed here.
-        self._count = 0  # Saved steps.
+        self._records = StepRecords(context)
         self._restarts = 0
         self._created_at: datetime | None = None
         self.logged: list[int] = []  # Finished attempts whose log the cluster has stored.
@@ -109,15 +107,10 @@ class Incarnation:
         return life
 
     async def _read(self) -> dict[bytes, StepView]:
-        saved: dict[bytes, StepView] = {}
-        after: int | None = 0
-        while after is not None:
-            answer = await self._function.store.read(after)
-            saved |= {msgspec.json.encode(item.name): item for item in answer.items}
-            after = int(answer.next_cursor) if answer.next_cursor is not None else None
-        self._count, self._restarts = len(saved), answer.restarts
+        answer = await self._records.read()
+        self._restarts = answer.restarts
         self._created_at, self.logged = answer.created_at, answer.logged
-        return saved
+        return {msgspec.json.encode(item.name): item for item in answer.items}
 
     def _is_untold(self, outcome: Outcome) -> bool:
         told = outcome.failures, outcome.restarts
@@ -131,25 +124,22 @@ class Incarnation:
             mark = job_mark(context.job_number, self._created_at)
             name = Name.make(context.job_number, mark, self.number)
             self.begun = StartRecord(name.text, f"quorate:{secrets.token_hex(12)}:", where)
-            await self._save(_key(self.number), self.begun)
+            await self._records.save(_step_name(self.number), self.begun)
         else:
-            await self._save(_key(self.number, f"attempt {context.attempt}"), where)
+            await self._records.save(_step_name(self.number, f"attempt {context.attempt}"), where)
         return self.begun
 
     async def end(self, outcome: Outcome) -> None:
         """Saves the outcome before the work is removed. A large output is stored externally."""
-        text = encode_result(outcome.output)
-        if len(text) > LARGE_BYTES:
-            kept = await self._function.store.keep_output(text)
-            outcome.output = msgspec.json.decode(kept)
+        outcome.output = await self._records.offload(outcome.output, above_bytes=LARGE_BYTES)
         outcome.failures, outcome.restarts = self._context.failures, self._restarts
-        await self._save(_key(self.number, "end"), outcome, is_shown=True)
+        await self._records.save(_step_name(self.number, "end"), outcome, mask=True)
         self.outcome = outcome
 
-    async def _save(self, key: bytes, value: Any, *, is_shown: bool = False) -> None:
-        await self._function.save_record(key, encode_result(value), self._count, is_shown=is_shown)
-        self._count += 1
+
+def _step_name(number: int, part: str = "") -> list[str | int]:
+    return [RUN, number, part] if part else [RUN, number]
 
 
 def _key(number: int, part: str = "") -> bytes:
-    return msgspec.json.encode([RUN, number, part] if part else [RUN, number])
+    return msgspec.json.encode(_step_name(number, part))

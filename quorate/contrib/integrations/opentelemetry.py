@@ -18,7 +18,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from ... import __version__
 from ...application.context import Context
-from ...extend import Outcome, Watcher, hide_in_text, outcome_of, watch
+from ...extend import Outcome, Watcher, mask_secrets, watch
 
 if TYPE_CHECKING:
     from ...application.tasks import Task
@@ -104,7 +104,7 @@ class _OpenTelemetry(Watcher):
             try:
                 yield
             except BaseException as error:
-                outcome = outcome_of(context, error, task)
+                outcome = self.outcome_of(context, error, task)
                 span.set_attribute("quorate.outcome", outcome)
                 if outcome in BAD:
                     _record(span, error)
@@ -123,8 +123,8 @@ class _OpenTelemetry(Watcher):
 
 def _record(span: Span, error: BaseException) -> None:
     """Records an exception on the span, with the job's secrets masked."""
-    text = hide_in_text(str(error))
-    trace_text = hide_in_text("".join(traceback.format_exception(error)))
+    text = mask_secrets(str(error))
+    trace_text = mask_secrets("".join(traceback.format_exception(error)))
     span.record_exception(error, {"exception.message": text, "exception.stacktrace": trace_text})
     span.set_attribute("error.type", type(error).__qualname__)
     span.set_status(Status(StatusCode.ERROR, text))

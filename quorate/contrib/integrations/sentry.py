@@ -16,7 +16,7 @@ from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.utils import event_from_exception
 
 from ...application.context import Context
-from ...extend import Outcome, Watcher, hide_in, is_failure_record, outcome_of, watch
+from ...extend import Outcome, Watcher, mask_secrets, watch
 
 if TYPE_CHECKING:
     from ...application.tasks import Task
@@ -91,7 +91,7 @@ class _Sentry(Watcher):
                 try:
                     yield
                 except BaseException as error:
-                    outcome = outcome_of(context, error, task)
+                    outcome = self.outcome_of(context, error, task)
                     if _is_issue(integration, outcome):
                         _capture(context, error)
                     raise
@@ -109,7 +109,7 @@ class _Sentry(Watcher):
 def _without_logged_failure(event: Any, hint: dict[str, Any]) -> Any:
     """Drops the event that `LoggingIntegration` may create from the worker's own log line about a
     failed attempt."""
-    return None if is_failure_record(hint.get("log_record")) else event
+    return None if Watcher.is_failure_record(hint.get("log_record")) else event
 
 
 MECHANISM = {"type": "quorate", "handled": False}
@@ -132,7 +132,7 @@ def _scope(context: Context) -> Iterator[None]:
                 "queue": context.queue,
             }
         )
-        scope.add_event_processor(lambda event, hint: hide_in(event))
+        scope.add_event_processor(lambda event, hint: mask_secrets(event))
         own = sentry_sdk.get_current_scope()
         own.span = None  # Drop a span inherited from the worker's startup.
         own.set_transaction_name(context.name, source="task")

@@ -7,7 +7,7 @@ import os
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
-from ...extend import Commands, UsageError, complain, leaf, option, print_done, print_rows
+from ...extend import Subcommands, UsageError, complain, option, print_done, print_rows
 from ...wire.parsing.env_value_cleanup import bare
 
 if TYPE_CHECKING:
@@ -18,21 +18,22 @@ ADDRESS = "QUORATE_OUTBOX"  # Also read by `quorate worker --outbox`.
 COLUMNS = ("id", "name", "queue", "status", "age_seconds", "error")
 
 
-def add(verbs: Commands) -> None:
+def add(group: argparse.ArgumentParser) -> None:
     """Adds the subcommands to the parser."""
-    create = leaf(verbs, "create", run_create, "create the outbox table in a database", ["--json"])
-    sql = leaf(verbs, "sql", run_sql, "print the SQL that creates the table, for a migration", [])
+    verbs = Subcommands(group)
+    create = verbs.add("create", run_create, "create the outbox table in a database", ["--json"])
+    sql = verbs.add("sql", run_sql, "print the SQL that creates the table, for a migration", [])
     sql.add_argument(
         "dialect",
         choices=("postgresql", "mysql", "sqlite"),
         help="the database's SQL dialect; use mysql for MariaDB",
     )
-    relay = leaf(
-        verbs, "relay", run_relay, "run a relay, which submits committed jobs to the cluster",
+    relay = verbs.add(
+        "relay", run_relay, "run a relay, which submits committed jobs to the cluster",
         ["--nodes", "--key-file"],
     )  # fmt: skip
-    listing = leaf(
-        verbs, "list", run_list, "list refused jobs with their reasons, then waiting jobs",
+    listing = verbs.add(
+        "list", run_list, "list refused jobs with their reasons, then waiting jobs",
         ["--json"],
     )  # fmt: skip
     option(
@@ -43,7 +44,7 @@ def add(verbs: Commands) -> None:
         default=100,
         help="the maximum number of rows (default: 100)",
     )
-    retry = leaf(verbs, "retry", run_retry, "retry jobs that the cluster refused", ["--json"])
+    retry = verbs.add("retry", run_retry, "retry jobs that the cluster refused", ["--json"])
     for parser in (create, relay, listing, retry):
         parser.add_argument(
             "database",

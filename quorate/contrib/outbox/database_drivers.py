@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
 from ...errors import QuorateError
-from ...extend import masked
+from ...extend import mask_urls
 from ...utils import django_connections
 from . import relay_connection as limits
 from .database_urls import CONNECT_SECONDS, mysql_options, postgresql_url
@@ -48,11 +48,11 @@ def database_at(address: str, *, creates: bool = False) -> Database:
         return found
     dialect = KINDS.get(scheme.partition("+")[0])  # SQLAlchemy appends +driver.
     if not mark or dialect is None:
-        raise ValueError(f"{masked(address)!r} is not a database address: write {EXAMPLES}")
+        raise ValueError(f"{mask_urls(address)!r} is not a database address: write {EXAMPLES}")
     if dialect is SQLITE:
         return _sqlite(address, creates)
     make = _postgresql if dialect is POSTGRESQL else _mysql
-    return Database(dialect, make(address.partition("://")[2]), masked(address))
+    return Database(dialect, make(address.partition("://")[2]), mask_urls(address))
 
 
 def _sqlite(address: str, creates: bool) -> Database:

@@ -17,7 +17,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-from ...extend import masked
+from ...extend import mask_urls
 from .table import TABLE, OutboxMissing, lacks_table
 
 ROWS_AT_ONCE = 100  # Per statement: old SQLite releases allow only 999 parameters.
@@ -100,7 +100,7 @@ def _known(connection: Any) -> tuple[Any, str]:
     """Returns the connection, with a Django alias resolved, and the package name of its driver."""
     if isinstance(connection, str):
         if "://" in connection or find_spec("django") is None:
-            raise TypeError(f"outbox takes {TAKES}, not {masked(connection)!r}")
+            raise TypeError(f"outbox takes {TAKES}, not {mask_urls(connection)!r}")
         return import_module("django.db").connections[connection], "django"
     packages = [each.__module__.partition(".")[0] for each in type(connection).__mro__]
     driver = next((each for each in packages if each in DRIVERS), "")

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from ...errors import QuorateError
-from ...extend import masked
+from ...extend import mask_urls
 from ..outbox.database_drivers import database_at
 from .database_connection import DuckDBStore, PostgreSQLStore, SQLiteStore, Store, quoted_table
 from .errors import LoadRefused
@@ -48,11 +48,11 @@ def place_of(source: str | Query) -> Place:
         if not sql:
             raise ValueError("The query is empty. Pass a SELECT statement.")
         # The newline ends a trailing comment in the query.
-        return Place(source.database, f"({sql}\n)", masked(source.database))
+        return Place(source.database, f"({sql}\n)", mask_urls(source.database))
     database, mark, table = source.rpartition("#")
     if not mark or not table or "://" not in database:
-        raise ValueError(f"{masked(source)!r} does not name a table. Write {EXAMPLES}.")
-    return Place(database, quoted_table(unquote(table)), masked(source))
+        raise ValueError(f"{mask_urls(source)!r} does not name a table. Write {EXAMPLES}.")
+    return Place(database, quoted_table(unquote(table)), mask_urls(source))
 
 
 def open_store(address: str, *, creates: bool = False, writes: bool = False) -> Store:
@@ -63,7 +63,7 @@ def open_store(address: str, *, creates: bool = False, writes: bool = False) -> 
     if scheme == "duckdb":
         return open_duckdb(_path(address), creates=creates, writes=writes)
     if scheme not in ("sqlite", "postgresql", "postgres"):
-        raise ValueError(f"{masked(address)!r} is not a supported database. Write {EXAMPLES}.")
+        raise ValueError(f"{mask_urls(address)!r} is not a supported database. Write {EXAMPLES}.")
     if scheme != "sqlite" and find_spec("psycopg") is None:
         raise QuorateError("PostgreSQL needs psycopg 3: pip install 'quorate[postgresql]'")
     connection = database_at(address, creates=creates).connect()

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from ....errors import QuorateError
-from ....extend import UsageError, masked
+from ....extend import UsageError, mask_urls
 from .. import apscheduler, celery_beat, crontab, dkron, kubernetes
 from .. import yaml_documents as documents
 from ..import_plan import Entry
@@ -170,7 +170,7 @@ def of_database(args: Namespace, address: str) -> tuple[str, Read]:
     except (QuorateError, ValueError) as error:
         raise UsageError(str(error)) from error
     except Exception as error:  # The driver is optional, so its exceptions cannot be named.
-        raise UsageError(f"cannot open the database {masked(address)}: {error}") from error
+        raise UsageError(f"cannot open the database {mask_urls(address)}: {error}") from error
     with closing(connection):
         return database.shown, _of_tables(args, database.shown, connection)
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any
 
-from ....extend import print_json, wants_json
+from ....extend import print_rows, wants_json
 from ..import_plan import Planned, Refused
 
 if TYPE_CHECKING:
@@ -42,8 +42,7 @@ def show(args: Namespace, plans: Sequence[Plan]) -> None:
     """Prints the plan of a dry run."""
     for plan in plans:
         if wants_json(args):
-            for row in plan.rows:
-                print_json(_fields(row, _becomes(row, args.prune)))
+            print_rows(args, (_fields(row, _becomes(row, args.prune)) for row in plan.rows), ())
             continue
         print(f"{plan.source.name}: {'; '.join(plan.source.told)}")
         place = ""
@@ -123,8 +122,7 @@ def print_report(args: Namespace, plan: Plan, is_pruned: bool, undone: Collectio
         if row.step is not None
     ]
     if wants_json(args):
-        for row, word in done:
-            print_json(_fields(row, word))
+        print_rows(args, (_fields(row, word) for row, word in done), ())
         return
     for row, word in done:
         if word != DONE["keep"]:

@@ -3,24 +3,23 @@ lazily."""
 
 from __future__ import annotations
 
-from argparse import Namespace
+from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from ....extend import Commands, leaf, option, with_client
+from ....extend import command, option, with_client
 
 # Converts the parsed flags of a schedule to the fields of the API.
 FieldsOf = Callable[[Namespace], dict[str, Any]]
 
 
 def add(
-    verbs: Commands, overrides: Iterable[tuple[str, Mapping[str, Any]]], fields_of: FieldsOf
+    parser: ArgumentParser, overrides: Iterable[tuple[str, Mapping[str, Any]]], fields_of: FieldsOf
 ) -> None:
     """Declares the verb. `overrides` are the flags of `schedules create` that apply to every
     imported schedule."""
-    run = partial(run_import, fields_of)
-    parser = leaf(verbs, "import", run, "import schedules from cron or another scheduler")
+    command(parser, partial(run_import, fields_of))
     parser.add_argument(
         "files",
         nargs="+",
