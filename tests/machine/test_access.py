@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 from machine_replicas import book, dump
 from msgspec.structs import replace
 
@@ -19,7 +20,7 @@ from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.events import SendEvent
-from cluster.machine.levels import HIGHEST_LEVEL, SHARING
+from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION, SHARING
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate, SetLimit
 from cluster.machine.locks import AcquireLock, ReleaseLock, SizeLock
@@ -164,3 +165,13 @@ def test_ended_workflows_go_with_their_tenant() -> None:
     tell(state, CancelWorkflow(first, "enough"), CancelWorkflow(second, "enough"))
     tell(state, DropTenant("red"))
     assert list(flows) == [second, third], "the third is not over"
+
+
+@pytest.mark.parametrize(("level", "cleared"), [(ISOLATION - 1, Rejected.FULL), (ISOLATION, DONE)])
+def test_clearing_quotas_needs_no_room(
+    monkeypatch: pytest.MonkeyPatch, level: int, cleared: object
+) -> None:
+    monkeypatch.setattr("cluster.machine.access.tenants.tenants_max", lambda state: 1)
+    state = opened(level)
+    rows = Tenant("red", 5), Tenant("blue"), Tenant("blue", 5), Tenant("red"), Tenant("blue", 5)
+    assert tell(state, *map(SetQuotas, rows)) == [DONE, cleared, Rejected.FULL, DONE, DONE]

@@ -82,7 +82,12 @@ class Tenants(Rows[str, Tenant]):
 @reduces(SetQuotas)
 def set_quotas(state: State, command: SetQuotas, effects: Effects) -> Result:
     table = state.tables.tenants
-    if len(table) >= tenants_max(state) and table.find(command.tenant.name).says_nothing:
+    needs_row = not command.tenant.says_nothing or state.level < ISOLATION
+    if (
+        needs_row
+        and len(table) >= tenants_max(state)
+        and table.find(command.tenant.name).says_nothing
+    ):
         return Rejected.FULL
     table.put(command.tenant)
     return DONE
