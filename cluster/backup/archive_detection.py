@@ -60,6 +60,12 @@ def open_bundle(path: Path) -> Bundle:
     with ExitStack() as opened:
         try:
             scratch = opened.enter_context(OwnFolder("quorate-backup-"))
+        except OSError as error:
+            raise BackupError(
+                f"the backup {path} cannot be opened, because no temporary folder can be created: "
+                f"{error}; set TMPDIR to a writable folder with free space"
+            ) from error
+        try:
             file = unpacked(path, scratch)
             tar = opened.enter_context(tarfile.open(file, "r:"))
             first = tar.next()
@@ -67,6 +73,8 @@ def open_bundle(path: Path) -> Bundle:
                 raise ValueError(f"the archive does not begin with {MANIFEST}")
             manifest = decode_manifest(_part(tar, first).read())
         except (OSError, ValueError, tarfile.TarError) as error:
+            if _is_system_error(error):
+                raise BackupError(f"the backup {path} cannot be read: {error}") from error
             raise BackupError(f"{path} is not a backup: {error}") from error
         return Bundle(path, tar, manifest, file, opened.pop_all())
 

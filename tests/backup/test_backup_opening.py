@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bz2
+import errno
 import gzip
 import json
 import lzma
@@ -200,3 +201,22 @@ async def test_a_backup_whose_history_is_empty_arrives_whole(tmp_path: Path) -> 
         await client.backups.save(tmp_path / "first.tar", history=True)
     with open_bundle(tmp_path / "first.tar") as bundle:
         bundle.check()
+
+
+def test_a_missing_temporary_folder_is_not_blamed_on_the_backup(
+    backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    with pytest.raises(BackupError, match=r"no temporary folder.*missing.*set TMPDIR"):
+        open_bundle(backup)
+
+
+def test_a_read_error_is_not_blamed_on_the_contents_of_the_backup(
+    backup: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unreadable(data: bytes) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr("cluster.backup.archive_detection.decode_manifest", unreadable)
+    with pytest.raises(BackupError, match=r"cannot be read: .*Input/output error"):
+        open_bundle(backup)
