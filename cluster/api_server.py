@@ -27,7 +27,7 @@ from cluster.api.http.interruption import INTERRUPTION
 from cluster.api.http.tls import LOOK_S, ServerCertificate
 from cluster.api.workers.stream import CONNECTIONS
 from cluster.machine.access.api_keys import Key
-from cluster.preflight import NodeStartError
+from cluster.preflight import NodeStartError, explain_bind_error
 from cluster.settings import Settings, parse_address
 
 # These web servers have the same default port as a node's API.
@@ -65,8 +65,7 @@ class Serving:
             self._notice = asyncio.create_task(self._set_up_access_keys(first_key, recovery_key))
         except OSError as error:
             raise NodeStartError(
-                f"cannot listen on http {settings.http}: {error.strerror}; "
-                "stop what uses that port or choose another with --http or QUORATE_HTTP"
+                f"cannot listen on http {settings.http}: {explain_bind_error(error, 'http')}"
             ) from error
 
     async def _set_up_access_keys(self, first: Key | None, recovery_key: Key | None) -> None:

@@ -3,6 +3,7 @@ are usable."""
 
 from __future__ import annotations
 
+import errno
 import socket
 from pathlib import Path
 
@@ -31,9 +32,29 @@ def require_free(address: str, flag: str) -> None:
             probe.bind(where)
     except OSError as error:
         raise NodeStartError(
-            f"cannot listen on {address} for {PURPOSES[flag]}: {error.strerror}; stop what uses "
-            f"that port or choose another with --{flag} or QUORATE_{flag.upper()}"
+            f"cannot listen on {address} for {PURPOSES[flag]}: {explain_bind_error(error, flag)}"
         ) from error
+
+
+def explain_bind_error(error: OSError, flag: str) -> str:
+    """Return why the address in the setting `flag` cannot be bound, and what to do."""
+    setting = f"with --{flag} or QUORATE_{flag.upper()}"
+    if isinstance(error, socket.gaierror):
+        advice = f"check the host name, or choose another address {setting}"
+    elif error.errno == errno.EADDRINUSE:
+        advice = f"stop what uses that port or choose another {setting}"
+    elif error.errno == errno.EADDRNOTAVAIL:
+        advice = f"choose an address of this machine {setting}"
+    elif error.errno in (errno.EACCES, errno.EPERM):
+        advice = (
+            "ports below 1024 need privileges, and a security policy may forbid others: choose "
+            f"another port {setting}"
+        )
+    elif error.errno in (errno.EMFILE, errno.ENFILE):
+        advice = "raise the limit on open files"
+    else:
+        advice = f"correct that, or choose another address {setting}"
+    return f"{error.strerror or error}; {advice}"
 
 
 def prepare_folder(config: ConsensusConfig) -> None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import socket
 from pathlib import Path
+from unittest.mock import patch
 
 import fsspec
 import pytest
@@ -12,7 +15,7 @@ from cluster import Node, Settings
 from cluster.consensus.log.data_folder_lock import IDENTITY_FILE, LOCK_FILE, DataFolder
 from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.members.identity import encode_identity, new_identity
-from cluster.preflight import NodeStartError
+from cluster.preflight import NodeStartError, require_free
 from quorate.testing import free_port
 
 
@@ -82,3 +85,21 @@ async def test_a_store_that_nothing_installed_knows_is_refused_in_one_line(tmp_p
     assert told.startswith("the setting backup_store cannot be used: ")
     assert "nosuch" in told and "\n" not in told
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"),
+    [
+        (OSError(errno.EADDRINUSE, "in use"), "in use; stop what uses that port"),
+        (OSError(errno.EADDRNOTAVAIL, "not here"), "not here; choose an address of this machine"),
+        (OSError(errno.EACCES, "denied"), "denied; ports below 1024 need privileges"),
+        (socket.gaierror(socket.EAI_NONAME, "unknown"), "unknown; check the host name"),
+        (OSError(errno.EMFILE, "too many"), "too many; raise the limit on open files"),
+        (OSError("no errno"), "no errno; correct that, or choose another address"),
+    ],
+)
+def test_the_advice_for_an_address_fits_the_error(error: OSError, advice: str) -> None:
+    with patch("socket.getaddrinfo", side_effect=error), pytest.raises(NodeStartError) as caught:
+        require_free("127.0.0.1:1", "http")
+    assert advice in str(caught.value)
+    assert ("stop what uses" in str(caught.value)) == (error.errno == errno.EADDRINUSE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import signal
 import socket
@@ -10,6 +11,7 @@ import sys
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -266,3 +268,12 @@ async def test_dev_runs_a_first_job_and_names_commands_that_work_anywhere(tmp_pa
             process.send_signal(signal.SIGINT)
         await process.communicate()
     assert process.returncode == 0
+
+
+def test_a_forbidden_port_is_not_reported_as_busy() -> None:
+    denied = PermissionError(errno.EACCES, "Permission denied")
+    with (
+        patch("socket.socket.bind", side_effect=denied),
+        pytest.raises(UsageError, match=r"80 cannot be used \(Permission denied\); choose another"),
+    ):
+        dev_ports.http_ports(80, 1)

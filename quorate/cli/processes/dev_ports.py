@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import socket
 from contextlib import suppress
@@ -61,7 +62,12 @@ def _require_free(base: int, count: int, flag: str) -> list[int]:
     if ports[-1] > PORT_MAX:
         raise UsageError(f"{flag}: {ports[-1]} is not a valid port; the highest is {PORT_MAX}")
     if taken := _taken(ports):
-        port, reason = taken
+        port, error = taken
+        reason = error.strerror or error
+        if error.errno != errno.EADDRINUSE:
+            raise UsageError(
+                f"port {port} cannot be used ({reason}); choose another range with {flag}"
+            )
         raise UsageError(
             f"port {port} is not free ({reason}); stop what listens there or choose another "
             f"range with {flag}"
@@ -69,7 +75,7 @@ def _require_free(base: int, count: int, flag: str) -> list[int]:
     return ports
 
 
-def _taken(ports: list[int]) -> tuple[int, str] | None:
+def _taken(ports: list[int]) -> tuple[int, OSError] | None:
     """Returns the first port that cannot be bound, with the reason, or None."""
     for port in ports:
         with socket.socket() as probe:
@@ -77,5 +83,5 @@ def _taken(ports: list[int]) -> tuple[int, str] | None:
             try:
                 probe.bind((HOST, port))
             except OSError as error:
-                return port, error.strerror or str(error)
+                return port, error
     return None
