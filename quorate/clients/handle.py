@@ -219,10 +219,14 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
             longest = WAIT_SECONDS
 
     async def _explain_no_worker(self, view: JobView) -> str:
-        """Returns why no worker can take the job, and logs the reason once per queue and task."""
+        """Returns why no worker can take the job, and logs the reason once per queue and task.
+        Returns "" if the cluster could not be asked, so that the caller asks again later."""
         try:
             why = (await self.why()).explanation
-        except QuorateError:  # Older nodes have no `why` route.
+        except QuorateError as error:
+            if error.code != "not_found":  # Older nodes have no `why` route.
+                logger.debug("cannot find out why job %s waits: %s", self.id, error)
+                return ""
             why = f"no worker serves queue {view.queue} and runs {view.name}"
         if self.client.waiter.is_news(view.queue, view.name):
             logger.warning("job %s (%s) waits: %s", self.id, view.name, why)

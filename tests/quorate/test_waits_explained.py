@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from quorate import Client, ResultTimeout, RetryLater, Scheduler, Unavailable, Worker
 from quorate.application.context import CURRENT, Context
 from quorate.clients.connection import default_retry_duration as patience
+from quorate.clients.handle import Handle
+from quorate.errors import NotFound
 from quorate.testing import local_node
 
 
@@ -74,3 +77,20 @@ async def test_web_requests_learn_soon_that_the_cluster_is_down(
     async with Client("http://127.0.0.1:1,http://127.0.0.1:2") as client:
         with pytest.raises(Unavailable, match=r"127\.0\.0\.1:1.*; .*127\.0\.0\.1:2"):
             await client.submit("t")
+
+
+async def test_a_failed_request_for_the_reason_is_repeated_and_not_replaced_by_a_guess(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    view = Mock(finished=False, reason="no_worker", queue="mail")
+    view.name = "send"
+    client = Mock()
+    client.waiter.is_crowded = False
+    client.waiter.wait = AsyncMock(side_effect=[view, view, view, Mock(finished=True)])
+    gone, answer = NotFound("gone", code="unknown_job"), Mock(explanation="w1 lacks a label")
+    client.jobs.why = AsyncMock(side_effect=[Unavailable("no leader"), gone, answer])
+    await Handle(client, "1")._wait(None)
+    assert caplog.messages == ["job 1 (send) waits: w1 lacks a label"]
+    client.jobs.why = AsyncMock(side_effect=NotFound("an older node", code="not_found"))
+    reason = await Handle(client, "1")._explain_no_worker(view)
+    assert reason == "no worker serves queue mail and runs send"
