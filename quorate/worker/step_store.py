@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context as Variables
@@ -41,6 +42,7 @@ ASKS = b'{"moves":[]}'
 TRY_SECONDS = 20.0
 UPGRADE_SECONDS = 30.0  # the retry delay while the cluster's feature level is too low
 PAUSE_SECONDS = 0.5
+LOG_AGAIN_SECONDS = 30.0  # between warnings; every waiting function retries by itself
 SERVER_ERROR = 500
 # Concurrent requests. More would mean smaller batches, and a third more cost per step.
 REQUESTS_MAX = 2
@@ -117,6 +119,8 @@ class StepLink:
         self._requests: set[asyncio.Task[None]] = set()
         self._is_due = False
         self._is_taken = False  # The cluster is known to support steps.
+        self._warned_at: float | None = None
+        self._failures_unlogged = 0
 
     def store_of(self, key: Key) -> StepStore:
         return StepStore(self, key)
@@ -256,10 +260,17 @@ class StepLink:
         return [(await self._post([move]))[0] for move in moves]
 
     def _log_outage(self, error: QuorateError) -> None:
+        now = time.monotonic()
+        if self._warned_at is not None and now - self._warned_at < LOG_AGAIN_SECONDS:
+            self._failures_unlogged += 1
+            return
+        more = self._failures_unlogged
+        self._warned_at, self._failures_unlogged = now, 0
         logger.warning(
             "durable functions are paused, because a request to read or save their steps failed; "
-            "retrying: %s",
+            "retrying: %s%s",
             error,
+            f" ({more} more failures since the last warning)" if more else "",
         )
 
     async def close(self) -> None:

@@ -99,3 +99,16 @@ async def test_requests_are_shared_and_jobs_are_in_one_at_a_time() -> None:
     second = [store.send_move(said("b")) for store in stores]
     await asyncio.gather(*first, *second)
     assert [len(moves) for moves in cluster.heard] == [500, 500]
+
+
+async def test_an_outage_is_logged_once_in_a_while(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(steps, "LOG_AGAIN_SECONDS", 3600.0)
+    cluster = Cluster(*[Unavailable("no leader")] * 5)
+    await asyncio.gather(*(cluster.link.read((job, 1), 0, news=False) for job in range(3)))
+    assert len(caplog.messages) == 1
+    monkeypatch.setattr(steps, "LOG_AGAIN_SECONDS", 0.0)
+    cluster.outcomes.append(Unavailable("still no leader"))
+    await cluster.link.store_of((1, 1)).send_move(said("a"))
+    assert "still no leader (4 more failures since the last warning)" in caplog.messages[1]
