@@ -33,6 +33,7 @@ WORKER = (sys.executable, "-m", "quorate", "worker")
 
 PORTS_FROM = 10_000
 EPHEMERAL = Path("/proc/sys/net/ipv4/ip_local_port_range")
+PORT_TRIES = 200_000  # Enough to find the last free port of the range.
 RESERVED_MAX = 128  # Each reservation is an open file.
 taken: set[int] = set()  # This process has handed out these ports, or must not use them.
 _reservations: deque[socket.socket] = deque()
@@ -60,16 +61,34 @@ def _reserve(port: int) -> bool:
     return True
 
 
+def ephemeral_from() -> int:
+    """Returns the first port that the kernel gives to outgoing connections."""
+    return int(EPHEMERAL.read_text().split()[0]) if EPHEMERAL.exists() else 32_768
+
+
+def use_only(first: int, count: int) -> None:
+    """Restricts this process to `count` ports. Raises ValueError if `free_range` cannot hand out
+    all of them."""
+    highest = ephemeral_from() - count
+    if not PORTS_FROM <= first <= highest:
+        raise ValueError(
+            f"--first-port must be from {PORTS_FROM} to {highest}, because the scenarios need "
+            f"{count} ports below those of outgoing connections"
+        )
+    taken.update(range(first), range(first + count, 1 << 16))
+
+
 def free_range(count: int) -> int:
     """Reserves `count` consecutive free ports, and returns the first.
 
     The ports are below the ephemeral range. Otherwise an outgoing connection could take the port of
     a node that is down, or a peer of that node could connect to itself."""
-    below = int(EPHEMERAL.read_text().split()[0]) if EPHEMERAL.exists() else 32_768
-    while True:
+    below = ephemeral_from()
+    for _ in range(PORT_TRIES):
         first = random.randrange(PORTS_FROM, below - count + 1)
         if all(map(_reserve, range(first, first + count))):
             return first
+    raise OSError(f"found no {count} consecutive free ports from {PORTS_FROM} to {below - 1}")
 
 
 def free_ports(count: int) -> list[int]:

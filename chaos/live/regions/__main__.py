@@ -65,9 +65,11 @@ def main() -> int:
     options = parser.parse_args()
     if unknown := {*options.scenarios} - {*SCENARIOS, "campaign"}:
         parser.error(f"there is no scenario {min(unknown)}")
-    if options.first_port:
-        allowed = range(options.first_port, options.first_port + PORTS_NEEDED)
-        processes.taken.update(port for port in range(1 << 16) if port not in allowed)
+    if options.first_port is not None:
+        try:
+            processes.use_only(options.first_port, PORTS_NEEDED)
+        except ValueError as error:
+            parser.error(str(error))
     folder = Path(tempfile.mkdtemp(prefix="quorate-regions-"))
     authority = trust_new_authority(folder)
     names = dict.fromkeys(options.scenarios or SCENARIOS)

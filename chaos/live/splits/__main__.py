@@ -64,9 +64,12 @@ def main() -> int:
     os.environ["SSL_CERT_FILE"] = str(folder / "ca.crt")  # aiohttp reads it when it is imported.
     from chaos.live import processes
 
-    if options.first_port:
-        allowed = range(options.first_port, options.first_port + PORTS_NEEDED)
-        processes.taken.update(port for port in range(1 << 16) if port not in allowed)
+    if options.first_port is not None:
+        try:
+            processes.use_only(options.first_port, PORTS_NEEDED)
+        except ValueError as error:
+            shutil.rmtree(folder)
+            parser.error(str(error))
     names = dict.fromkeys(options.scenarios or NAMES)
     results = [asyncio.run(run(name, folder / name, authority, options)) for name in names]
     if not any(path.is_dir() for path in folder.iterdir()):
