@@ -204,6 +204,8 @@ class Services:
     looking_through: asyncio.Lock = field(default_factory=asyncio.Lock)
     draining: bool = False
     log_readers: int = 0  # The number of log replays in progress.
+    # When each rule or hook was last logged for starting a job without its key.
+    keyless_logged_ms: dict[str, int] = field(default_factory=dict)
     backup_scheduler: BackupScheduler | None = None  # None if no backup destination is configured.
     cells: CellHooks | None = None  # None unless this cluster is one of several cells.
     region_watch: RegionWatch | None = None

@@ -91,8 +91,8 @@ class HookView(Answer):
 
 class HookDelivery(Answer):
     """The outcome of a webhook delivery. `job_id` is null if it has no job. `is_new` is false if an
-    earlier delivery started the job, and `reason` says why no new job was started. `challenge`
-    answers the sender's verification request."""
+    earlier delivery started the job, and `reason` says why no new job was started, or that the job
+    lacks its key. `challenge` answers the sender's verification request."""
 
     job_id: str | None = None
     is_new: bool = False

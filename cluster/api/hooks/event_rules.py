@@ -28,7 +28,13 @@ from cluster.api.hooks.stored_job_definitions import (
     shown_job,
     stored_form,
 )
-from cluster.api.hooks.triggered_jobs import definition_of, request_of, start, starter
+from cluster.api.hooks.triggered_jobs import (
+    definition_of,
+    report_missing_key,
+    request_of,
+    start,
+    starter,
+)
 from cluster.api.hooks.webhook_body_parsing import lenient_json
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
@@ -192,6 +198,7 @@ async def start_jobs(
             WHO.set(starter("rule", row.name, row.tenant))
             definition, options = read_stored(row)
             request = request_of(definition, shown(event), body, f"rule:{shown(row.name)}")
+            report_missing_key(services, f"rule {row.name}", definition, request)
             request = with_defaults_within(services, request, options.queues)
             if options.keys_per_queue and request.unique_key is not None:
                 request.unique_key = queue_scoped_key(

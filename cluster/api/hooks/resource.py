@@ -47,7 +47,13 @@ from cluster.api.hooks.stored_job_definitions import (
     shown_job,
     stored_form,
 )
-from cluster.api.hooks.triggered_jobs import definition_of, request_of, start, starter
+from cluster.api.hooks.triggered_jobs import (
+    definition_of,
+    report_missing_key,
+    request_of,
+    start,
+    starter,
+)
 from cluster.api.hooks.webhook_body_parsing import decompressed, repaired_text
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
@@ -243,6 +249,7 @@ async def _start(
     request = request_of(
         definition, delivery.event, received.data, f"hook:{shown(row.name)}", headers
     )
+    lacks_key = report_missing_key(services, f"hook {row.name}", definition, request)
     delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else delivery.id
     key = _legacy_key(services, row, delivery) or _key_of(row, delivery_id)
     request = with_defaults(services, request)
@@ -267,7 +274,8 @@ async def _start(
     if not result.count:
         reason = f"Job {job_id} has the same key, and on_conflict is {request.on_conflict!r}."
         return _ignored(counts, reason, str(job_id))
-    return HookDelivery(str(job_id), True)
+    reason = "The body lacks the field that the hook's `key` names, so the job has no key."
+    return HookDelivery(str(job_id), True, reason=reason if lacks_key else None)
 
 
 def _key_of(row: Hook, delivery_id: str) -> RequestKey:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -29,6 +30,10 @@ from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 from quorate.wire.parsing.stored_secret_references import quoted
 from quorate.wire.triggered_jobs import StartedRequest
 
+log = logging.getLogger("quorate.api")
+
+LOG_AGAIN_MS = 600_000
+LOGGED_MAX = 10_000  # rules and hooks
 FIELDS = StartedRequest.__struct_fields__
 _decode = msgspec.json.Decoder(StartedRequest).decode
 
@@ -90,6 +95,31 @@ def request_of(
         known = lenient_json(bytes(body)) if isinstance(body, Raw) else body
         request.unique_key = _key_of(value_at(known, job.key))
     return request
+
+
+def report_missing_key(
+    services: Services, source: str, definition: bytes, request: JobRequest
+) -> bool:
+    """Returns whether the body lacks the field that the definition's `key` names, and logs that
+    once in a while for each `source`, such as `rule book`. The job still starts, because a refusal
+    would lose the event for all other receivers."""
+    if request.unique_key is not None or b'"key"' not in definition:
+        return False
+    if (pointer := _decode(definition).key) is None:
+        return False
+    logged, now_ms = services.keyless_logged_ms, services.clock.monotonic_ms()
+    if source not in logged or now_ms - logged[source] >= LOG_AGAIN_MS:
+        if len(logged) >= LOGGED_MAX:
+            logged.clear()
+        logged[source] = now_ms
+        log.warning(
+            "the %s takes its jobs' key from the field %r, but received a body in which that field "
+            "is missing or null. Such a job starts without a key, so it is not ordered or "
+            "deduplicated. Correct the sender or the key",
+            source,
+            pointer,
+        )
+    return True
 
 
 def _key_of(value: Any) -> str | None:

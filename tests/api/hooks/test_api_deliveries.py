@@ -233,3 +233,13 @@ async def test_slack_gets_an_empty_body_where_it_would_act_on_one(api: Api) -> N
     assert len((await api.get("/v1/jobs"))["items"]) == 2
     assert (await send('{"type": "url_verification", "challenge": "c"}')).json["challenge"] == "c"
     assert (await send('{"type": "event_callback", "event": {"type": "message"}}')).json["is_new"]
+
+
+async def test_a_delivery_without_the_key_of_its_hook_is_told_so(
+    api: Api, caplog: pytest.LogCaptureFixture
+) -> None:
+    await hook(api, "token", job={"name": "t", "key": "/customer"})
+    assert not (await post(api, b'{"customer": 1}', **BEARER)).json.get("reason")
+    answer = (await post(api, b"{}", **BEARER)).json
+    assert answer["job_id"] and "the job has no key" in answer["reason"]
+    assert "hook h" in caplog.text

@@ -151,3 +151,15 @@ async def test_jobs_of_one_key_follow_each_other(api: Api) -> None:
         await started(api, "page:7", {"id": 7, "version": version})
     (job,) = (await api.get("/v1/jobs?name=index"))["items"]
     assert (job["unique_key"], job["payload"]["body"]["version"]) == ("7", 3)
+
+
+async def test_an_event_without_the_key_of_its_rule_starts_a_job_and_is_logged(
+    api: Api, caplog: pytest.LogCaptureFixture
+) -> None:
+    await rule(api, "book", "payment", job={"name": "book", "key": "/customer"})
+    assert len(await started(api, "payment", {"customer": 0})) == 1
+    assert "/customer" not in caplog.text
+    for payload in ({"client": "private"}, {"customer": None}, None):
+        assert len(await started(api, "payment", payload)) == 1
+    (warning,) = [text for text in caplog.messages if "/customer" in text]
+    assert "rule book" in warning and "private" not in warning
