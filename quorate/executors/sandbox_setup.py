@@ -36,7 +36,10 @@ SYSTEM_SECRETS = (
     *("/etc/shadow", "/etc/shadow-", "/etc/gshadow", "/etc/gshadow-", "/etc/krb5.keytab"),
     *("/etc/ssh", "/etc/ssl/private", "/etc/pki/tls/private", "/etc/quorate"),
 )
-CREDENTIALS = ("QUORATE_KEY", "QUORATE_KEY_FILE", "QUORATE_ID_TOKEN")  # environment variables
+CREDENTIALS = (  # Environment variables. The last two are set if a node shares the environment.
+    *("QUORATE_KEY", "QUORATE_KEY_FILE", "QUORATE_ID_TOKEN"),
+    *("QUORATE_CLUSTER_SECRET", "QUORATE_ENCRYPTION_KEY"),
+)
 CONTROLLERS = ("memory", "pids")
 PROCESSES_MAX = 1_024  # per job, including threads
 EMPTY_SECONDS, EMPTY_POLL_SECONDS = 1.0, 0.01  # for the killed processes of a cgroup to exit

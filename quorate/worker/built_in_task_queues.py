@@ -130,6 +130,8 @@ def built_in_task_warnings(workers: Iterable[Worker]) -> list[str]:
                 held = "; they run in the sandbox"
                 images = " or ".join(worker.containers.images)
                 text = what.format(user=os.getuid(), images=images, engines=worker.engines)
+                if name == "command" and not worker.sandbox and worker._credentials.key():
+                    text += ", and with them read this worker's API key"
                 warnings.append(
                     f"whoever may submit to {', '.join(worker.queues)} can {text}"
                     + (

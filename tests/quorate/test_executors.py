@@ -74,7 +74,8 @@ async def test_command_list_takes_stdin_cwd_and_a_clean_environment(
     tools: Tools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SECRET", "of the worker")
-    script = "cat; pwd; echo $SECRET $MINE $QUORATE_JOB_ID/$QUORATE_ATTEMPT"
+    monkeypatch.setenv("QUORATE_KEY", "qrt_0_0")
+    script = "cat; pwd; echo $SECRET $QUORATE_KEY $MINE $QUORATE_JOB_ID/$QUORATE_ATTEMPT"
     payload = {
         "command": ["/bin/sh", "-c", script],
         "stdin": "in\n",

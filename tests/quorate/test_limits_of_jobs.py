@@ -174,3 +174,20 @@ def test_what_makes_no_sense_is_refused_before_a_job_comes(
 ) -> None:
     with pytest.raises(ValueError, match=re.escape(said)):
         Worker(**options)
+
+
+def test_a_worker_warns_that_commands_outside_a_sandbox_can_read_its_key(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def warns(worker: Worker) -> bool:
+        return any("read this worker's API key" in w for w in built_in_task_warnings([worker]))
+
+    for name in ("QUORATE_KEY", "QUORATE_KEY_FILE"):
+        monkeypatch.delenv(name, raising=False)
+    assert not warns(Worker())
+    monkeypatch.setenv("QUORATE_KEY", "qrt_0_0")
+    assert not warns(Worker(without=["command"]))
+    worker = Worker()
+    assert warns(worker)
+    worker.sandbox = True
+    assert not warns(worker)

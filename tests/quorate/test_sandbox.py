@@ -89,7 +89,8 @@ app = Scheduler()
 def probes(targets: dict) -> dict:
     left = os.listdir(tempfile.gettempdir())
     tempfile.mkstemp()
-    keys = [name for name in os.environ if name.startswith("QUORATE_KEY")]
+    keys = [name for name in os.environ if name.endswith(("_KEY", "_KEY_FILE", "_SECRET"))]
+    keys = [name for name in keys if name.startswith("QUORATE_")]
     return {"reached": sandbox_probe.reached(targets), "left": left, "keys": keys}
 """
 
@@ -183,6 +184,8 @@ def world(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> World:
     found = World(stack)
     monkeypatch.syspath_prepend(found.app)
     monkeypatch.setenv("QUORATE_KEY_FILE", str(found.key))
+    monkeypatch.setenv("QUORATE_CLUSTER_SECRET", "of a node in the same environment")
+    monkeypatch.setenv("QUORATE_ENCRYPTION_KEY", "ab" * 32)
     monkeypatch.setattr(tempfile, "tempdir", str(found.root / "tmp"))
     return found
 
