@@ -72,6 +72,20 @@ def quick_starts() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True, scope="session")
+def repeatable_examples() -> Iterator[None]:
+    """Makes Hypothesis try the same examples in every run with the profile "ci". Even with a fixed
+    seed, it mixes in constants from all imported modules, and those depend on the earlier tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        if (hypothesis := sys.modules.get("hypothesis")) and hypothesis.settings().derandomize:
+            from hypothesis.internal.constants_ast import Constants
+
+            patch.setattr(
+                "hypothesis.internal.conjecture.providers._get_local_constants", Constants
+            )
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
 def own_ports() -> None:
     """Leaves the ports from 16,000 on to `quorate.testing.free_port`, which does not know the
     reservations of `chaos.live.processes`."""
