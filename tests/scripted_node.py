@@ -206,6 +206,7 @@ class ScriptedNode(Node):
         folder.mkdir(parents=True, exist_ok=True)
         self._level_file.read(joins=False)
         self._build()
+        self.registry._verdicts._rng.seed(1)  # Retries get the same jitter in every run.
         self.log.life = "ab" * 8
         self.app = build_app(self.services)
         self.lead()
