@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from pathlib import Path
 
 import pytest
@@ -61,7 +62,7 @@ async def test_a_node_whose_journal_rots_is_replaced_under_load(tmp_path: Path) 
         load=LoadPart(clients=2, registers=1),
         name="rot",
     )
-    verdict = await run(scenario, SEED, 0.5, tmp_path)
+    verdict = await run(scenario, SEED, inf, tmp_path, faults_max=1)
     assert verdict.faults == [], str(verdict)
     assert verdict.strikes == {"rot_journal": 1}
     assert len(list(tmp_path.glob("n*.rotten1"))) == 1
