@@ -294,6 +294,11 @@ class ObservedCluster(Traffic):
             worker.task.result()
         return worker
 
+    def kill_worker(self, worker: ObservedWorker) -> None:
+        """Kills a worker like kill -9. No other worker replaces it."""
+        self._workers.remove(worker)
+        worker.process.kill()
+
     @property
     def workers(self) -> list[int]:
         """The ids of the registered workers."""

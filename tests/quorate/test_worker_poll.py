@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 from observed_nodes import ObservedCluster, simulation
 
 from quorate import Context, Scheduler
+from quorate.worker.long_poll_link import PollLink
 from quorate.worker.report_queue import ReportQueue
 
 
@@ -143,6 +145,24 @@ async def test_leaving_hands_back_and_deregisters(cluster: ObservedCluster, app:
         await worker.task
     assert (len(cluster.to("/release")), await handle.status()) == (1, "pending")
     assert cluster.workers == []
+
+
+@simulation()
+async def test_a_killed_worker_leaves_no_suspended_coroutine(
+    cluster: ObservedCluster, app: Scheduler, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The garbage collector would close such a coroutine during a later test, which would then fail
+    with an unraisable exception."""
+    run, runs = PollLink.run, list[Any]()
+    monkeypatch.setattr(PollLink, "run", lambda link: runs.append(run(link)) or runs[-1])
+    killed = await cluster.start_worker(protocol="poll")
+    handle = await app.submit("simulate", {"execution_time_ms": 5_000})
+    await cluster.until_running(handle)
+    cluster.kill_worker(killed)
+    assert inspect.getcoroutinestate(runs[0]) == inspect.CORO_CLOSED
+    await cluster.start_worker(protocol="poll")
+    job = await handle.wait(120)
+    assert (job.status, job.attempt) == ("completed", 2)
 
 
 @simulation()

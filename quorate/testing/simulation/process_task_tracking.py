@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterator
@@ -12,6 +13,8 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+CLOSES_MAX = 20  # A coroutine that catches every exception in a loop never ends.
 
 
 class Process:
@@ -58,11 +61,24 @@ class Process:
         asyncio._unregister_task(task)  # Nothing may cancel the task later.
         task.get_loop().clock.killed[task] = self.name  # type: ignore[attr-defined]
         if (work := task.get_coro()) is not None:
-            with suppress(BaseException):  # The coroutine may await while it is closed.
-                variables.run(work.close)
+            variables.run(_close, work)
         waiter = task._fut_waiter  # type: ignore[attr-defined]
         if waiter is not None and not isinstance(waiter, asyncio.Task):
             waiter.cancel()  # Drop its wake-up now, before the loop returns to real time.
+
+
+def _close(work: Any) -> None:
+    """Closes a coroutine and all that it awaits, the innermost first.
+
+    One `close` is not enough, because it ends at an `await` in a `finally` block. The garbage
+    collector would close that coroutine later, and report its errors in an unrelated test.
+    """
+    for _ in range(CLOSES_MAX):
+        if inspect.iscoroutine(inner := getattr(work, "cr_await", None)):
+            _close(inner)
+        with suppress(BaseException):
+            work.close()
+            return
 
 
 @contextmanager
