@@ -28,6 +28,7 @@ from cluster.machine.commands import CompleteJobs, FireSchedule
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
 from cluster.machine.schedules import fire_and_replan, launching, overlap
+from cluster.machine.schedules.commands import FireDatedSchedule
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 
@@ -45,7 +46,8 @@ def fire_without_compare(patch: pytest.MonkeyPatch) -> None:
             row.timer, row.next_fire_ms = None, command.expected_fire_ms
         return original(state, command, effects)
 
-    patch.setitem(REDUCERS, FireSchedule, fire)
+    for kind in (FireSchedule, FireDatedSchedule):
+        patch.setitem(REDUCERS, kind, fire)
 
 
 def no_attempt_fence(patch: pytest.MonkeyPatch) -> None:
