@@ -19,7 +19,10 @@ from chaos.forecast.day import DAY_S, HOUR_S, MIDNIGHT_MS, Day
 from chaos.forecast.lab import Lab
 from chaos.forecast.shop import Shop
 from chaos.forecast.studio import Studio
+from cluster.actors.alerts import evaluator
+from cluster.actors.time import time_corrector
 from cluster.actors.workers import failure_detector
+from cluster.api.schedules import task_defaults_sync
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast
 from cluster.insight.forecast.run_simulation import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
@@ -147,7 +150,9 @@ def main() -> int:
     parser.add_argument("--day", choices=sorted(DAYS), default="office")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
-    failure_detector.CHECK_S = LOOK_S  # workers are well here, and looking takes half of the time
+    # Nothing fails here, and the actors' periodic checks would take most of the time.
+    failure_detector.CHECK_S = LOOK_S
+    time_corrector.LOOK_S = evaluator.LOOK_S = task_defaults_sync.POLL_S = HOUR_S
     loop = VirtualLoop()
     with tempfile.TemporaryDirectory() as folder:
         try:

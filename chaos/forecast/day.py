@@ -31,6 +31,7 @@ from quorate.testing.simulation.ledger import Ledger
 MINUTE_S, HOUR_S, DAY_S = 60, 3_600, 86_400
 MIDNIGHT_MS = 20_255 * DAY_S * 1_000
 WRITE_ROWS = 2_000
+WORKER_TTL_MS = 10 * DAY_S * 1_000  # The workers never fail, and send no heartbeats.
 
 # Seconds of the median run, and how much others differ from it.
 TASKS = {
@@ -92,18 +93,17 @@ class Day:
     tasks: ClassVar[Mapping[str, tuple[float, float]]] = TASKS
     fails: ClassVar[Mapping[str, float]] = {}  # how often, by task
     asked: ClassVar[tuple[tuple[int, int], ...]] = ((9, 10), (12, 6))
-    rollout, guard_ms, node_ids = None, 0, ("n1",)
+    rollout, guard_ms, node_ids, fast_paths = None, 0, ("n1",), True
 
     def __init__(self, loop: asyncio.AbstractEventLoop, folder: Path, seed: int) -> None:
         self.loop, self.rng = loop, Random(seed)
         self.time = TrueTime(loop, MIDNIGHT_MS)
         self.ledger = Ledger(loop, Random(seed), 1)
-        self.node = SimNode(cast(World, self), "n1")
-        self.node.worker_ttl_ms = 10 * DAY_S * 1_000  # workers are well, and say nothing
+        self.node = SimNode(cast(World, self), "n1", WORKER_TTL_MS)
         self._finished: list[tuple[int, list[Finished]]] = []
         self._rows = 0
         self._store = Store(folder / "history.sqlite")
-        self._upkeep = Maintenance(folder / "history.sqlite", self._store, 0, self.node.clock)
+        self._upkeep = Maintenance(folder / "history.sqlite", self._store, 0, self.node.wall)
         self.workers: list[Worker] = []
         self.crew: list[Worker] = []  # who come and go
 
@@ -143,7 +143,7 @@ class Day:
     # -- who does what ---------------------------------------------------------------------------
 
     async def begin(self, workers: int) -> None:
-        self.node.start()
+        self.node.boot()
         while not self.node.raft.is_leader:
             self.ledger.want_election()
             await asyncio.sleep(1)
@@ -170,7 +170,7 @@ class Day:
     async def submit(self, spec: JobSpec, jobs: int) -> None:
         if jobs:
             group = JobGroup(spec, [b"1"] * jobs)
-            await self.node.submissions.submit_alone(SubmitJobs([group]))
+            await self.node.services.submissions.submit_alone(SubmitJobs([group]))
 
     async def live(self, until_s: float) -> None:
         while self.loop.time() < until_s:

@@ -312,9 +312,7 @@ class Punctual(Checker):
         world, leader = self._world, self._world.leader()
         now_s = world.loop.time()
         due_ms = leader.raft.state.timers.wheel.next_due_ms() if leader is not None else None
-        late = (
-            leader is not None and due_ms is not None and due_ms < leader.guarded.now_ms() - 1_000
-        )
+        late = leader is not None and due_ms is not None and due_ms < leader.clock.now_ms() - 1_000
         can_commit = leader is not None and world.ledger.is_effective(leader.consensus)
         moves, self._due_ms = due_ms != self._due_ms, due_ms  # catching up takes its time
         if not late or moves or not can_commit or now_s < world.ledger.stalled_until_s + 1.0:

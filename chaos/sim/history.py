@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from cluster.history import FinishedJob, PastEvent
 from cluster.history.finished_job_conversion import record_of
+from cluster.history.hourly_and_daily_totals import Key, Total
 from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 
@@ -14,16 +15,22 @@ SYNC_S = 0.3
 
 
 class SimHistory:
-    """What the archivist and the log's truncation need of a history.
+    """The part of a history that a node without an API uses.
 
     `durable` belongs to the node's disk and survives a crash; the buffer does not."""
 
+    is_complete = True
+
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, durable: dict[int, dict[int, FinishedJob]]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        durable: dict[int, dict[int, FinishedJob]],
+        totals: dict[Key, Total],
     ) -> None:
         self.crews = WorkerCountHistory()
         self._loop = loop
         self._durable = durable
+        self._totals = totals
         self._buffer: list[tuple[int, Sequence[Finished]]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
@@ -38,6 +45,12 @@ class SimHistory:
 
     def skip_to(self, index: int, until_ms: int) -> None:
         """What a snapshot skipped is known to the node's disk (`gaps`)."""
+
+    def on_gap(self, listener: Callable[[], None]) -> None:
+        """Does nothing, because gaps are not fetched from other nodes."""
+
+    async def totals(self, *query: object) -> dict[Key, Total]:
+        return self._totals
 
     def _sync(self) -> None:
         self._timer = None

@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from cluster.actors.services_for_api import NotLeader, Overloaded
-from cluster.clock import GuardedClock
 from cluster.consensus import TransferError
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.jobs import lifecycle
@@ -111,7 +110,7 @@ class Nemesis:
             world.time.leap(away_ms)
         for node in world.nodes.values():
             if not node.alive:
-                node.start()
+                node.boot()
 
     def kill_any(self) -> None:
         alive = self._alive()
@@ -120,7 +119,7 @@ class Nemesis:
 
     def _kill(self, node: SimNode) -> None:
         node.crash()
-        self._later(0.2, 6.0, lambda: None if node.alive else node.start())
+        self._later(0.2, 6.0, lambda: None if node.alive else node.boot())
 
     def isolate_leader(self) -> None:
         leader = self._leader()
@@ -202,14 +201,14 @@ class Nemesis:
         if node is None:
             return
         delta_ms = rng.choice((-HOUR_MS, HOUR_MS, -700, 700, -5_000, 5_000))
-        node.clock.jump(delta_ms)
+        node.wall.jump(delta_ms)
         self.world.hours_jumped += abs(delta_ms) == HOUR_MS
         self.world.trace(f"clock of {node.id} jumps {delta_ms}")
         self._later(1.0, 15.0, lambda: self._right_clock(node))
 
     def _right_clock(self, node: SimNode) -> None:
         if not self.stopped:
-            node.clock.set_offset(0)
+            node.wall.set_offset(0)
 
     # -- workers ---------------------------------------------------------------------------------
 
@@ -250,9 +249,8 @@ class Nemesis:
     def _set_all(self, off_ms: int) -> None:
         self.world.trace(f"all clocks are {off_ms} ms off")
         for node in self.world.nodes.values():
-            node.clock.set_offset(off_ms)
-            if isinstance(node.guarded, GuardedClock):
-                node.guarded.accept()
+            node.wall.set_offset(off_ms)
+            node.clock.accept()
 
     def _come_back(self) -> None:
         if not self.stopped:
@@ -263,7 +261,7 @@ class Nemesis:
         """As the leader does by itself; another one goes on if it dies."""
         leader = self._leader()
         if leader is not None:
-            state, now_ms = leader.raft.state, leader.guarded.now_ms()
+            state, now_ms = leader.raft.state, leader.clock.now_ms()
             if state.now_ms <= now_ms + MINUTE_MS:
                 return
             command = SetTimeBack(now_ms, state.setbacks)
@@ -290,7 +288,7 @@ class Nemesis:
         for node in world.nodes.values():
             self.heal(node)
             if not node.alive:
-                node.start()
+                node.boot()
         self.set_clocks(latest_ms)
 
     def _latest_ms(self) -> int:
@@ -306,9 +304,8 @@ class Nemesis:
     def set_clocks(self, latest_ms: int) -> None:
         """An hour that replicated time is ahead would pass; nobody learns anything by waiting."""
         world = self.world
-        clocks_ms = [node.clock.now_ms() for node in world.nodes.values()]
+        clocks_ms = [node.wall.now_ms() for node in world.nodes.values()]
         ahead_ms = max(latest_ms, *clocks_ms) - world.true_now_ms()
         for node in world.nodes.values():
-            node.clock.set_offset(max(ahead_ms, 0))
-            if isinstance(node.guarded, GuardedClock):
-                node.guarded.accept()  # an operator has looked at it
+            node.wall.set_offset(max(ahead_ms, 0))
+            node.clock.accept()  # an operator has looked at it

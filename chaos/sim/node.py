@@ -1,7 +1,10 @@
-"""One simulated node: the real replica, edge services and leader duties, on a simulated log.
+"""The real node on a simulated log, history and clock.
 
-Wires the same parts as `cluster.node`, but for HTTP, disk and consensus. A crash ends every task
-and timer of the node; a restart begins with what its disk held.
+`cluster.node.Node` builds the parts and runs the leader's actors, so a new actor takes part in the
+simulation without a change here. As in `quorate.testing.simulated`, the tasks that ask other nodes
+over HTTP are not started. This node serves no API either: clients and workers call its services.
+
+A crash cancels every task of the node, and a restart begins with what its disk held.
 """
 
 from __future__ import annotations
@@ -17,33 +20,18 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from chaos.sim.history import SimHistory
 from chaos.sim.rollout import DELAY_S, JudgedState
-from cluster.actors.actor import Actor
-from cluster.actors.dispatch.dispatcher import Dispatcher
-from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
-from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.history.archivist import Archivist
-from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
-from cluster.actors.maintenance.feature_level_upgrader import Upgrader
-from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.proposals.result_waiters import Waiters
-from cluster.actors.proposals.submission_merging import Submissions
-from cluster.actors.schedules.launch_fast_path import PromptLauncher
-from cluster.actors.schedules.occurrence_queries import Planner
-from cluster.actors.schedules.replanner import Replanner
-from cluster.actors.schedules.scheduler import Scheduler
-from cluster.actors.supervisor import Supervisor
-from cluster.actors.time.timekeeper import Timekeeper
-from cluster.actors.workers.failure_detector import Detector
-from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
-from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock, GuardedClock
 from cluster.consensus import Consensus, ConsensusConfig
-from cluster.history import FinishedJob, History
+from cluster.history import FinishedJob
+from cluster.history.hourly_and_daily_totals import Key, Total
 from cluster.machine.effects import Effects
-from cluster.machine.levels import HIGHEST_LEVEL, Support
+from cluster.machine.levels import HIGHEST_LEVEL, OWN, Support
+from cluster.node import Node
 from cluster.raft_state import RaftState
-from quorate.testing.simulation.clock import SimClock
+from cluster.settings import Settings
 from quorate.testing.simulation.consensus import SimConsensus, Snapshot
+from quorate.testing.simulation.node import RightClock
+from quorate.testing.simulation.node_clock import SimClock
 
 if TYPE_CHECKING:
     from chaos.sim.link import Connection
@@ -52,8 +40,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 WORKER_TTL_MS = 3_000
-RECONNECT_GRACE_MS = 1_000
-DEAD_LETTERS_MAX = 40
+TARGET_S = 300.0  # Scaling asks for enough workers that no job waits longer.
 SNAPSHOT_ENTRIES = 300  # after so many a node takes one; when it starts again it applies the rest
 
 NODE: contextvars.ContextVar[SimNode | None] = contextvars.ContextVar("node", default=None)
@@ -65,31 +52,32 @@ class Disk:
 
     snapshot: Snapshot | None = None
     history: dict[int, dict[int, FinishedJob]] = field(default_factory=dict)
+    totals: dict[Key, Total] = field(default_factory=dict)  # the run times of earlier days
     gaps: list[tuple[int, int]] = field(default_factory=list)  # skipped by installed snapshots
 
 
-class SimNode:
-    """A member of the cluster across its restarts; the parts belong to one incarnation."""
+class SimNode(Node):
+    """A member of the cluster across its restarts. Each `boot` builds new parts."""
 
-    raft: RaftState
-    proposer: Proposer
-    planner: Planner
-    registry: WorkerRegistry
-    waiters: Waiters
-    live: LiveJobOutput
-    ready_queues: ReadyQueues
-    dispatcher: Dispatcher
-    submissions: Submissions
-    duties: Supervisor
     consensus: SimConsensus
-    history: SimHistory
+    history: SimHistory  # type: ignore[assignment]
 
-    def __init__(self, world: World, node_id: str) -> None:
+    def __init__(self, world: World, node_id: str, worker_ttl_ms: int = WORKER_TTL_MS) -> None:
+        self.wall = SimClock(world.loop, world.time)  # `clock` follows it, or guards against jumps.
+        settings = Settings(
+            data=Path("/nowhere"),
+            fast_paths=world.fast_paths,
+            worker_ttl_seconds=worker_ttl_ms / 1000,
+            worker_reconnect_grace_seconds=1.0,
+            dead_letters_max=40,
+            feature_level_delay_seconds=DELAY_S,
+            scaling_target_seconds=TARGET_S,
+            scaling_patterns=False,  # `SimHistory` has no arrival times.
+        )
+        super().__init__(settings, self.wall)
+        self._level_file.write = lambda: None  # type: ignore[method-assign]
         self.world = world
         self.id = node_id
-        self.worker_ttl_ms = WORKER_TTL_MS
-        self.clock = SimClock(world.loop, world.time)
-        self.guarded: Clock = self.clock
         self.disk = Disk()
         self.alive = False
         self.incarnation = 0
@@ -99,7 +87,7 @@ class SimNode:
 
     # -- life ------------------------------------------------------------------------------------
 
-    def start(self) -> None:
+    def boot(self) -> None:
         self.incarnation += 1
         self.alive = True
         self.context = contextvars.copy_context()
@@ -135,58 +123,24 @@ class SimNode:
         world = self.world
         held = self.disk.snapshot[0] if self.disk.snapshot is not None else 0
         self._next_snapshot = held + SNAPSHOT_ENTRIES
-        clock = GuardedClock(self.clock, world.guard_ms) if world.guard_ms else self.clock
-        self.guarded = clock
-        config = ConsensusConfig(
-            self.id,
-            self.id,
-            tuple(i for i in world.node_ids if i != self.id),
-            Path("/nowhere"),
-            fast_paths=world.fast_paths,
-        )
-        self.raft = self._make_raft(config, clock)
-        self.ready_queues = ReadyQueues()
-        self.history = SimHistory(world.loop, self.disk.history)
-        raft = self.raft
-        ready = self.ready_queues
-        raft.on_effects(lambda effects, _: ready.feed(effects), *ready.feeds_on)
-        raft.before_restored(self.ready_queues.prepare)
-        Archivist(raft, cast(History, self.history))
-        self.proposer = Proposer(raft)
-        self.planner = Planner(raft, clock)
-        self.live = LiveJobOutput(raft)
-        self.waiters = Waiters(raft)
-        rng = Random(world.rng.random())
-        self.registry = WorkerRegistry(
-            raft, self.proposer, clock, self.live, RECONNECT_GRACE_MS, rng
-        )
-        self.dispatcher = Dispatcher(raft, self.proposer, self.registry, self.ready_queues)
-        immediate = ImmediateDispatch(
-            raft,
-            self.proposer,
-            self.registry,
-            self.ready_queues,
-            self.dispatcher,
-            is_on=world.fast_paths,
-        )
-        self.submissions = Submissions(self.proposer, immediate)
-        on_time = PromptLauncher(raft, self.proposer, clock, immediate)
-        self.duties = Supervisor(
-            [
-                *self._upgrader(),
-                Timekeeper(raft, self.proposer, clock, on_time.launch),
-                self.dispatcher,
-                Scheduler(raft, self.proposer, clock),
-                Replanner(raft, self.proposer, clock),
-                Detector(raft, self.proposer, self.registry, clock, self.worker_ttl_ms),
-                DeadLetterPruner(raft, self.proposer, DEAD_LETTERS_MAX),
-            ],
-            lambda actor: world.fail(f"{self.id}: {actor} gave up"),
-        )
-        raft.on_leadership(self._on_leadership)
-        raft.on_effects(self._on_entry)
+        guard_ms = world.guard_ms
+        self.clock = GuardedClock(self.wall, guard_ms) if guard_ms else RightClock(self.wall)
+        self.clock.guard.is_vouched = True  # A new leader cannot compare clocks with its peers.
+        super()._build()
+        self.registry._verdicts._rng = Random(world.rng.random())
+        self.raft.on_effects(self._on_entry)
 
-    def _make_raft(self, config: ConsensusConfig, clock: Clock) -> RaftState:
+    def open_history(self, *unused: object) -> SimHistory:  # type: ignore[override]
+        return SimHistory(self.world.loop, self.disk.history, self.disk.totals)
+
+    def _consensus_config(self, support: Support = OWN) -> ConsensusConfig:
+        peers = tuple(each for each in self.world.node_ids if each != self.id)
+        data, fast_paths = self.settings.data, self.settings.fast_paths
+        return ConsensusConfig(self.id, self.id, peers, data, fast_paths=fast_paths)
+
+    def make_raft(  # type: ignore[override]
+        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
+    ) -> RaftState:
         make, rollout = cast(Any, self._make_consensus), self.world.rollout
         if rollout is None:
             raft = RaftState(config, clock, self.id, make, level=HIGHEST_LEVEL)
@@ -195,11 +149,6 @@ class SimNode:
         support = Support(rollout.releases[self.id])
         told = replace(config, meta=support.meta(), on_fatal=partial(rollout.refuses, self))
         return JudgedState(rollout, self, told, clock, self.id, make, support)
-
-    def _upgrader(self) -> list[Actor]:
-        if self.world.rollout is None:
-            return []
-        return [Upgrader(self.raft, self.proposer, DELAY_S)]
 
     async def _join(self) -> None:
         try:
@@ -219,10 +168,10 @@ class SimNode:
 
     def _on_leadership(self, leads: bool) -> None:
         self.world.trace(f"{'leads' if leads else 'resigns'} {self.id} epoch {self.raft.epoch}")
-        if leads:
-            self.duties.start()
-        else:
-            self.duties.stop()
+        super()._on_leadership(leads)
+
+    def _on_give_up(self, actor: str) -> None:
+        self.world.fail(f"{self.id}: {actor} gave up")
 
     def _on_entry(self, effects: Effects, index: int) -> None:
         self.world.observe(self, effects, index)

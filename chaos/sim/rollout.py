@@ -132,7 +132,7 @@ class Rollout:
 
     def _start_later(self, node: SimNode) -> None:
         delay_s = self._rng.uniform(0.1, 2.0)
-        self._world.loop.call_later(delay_s, lambda: None if node.alive else node.start())
+        self._world.loop.call_later(delay_s, lambda: None if node.alive else node.boot())
 
     def finish(self) -> None:
         """Everybody has the new release, before what is down is started."""

@@ -13,12 +13,11 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
-from chaos.sim import node as nodes_module
 from chaos.sim.client import propose
 from chaos.sim.keda import Keda
-from chaos.sim.node import SimNode
+from chaos.sim.node import TARGET_S, SimNode
 from chaos.sim.timetable import DAY_MS, few
 from chaos.sim.worker import Key, SimWorker
 from chaos.sim.world import World, owned_task
@@ -40,7 +39,6 @@ SLOTS = 4
 START_S = 60.0  # until a machine has appeared
 EVERY_S = 5.0
 KEDA_JOBS = 50_000  # whose 84 pods are below the maximum of the file
-TARGET_S = 300.0
 LEAVE_S = 120.0  # for an idle worker to be gone
 TASK, QUEUE = "work", "default"
 RELEASE = "release"  # the task of a schedule, which submits the work
@@ -71,7 +69,6 @@ class Site(World):
         self.checkers = []  # these walk through all jobs
         self.nemesis = Mock()  # It is told of due schedules, and harms nobody here.
         self.time.epoch_ms = EPOCH_MS
-        self.usual_s = usual_s
         self.asked: list[tuple[float, int]] = []  # when, and for how many workers
         self.last_start_s = 0.0
         self.begun = 0
@@ -81,10 +78,11 @@ class Site(World):
         self.releasing: asyncio.Task[None] | None = None
         self.released: dict[str, float] = {}  # idle workers, and when they were sent away
         self._left_s: dict[str, float] = {}
-        self._scalings: dict[tuple[str, int], Scaling] = {}
         self._coming = self._started = 0
+        ran = Total(1, 1, round(usual_s * 1000))
         for node in self.nodes.values():
-            node.start()
+            node.disk.totals[TotalKey("task", QUEUE, TASK, "completed")] = ran
+            node.boot()
 
     # -- machines --------------------------------------------------------------------------------
 
@@ -144,16 +142,7 @@ class Site(World):
         node = self.leader()
         if node is None:
             raise Unavailable("nobody leads")
-        scaling = self._scalings.get((node.id, node.incarnation))
-        if scaling is None:
-            scaling = self._scalings[node.id, node.incarnation] = Scaling(
-                node.raft, node.ready_queues, node.registry, node.clock, self._totals, TARGET_S
-            )
-        return node, scaling
-
-    async def _totals(self, *asked: object) -> dict[TotalKey, Total]:
-        ran = Total(1, 1, round(self.usual_s * 1000))
-        return {TotalKey("task", QUEUE, TASK, "completed"): ran}
+        return node, node.services.scaling
 
     async def get(
         self,
@@ -279,7 +268,7 @@ async def home(site: Site) -> list[tuple[str, bool]]:
         await _for(site, Bounds(10, 10, calm_seconds=0), 20)
         if turn % 5 == 2 and (node := site.leader()) is not None:
             node.crash()
-            site.loop.call_later(5, node.start)
+            site.loop.call_later(5, node.boot)
         for _ in range(round((7_200 + LEAVE_S) / EVERY_S)):
             if site.alive() <= 10:
                 break
@@ -328,19 +317,18 @@ SCENARIOS: dict[str, tuple[Play, int, float]] = {  # nodes, and how long jobs us
 }
 
 
+@patch("chaos.sim.node.SNAPSHOT_ENTRIES", 1 << 40)  # A snapshot of so many jobs is slow.
+@patch("cluster.actors.alerts.evaluator.REST", 0)  # Its pauses would depend on real CPU time.
 def play(name: str) -> list[tuple[str, bool]]:
     """What was seen, and whether it is as it should be."""
     scene, nodes, usual_s = SCENARIOS[name]
     loop = VirtualLoop()
     loop.set_task_factory(owned_task)
-    entries = nodes_module.SNAPSHOT_ENTRIES
-    nodes_module.SNAPSHOT_ENTRIES = 1 << 40  # with so many jobs each takes its time
     site = Site(loop, nodes, usual_s)
     try:
         found = loop.run_until_complete(scene(site))
         return [*found, *((failure, False) for failure in site.failures[:5])]
     finally:
-        nodes_module.SNAPSHOT_ENTRIES = entries
         close(loop)
 
 

@@ -45,6 +45,7 @@ from chaos.sim.regrets import RegretfulClient, Regrets
 from chaos.sim.rollout import Rollout
 from chaos.sim.timetable import CALENDAR, LEAD_MS, Scene, few
 from chaos.sim.worker import SimWorker
+from cluster.actors.alerts import evaluator
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.effects import Effects
 from cluster.machine.shared_value_types import WorkerSpec
@@ -276,7 +277,7 @@ class World(Chronicle):
         """Live through `minutes` of faults, then through peace until everything has ended."""
         self._names: list[str] = []
         for node in self.nodes.values():
-            node.start()
+            node.boot()
         operator = Operator(self, self.rng.choice((0.0, 0.2, 1.0)))
         users: list[SimClient] = [operator]
         if self.scene.manned:
@@ -301,7 +302,7 @@ class World(Chronicle):
         await asyncio.gather(*(user.task for user in users), nemesis.task)
         # An entry under way, or a client's request, may have had a wrong clock's time.
         latest_ms = self.latest_now_ms() + self.wanders * WRONG_MS_MAX
-        if latest_ms > max(node.clock.now_ms() for node in self.nodes.values()):
+        if latest_ms > max(node.wall.now_ms() for node in self.nodes.values()):
             nemesis.set_clocks(latest_ms)
         if self.scene.manned:
             self.staff()
@@ -408,7 +409,12 @@ def run_seed(
     world = World(
         loop, seed, nodes, echo, stage, rolls, wanders, flows, limits, batches, regrets, fast_paths
     )
-    with counting(world.taken), low_thresholds(), patch.object(items, "READ_AT_ONCE", 2):
+    with (
+        counting(world.taken),
+        low_thresholds(),
+        patch.object(items, "READ_AT_ONCE", 2),
+        patch.object(evaluator, "REST", 0),  # Its pauses would depend on real CPU time.
+    ):
         return live_through(world, world.run(minutes, clients), world.report, lambda: close(loop))
 
 

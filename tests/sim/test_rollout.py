@@ -58,9 +58,9 @@ def go_on_whatever_the_level(patch: pytest.MonkeyPatch) -> None:
 
 # What is complained about, and where the search begins, so that CI does not wait.
 MUTANTS: tuple[tuple[Mutant, str, int], ...] = (
-    (propose_without_asking, "met AssignRun", 1),
-    (raise_without_asking, f"the level was raised to {NEW} without", 6),
-    (go_on_whatever_the_level, "its release knows", 18),
+    (propose_without_asking, "met AssignRun", 2),
+    (raise_without_asking, f"the level was raised to {NEW} without", 11),
+    (go_on_whatever_the_level, "its release knows", 22),
 )
 
 

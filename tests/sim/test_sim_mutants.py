@@ -12,13 +12,14 @@ MINUTES = 1.0
 # Where the search begins for faults that need a rare coincidence, so that CI does not wait.
 BEGIN = {
     "fire_without_compare": 11,
-    "forget_what_is_late": 13,
-    "ignore_lost_answers": 13,
+    "forget_what_is_late": 18,
+    "ignore_lost_answers": 15,
     "keep_missing_assignments": 4,
-    "keep_the_credit": 86,
-    "no_attempt_fence": 15,
-    "push_what_was_cancelled": 22,
-    "truncate_before_the_history": 16,
+    "keep_the_credit": 111,
+    "no_attempt_fence": 20,
+    "push_what_was_cancelled": 23,
+    "restore_without_ready_queues": 38,
+    "truncate_before_the_history": 46,
 }
 
 

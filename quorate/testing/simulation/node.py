@@ -20,6 +20,7 @@ from cluster.settings import Settings
 
 from .consensus import Snapshot
 from .lazy_follower_replication import LateConsensus, LateState
+from .node_clock import SimClock
 from .patch_running_loop import NEVER, SimulatedLoop
 from .process_task_tracking import LIVES, Process
 from .replicated_log import Ledger
@@ -47,9 +48,9 @@ class WorldClock:
 
 
 class RightClock(GuardedClock):
-    """A `GuardedClock` that checks nothing, because a simulated clock never jumps."""
+    """A `GuardedClock` that checks nothing, and follows the simulated clock."""
 
-    def __init__(self, clock: WorldClock) -> None:
+    def __init__(self, clock: WorldClock | SimClock) -> None:
         super().__init__(clock, ALL_TIME_MS, clock.elapsed_ms)
         self.guard.is_vouched = True  # A new leader need not compare clocks with its peers.
         self.now_ms = clock.now_ms  # type: ignore[method-assign]

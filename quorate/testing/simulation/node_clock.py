@@ -35,6 +35,8 @@ class SimClock:
     def monotonic_ms(self) -> int:
         return round(self._loop.time() * 1000)
 
+    elapsed_ms = monotonic_ms
+
     def jump(self, delta_ms: int) -> None:
         """The wall clock is corrected by `delta_ms`, forward or back."""
         self._offset_ms += delta_ms

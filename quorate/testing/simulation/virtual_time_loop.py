@@ -79,6 +79,7 @@ def close(loop: VirtualLoop) -> None:
     for task in tasks:
         task.cancel()
     with contextlib.suppress(StuckError):
-        loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
+        if tasks:  # Without a task, `gather` would use another loop.
+            loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
     loop.close()
     gc.collect()
