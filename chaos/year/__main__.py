@@ -17,11 +17,12 @@ from chaos.year.node import FastNode
 from chaos.year.sizes import Sizes, growing, kept_jobs, measured
 from chaos.year.workload import DAY_MS, RUNS_A_DAY, SCHEDULES, Workload
 from cluster.clock import ManualClock
+from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 SAMPLES = 24  # behind the retention
 
 
-def live(
+async def live(
     folder: Path, *, days: int, jobs_per_day: int, retention_days: int, seed: int, tell: bool = True
 ) -> list[str]:
     """Lives through so many days; returns what is wrong at the end, one sentence each."""
@@ -61,7 +62,7 @@ def main() -> int:
     options = parser.parse_args()
     start_s = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
-        found = live(Path(folder), **vars(options))
+        found = run_virtual(live(Path(folder), **vars(options)))
     for fault in found:
         print(f"FAILED: {fault}", file=sys.stderr)
     print(f"{options.days} days in {time.monotonic() - start_s:.0f} s: {len(found)} faults")

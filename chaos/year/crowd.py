@@ -22,7 +22,7 @@ def faults(node: FastNode, seed: int, queues: int = QUEUES) -> list[str]:
     wrong then, one sentence each."""
     names = [f"crowd-{number}" for number in range(queues)]
     first_id = node.state.next_job_id
-    at_ms = node.clock.now_ms() + 3_600_000
+    at_ms = node.wall.now_ms() + 3_600_000
     node.book(SubmitJobs([JobGroup(JobSpec("send", name), [b"{}"], at_ms) for name in names]))
     found = []
     page = node.metrics.render()

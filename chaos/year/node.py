@@ -1,30 +1,31 @@
-"""What a node keeps and derives, fed with log entries in virtual time, without consensus or HTTP.
+"""The real node as a replica that applies the test's log entries, without consensus or HTTP.
 
-Machine, ready queues, metrics, archivist, and the history with its file and upkeep are the shipped
-ones. The history is written after every entry, because an ordinary pace gives it no more.
+The node never leads, so none of its actors runs. Its history is a real file with the real upkeep,
+and is written after every entry, as it would be at an ordinary pace.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.history.archivist import Archivist
-from cluster.clock import ManualClock
-from cluster.history import History, PastEvent
+from chaos.sim.history import SimHistory
+from cluster.clock import Clock, ManualClock
+from cluster.consensus import ConsensusConfig
+from cluster.history import PastEvent
 from cluster.history.finished_job_conversion import FinishedBatch
 from cluster.history.pruning_and_merging import Maintenance
 from cluster.history.sqlite_store import Store
-from cluster.machine.apply import apply
 from cluster.machine.command_results import Rejected, Result
-from cluster.machine.commands import Batch, Command, RaiseLevel
-from cluster.machine.effects import Effects, EffectsListener, Finished
-from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.state import State
-from cluster.projections.metrics import Metrics
+from cluster.machine.commands import Batch, Command, RaiseLevel, encode_batch
+from cluster.machine.effects import Effects, Finished
+from cluster.machine.levels import HIGHEST_LEVEL, Support
+from cluster.node import Node
 from cluster.raft_state import RaftState
+from cluster.settings import Settings
+from quorate.testing.memory_node import SoleConsensus
 
 READER_CACHE_BYTES = 1 << 20  # small, so that a short run fills it, too
 
@@ -33,31 +34,11 @@ class RefusedError(AssertionError):
     """The machine refuses what a correct leader proposed."""
 
 
-class _Log:
-    """Stands for the replica: keeps who wants to hear of effects."""
+class _Buffer(SimHistory):
+    """Holds what an entry has finished, until the node writes it."""
 
     def __init__(self) -> None:
-        self.listeners: list[EffectsListener] = []
-
-    def on_effects(self, listener: EffectsListener, *kinds: str) -> None:
-        self.listeners.append(listener)
-
-    def on_restored(self, listener: Callable[[State], None]) -> None:
-        """There is no snapshot."""
-
-    def before_truncation(self, gate: Callable[[int], Awaitable[None]]) -> None:
-        """The log is not kept."""
-
-
-class _Archivist(Archivist):
-    def count_workers_soon(self) -> None:
-        """Nobody comes or goes here, and no event loop runs."""
-
-
-class _Shelf:
-    """Stands for the history's buffer: takes what an entry finished, until it is written."""
-
-    def __init__(self) -> None:
+        super().__init__(asyncio.get_running_loop(), {}, {})
         self.lots: list[tuple[int, Sequence[Finished]]] = []
         self.events: list[PastEvent] = []
 
@@ -67,51 +48,49 @@ class _Shelf:
     def add_schedule_events(self, index: int, events: Sequence[PastEvent]) -> None:
         self.events += events
 
+    def stats(self) -> dict[str, int]:
+        return {}
 
-class FastNode:
-    """`book` applies a log entry, of the moment that `clock` shows."""
+
+class FastNode(Node):
+    """`book` applies a log entry at the time of `wall`. Create the node inside an event loop."""
 
     def __init__(self, folder: Path, clock: ManualClock, retention_ms: int) -> None:
-        self.clock = clock
-        self.state = State()
-        self.ready = ReadyQueues()
-        self.metrics = Metrics(lambda: self.state, dict)
-        self.path = folder / "history.sqlite"
-        self.writer = Store(self.path)
-        self.reader = Store(self.path, READER_CACHE_BYTES)
-        self.upkeep = Maintenance(self.path, self.writer, retention_ms, clock)
-        self._backup_folder = _Shelf()
-        log = _Log()
-        _Archivist(cast(RaftState, log), cast(History, cast(Any, self._backup_folder)))
-        self._listeners = log.listeners
-        self._index = 0
+        super().__init__(Settings(data=folder), clock)
+        self.wall, self._buffer = clock, _Buffer()
+        self._build()
+        self.state = self.raft.state
+        self.metrics.is_behind = False  # Otherwise `/metrics` would leave out the queues.
+        self.raft.on_effects(self._write)
+        path = folder / "history.sqlite"
+        self.writer, self.reader = Store(path), Store(path, READER_CACHE_BYTES)
+        self.upkeep = Maintenance(path, self.writer, retention_ms, clock)
         self.book(RaiseLevel(HIGHEST_LEVEL))
 
-    def book(self, *commands: Command) -> tuple[list[Result], Effects]:
-        """Raises RefusedError."""
-        self._index += 1
-        results, effects = apply(self.state, Batch(1, self.clock.now_ms(), list(commands)))
-        if refused := [each for each in results if isinstance(each, Rejected)]:
-            raise RefusedError(f"entry {self._index}, {commands}: {refused}")
-        self.ready.feed(effects)
-        self.metrics.feed(effects)
-        for listener in self._listeners:
-            listener(effects, self._index)
-        self._write()
-        return results, effects
+    def make_raft(  # type: ignore[override]
+        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
+    ) -> RaftState:
+        return RaftState(config, clock, own_http, cast(Any, SoleConsensus), support)
 
-    def _write(self) -> None:
-        backup_folder = self._backup_folder
-        if backup_folder.lots or backup_folder.events:
-            ended = FinishedBatch.of(backup_folder.lots)
-            self.writer.write(
-                ended,
-                self._index,
-                durable=False,
-                events=backup_folder.events,
-                complete_to=self._index,
-            )
-            backup_folder.lots, backup_folder.events = [], []
+    def open_history(self, *unused: object) -> _Buffer:  # type: ignore[override]
+        return self._buffer
+
+    def book(self, *commands: Command) -> Effects:
+        """Raises RefusedError."""
+        index = self.raft.applied_index + 1
+        entry = encode_batch(Batch(1, self.wall.now_ms(), list(commands)))
+        results = cast(list[Result], self.raft.apply(entry, index))
+        if refused := [each for each in results if isinstance(each, Rejected)]:
+            raise RefusedError(f"entry {index}, {commands}: {refused}")
+        assert not self.raft.listener_errors_total, "a listener raised an exception: see the log"
+        return self._effects
+
+    def _write(self, effects: Effects, index: int) -> None:
+        self._effects, buffer = effects, self._buffer
+        if buffer.lots or buffer.events:
+            ended = FinishedBatch.of(buffer.lots)
+            self.writer.write(ended, index, durable=False, events=buffer.events, complete_to=index)
+            buffer.lots, buffer.events = [], []
 
     def tidy(self) -> None:
         """All that the upkeep of the history has to do by now."""

@@ -50,7 +50,7 @@ def measured(node: FastNode) -> Sizes:
         "unique keys": len(tables.uniques),
         "timers": len(state.timers.wheel),
         "snapshot bytes": sum(map(len, snapshot.dump(state))),
-        "lanes": len(list(node.ready.lanes())),
+        "lanes": len(list(node.ready_queues.lanes())),
         "metrics lines": node.metrics.render().count(b"\n"),
         "chunks": counts["chunk"],
         "runs of schedules": counts["run"],

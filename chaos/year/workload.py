@@ -62,7 +62,7 @@ class Workload:
         spec = WorkerSpec("w", 1_000, ("*",), tuple(FATES))
         self._book(RegisterWorker(spec))
         every_ms = DAY_MS // RUNS_A_DAY
-        first_ms = node.clock.now_ms() + every_ms
+        first_ms = node.wall.now_ms() + every_ms
         for name in SCHEDULES:
             self._book(PutSchedule(name, JobSpec("send"), b"{}", "", every_ms, first_ms))
 
@@ -80,12 +80,12 @@ class Workload:
         self._node.tidy()
 
     def _pass(self, duration_ms: int) -> None:
-        self._node.clock.advance(duration_ms)
+        self._node.wall.advance(duration_ms)
         self._book()  # timers fire with any entry
         self._work()
 
     def _submit(self) -> None:
-        rng, now_ms = self._rng, self._node.clock.now_ms()
+        rng, now_ms = self._rng, self._node.wall.now_ms()
         (name,) = rng.choices(list(FATES), list(FATES.values()))
         self.submitted += 1
         self._customer = (self._customer + 1) % CUSTOMERS
@@ -102,7 +102,7 @@ class Workload:
         self._book(SubmitJobs([group], key, 1 if key else 0, DAY_MS if key else 0))
 
     def _book(self, *commands: Command) -> Effects:
-        _, effects = self._node.book(*commands)
+        effects = self._node.book(*commands)
         for job in ready_rows(effects):
             name = job.kind.spec.name
             if name != "ignored" and not (name == "tried-once" and job.attempt):
@@ -117,7 +117,7 @@ class Workload:
         while self._due or self._ready:
             due, self._due = self._due, []
             for schedule_id, fire_ms in due:
-                next_ms = max(fire_ms + DAY_MS // RUNS_A_DAY, self._node.clock.now_ms() + 1)
+                next_ms = max(fire_ms + DAY_MS // RUNS_A_DAY, self._node.wall.now_ms() + 1)
                 self._book(FireSchedule(schedule_id, fire_ms, next_ms))
             ready, self._ready = self._ready, []
             if ready:
@@ -129,8 +129,8 @@ class Workload:
     def _run(self, job_ids: list[int]) -> None:
         started = self._book(AssignJobs(1, job_ids)).jobs_assigned
         runs = [(job.id, job.attempt, job.kind.spec.name) for job in started]
-        self._node.clock.advance(RUN_MS)
-        retry_ms = self._node.clock.now_ms() + RETRY_MS
+        self._node.wall.advance(RUN_MS)
+        retry_ms = self._node.wall.now_ms() + RETRY_MS
         failures = [
             JobFailure(job_id, attempt, "ValueError", "no", retry_ms if name != "broken" else 0)
             for job_id, attempt, name in runs

@@ -25,7 +25,6 @@ from multidict import CIMultiDict
 
 from cluster.actors.dispatch.assignment_encoding import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
-from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import AttemptError
@@ -223,11 +222,9 @@ class MemoryNode(Node):
     def _leader_duties(self, ttl_ms: int) -> Supervisor:
         """Starts only dispatching and scheduling: no worker is ever lost, and `_catch_up` fires the
         timers."""
-        raft, proposer, registry, ready = self.raft, self.proposer, self.registry, self.ready_queues
-        self.dispatcher = Dispatcher(raft, proposer, registry, ready)
-        self.immediate = ImmediateDispatch(raft, proposer, registry, ready, self.dispatcher)
-        planners = [duty(raft, proposer, self.clock) for duty in (Scheduler, Replanner)]
-        return Supervisor([self.dispatcher, *planners], self._on_give_up)
+        actors = super()._leader_duties(ttl_ms)._actors
+        needed = [each for each in actors if isinstance(each, Dispatcher | Scheduler | Replanner)]
+        return Supervisor(needed, self._on_give_up)
 
     async def _open(self) -> None:
         self._level_file.read(joins=False)

@@ -12,9 +12,9 @@ from chaos.year.sizes import growing
 
 
 @pytest.mark.nightly
-def test_nothing_grows_in_a_year_of_a_few_jobs(tmp_path: Path) -> None:
+async def test_nothing_grows_in_a_year_of_a_few_jobs(tmp_path: Path) -> None:
     gc.freeze()  # what other tests left would be looked at every day
-    assert not live(tmp_path, days=365, jobs_per_day=8, retention_days=30, seed=1, tell=False)
+    assert not await live(tmp_path, days=365, jobs_per_day=8, retention_days=30, seed=1, tell=False)
 
 
 def test_what_grows_is_told() -> None:
