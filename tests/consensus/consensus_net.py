@@ -16,23 +16,20 @@ from typing import Any
 
 import pytest
 from consensus_helpers import ListMachine
+from consensus_world import CLUSTER, ScriptedNetwork, build_core
 
 from cluster.consensus import ConsensusConfig, ProposalOutcome, Role
-from cluster.consensus.counters import Counters
 from cluster.consensus.log.disk_writer_thread import Batch, SegmentFiles
 from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Recovered, read_journal, settle
-from cluster.consensus.network.mesh import Connected, Disconnected, Event, Received
+from cluster.consensus.network.mesh import Connected, Disconnected, Received
 from cluster.consensus.network.message_format import EMPTY, Append, Blob, Message
-from cluster.consensus.raft_protocol import Core
 from cluster.consensus.safety_guards import Guards
 from cluster.consensus.snapshots.file import file_name, write_content
-from cluster.consensus.snapshots.install import Installer, align, choose_snapshot, restore
-from cluster.consensus.snapshots.receive import SnapshotReceiver
+from cluster.consensus.snapshots.install import align, choose_snapshot, restore
 from cluster.consensus.snapshots.store import SnapshotStore
 
-CLUSTER = b"c" * 16
 STEP_S = 0.01
 
 
@@ -70,14 +67,14 @@ class NetDisk:
         self.files.close()
 
 
-class NetNode:
+class NetNode(ScriptedNetwork):
     """One core; made anew by every restart, over the same folder."""
 
     def __init__(self, net: Net, config: ConsensusConfig) -> None:
+        super().__init__()
         self.net = net
         self.config = config
         self.id = config.node_id
-        self.inbox: deque[Event] = deque()
         self.fatal: list[str] = []
         self.outcomes: dict[bytes, ProposalOutcome] = {}
         self.machine = ListMachine()
@@ -98,22 +95,9 @@ class NetNode:
         self.journal.attach(self.disk)
         if guards.on("b3_align"):
             align(self.journal, snapshot)
-        self.core = Core(
-            config=replace(config, on_fatal=self.fatal.append),
-            machine=self.machine,
-            journal=self.journal,
-            network=self,
-            counters=Counters(),
-            wake=lambda: None,
-            on_role=lambda role, term, leader: None,
-            applied=applied,
-            members=store.members(snapshot) if snapshot is not None else None,
-        )
-        receiver = SnapshotReceiver(
-            store, lambda job, done: done(job()), self.core.snapshot_arrived, guards
-        )
-        installer = Installer(self.core.acceptor, self.machine, receiver, store, self.core.roster)
-        self.core.enable_snapshots(store, installer)
+        members = store.members(snapshot) if snapshot is not None else None
+        config = replace(config, on_fatal=self.fatal.append)
+        self.core = build_core(config, self.machine, self.journal, self, store, applied, members)
         for peer in config.peers:
             if self.epoch(peer):
                 self.inbox.append(Connected(peer, self.epoch(peer)))
@@ -131,22 +115,6 @@ class NetNode:
 
     def epoch(self, peer: str) -> int:
         return self.net.epoch(self.id, peer)
-
-    def writable(self, peer: str) -> bool:
-        return True
-
-    def is_receiving(self, peer: str) -> bool:
-        return False
-
-    def folder(self, peer: str) -> str:
-        return ""
-
-    def life_of(self, peer: str) -> str | None:
-        return None
-
-    def announce_incarnation(self, life: str) -> None: ...
-
-    def set_peers(self, peers: tuple[str, ...]) -> None: ...
 
     # What tests look at and do ---------------------------------------------------------------
 
