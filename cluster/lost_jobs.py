@@ -326,8 +326,9 @@ def _founding_after(best: Folder, folders: Sequence[Path], known: Sequence[Found
     ]
     if not foreign:
         raise BackupError(
-            "no failover has left these folders behind: give the data folders of the old primary's "
-            "nodes, and the address of the new primary in --nodes"
+            "these data folders do not belong to a primary that a failover has replaced: give "
+            "the data folders of the old primary's nodes, and the address of the new primary in "
+            "--nodes"
         )
     return min(foreign, key=lambda founding: founding.generation)
 
@@ -389,7 +390,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         type=Path,
         help="a new file to which the lost jobs' submission requests are written",
     )
-    parser.add_argument("--export-workflows", type=Path, help="the same for the lost workflows")
+    parser.add_argument(
+        "--export-workflows",
+        type=Path,
+        help="a new file to which the lost workflows' submission requests are written",
+    )
     parser.add_argument("--with-finished", action="store_true")
     parser.add_argument("--encryption-key-file", type=Path)
     args = parser.parse_args(argv)

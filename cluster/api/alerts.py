@@ -168,7 +168,7 @@ async def put_alert(call: Call[AlertRequest, Query]) -> AlertView:
 @routes.add(
     "DELETE",
     "/v1/alerts/{name}",
-    "Delete an alert without notifying anybody that its incidents are over",
+    "Delete an alert; only paging channels are notified that its incidents are over",
     need=OPERATE_TENANT,
     problems=("unknown_alert", "feature_level"),
 )
@@ -292,7 +292,8 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
             "",
             f"say what the alert watches: give exactly one of {scopes}"
             if scopes
-            else "this alert applies only to the whole cluster",
+            else "this kind of alert applies only to the whole cluster: leave out the queue, "
+            "task, schedule or check-in",
         )
     ((scope, subject),) = given
     if scope not in watch.scopes:

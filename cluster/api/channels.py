@@ -90,7 +90,8 @@ def channel_warnings(services: Services) -> list[str]:
             more = f", and {len(new) - WARNINGS_MAX} others" if len(new) > WARNINGS_MAX else ""
             names = ", ".join(new[:WARNINGS_MAX])
             warnings.append(
-                f"nobody knows whether alerts reach {names}{more}: `quorate channels test {new[0]}`"
+                f"no notification has been sent to {names}{more} yet, so it is unknown whether "
+                f"alerts arrive: run `quorate channels test {new[0]}`"
             )
     return warnings
 

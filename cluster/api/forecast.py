@@ -155,7 +155,10 @@ def _queue(result: QueueResult) -> wire.QueueForecast:
     unsure, is_known = [*result.unknown], result.unknown in ([], [COMING])
     if result.unlike is not None:
         came, usual = result.unlike
-        unsure.append(f"{came} jobs came in the last hour, and {usual} a day before")
+        unsure.append(
+            f"arrivals are unusual: {came} jobs came in the last hour, and {usual} in the same "
+            "hour a day before"
+        )
     left = result.left
     if is_known and (result.empty_ms is not None or left):
         unsure += result.few

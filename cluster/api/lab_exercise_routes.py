@@ -76,11 +76,15 @@ def _misfit(request: Any) -> Broken | None:
     if not has_name:
         return None
     if job_type not in TYPES:
-        return "/job_type", f"there is no type {job_type!r}: {', '.join(TYPES)}"
+        return "/job_type", f"there is no job type {job_type!r}: use {', '.join(TYPES)}"
     if is_delayed and job_type != "delayed":
-        return "/delay_seconds", f"only a delayed job has this, and this one is {job_type}"
+        return "/delay_seconds", (
+            f"only a delayed job may have this field, and this job's type is {job_type}"
+        )
     if is_recurring and job_type != "recurring":
-        return "/cron_expression", f"only a recurring job has this; this one is {job_type}"
+        return "/cron_expression", (
+            f"only a recurring job may have this field, and this job's type is {job_type}"
+        )
     return None
 
 

@@ -214,7 +214,7 @@ async def _own(services: Services, command: RenewLock | ReleaseLock) -> None:
         raise ProblemError(
             "lock_lost",
             f"{command.owner} holds the lock while it runs, so the lock cannot be renewed or "
-            "released by request: cancel it to free the lock",
+            "released by request: cancel that job to free the lock",
         )
     if isinstance(result, Rejected):
         await propose(services, command)

@@ -98,7 +98,8 @@ def _require_distinct(names: dict[str, str]) -> None:
         if first.setdefault(name, key) != key:
             raise ValueError(
                 f"the classes {first[name]} and {key} are both called {name} in the OpenAPI "
-                "document: rename one, or give an answer another name with COMPONENT"
+                "document: rename one, or give one class another name with its attribute "
+                "COMPONENT"
             )
 
 

@@ -172,7 +172,10 @@ def unpacked(path: Path, scratch: Path) -> Path:
         if following == found:
             return found
         found = following
-    raise BackupError(f"the file {path} is not a backup: it is packed more than {LAYERS_MAX} times")
+    raise BackupError(
+        f"the file {path} is not a backup: it has more than {LAYERS_MAX} nested layers of "
+        "compression or archives"
+    )
 
 
 def _is_system_error(error: BaseException) -> bool:

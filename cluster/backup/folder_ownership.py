@@ -64,7 +64,7 @@ def refusal(mark: FolderOwner | None, reach: int, own: FolderOwner, applied: int
     cluster's applied index.
     """
     if mark is not None and not own.knows(mark):
-        return "it was begun by nodes with other data folders"
+        return "they were written by nodes with other data folders"
     if reach > applied:
-        return f"it reaches log index {reach}, but this cluster is only at {applied}"
+        return f"they reach log index {reach}, but this cluster is only at {applied}"
     return ""

@@ -247,7 +247,7 @@ def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
         _, effects = apply(state, batch)
         if state.digest != digest:
             raise BackupError(
-                f"the archived log in {target.where} does not go on from index {index}: at "
+                f"the archived log in {target.where} cannot be replayed beyond index {index}: at "
                 f"{position} the digest is {state.digest:08x} instead of {digest:08x}; an entry "
                 f"is missing, or another release wrote it; restore to index {index} or earlier"
             )

@@ -97,7 +97,11 @@ class Publisher:
         if row is None or claimed.version > row.version:
             row = claimed  # `home` was restored, and has lost the latest changes of this row.
         if row.name == HOME or row.number != claimed.number:
-            raise ProblemError("conflict", f"Another cluster has become the cell {row.name}.")
+            raise ProblemError(
+                "conflict",
+                f"Another cluster has become the cell {row.name}, so this cluster cannot act as "
+                "that cell.",
+            )
         if row.urls and not set(row.urls).intersection(request.urls):
             raise ProblemError(
                 "conflict",

@@ -82,7 +82,8 @@ class Router:
             # `home` knows the key, and a 401 would make a worker give up.
             raise ProblemError(
                 "not_ready",
-                f"The cell {cells[0]} has not copied this key yet. Nothing was applied. Try again.",
+                f"The cell {cells[0]} has not copied this API key from the home cell yet. Nothing "
+                "was applied. Try again.",
             )
         if cells[0] == who.cell and not answer.prepared:
             answer.headers[CELL_HEADER] = who.cell

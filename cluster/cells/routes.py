@@ -165,7 +165,7 @@ async def put_cell(call: Call[CellRequest, Query]) -> CellView:
         raise ProblemError("conflict", f"The cell name {name} is reserved. Choose another.")
     scheme = raft.own_url.partition("://")[0]
     if any(not url.startswith(f"{scheme}://") for url in call.body.nodes):
-        raise refuse("/nodes", f"All cells must use {scheme}, like the cell home.")
+        raise refuse("/nodes", f"All cells must use {scheme}, like the home cell.")
     opening = views.opening(raft.state)
     assert opening is not None
     invitation = JoinRequest(
@@ -272,7 +272,10 @@ def _decoded(call: Call[None, Query], kind: Any) -> Any:
     try:
         return msgspec.msgpack.decode(call.raw, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProblemError("bad_request", f"Only cells call this route: {error}") from None
+        raise ProblemError(
+            "bad_request",
+            f"The body cannot be decoded. This route is only for requests between cells: {error}",
+        ) from None
 
 
 def _packed(answer: Struct) -> web.Response:
@@ -289,7 +292,7 @@ async def join_cells(call: Call[None, Query]) -> web.Response:
         opening.node_secret, request.node_secret
     )
     if not hmac.compare_digest(request.proof, _proof(services, request.node_secret)):
-        reason = "Its cluster_secret differs from that of home. Give all cells the same."
+        reason = "Its cluster_secret differs from that of the home cell. Give all cells the same."
     elif is_related and tables.own_cell(raft.state) != request.cell.name:
         reason = f"It is already the cell {tables.own_cell(raft.state)}."
     elif not is_related and not tables.is_unused(raft.state):
@@ -317,12 +320,15 @@ async def sync_cell(call: Call[None, Query]) -> web.Response:
     services = call.services
     request: SyncRequest = _decoded(call, SyncRequest)
     if tables.own_cell(services.raft.state) != HOME or request.cell.name == HOME:
-        raise ProblemError("conflict", "Only the cell home hands out the directory to other cells.")
+        raise ProblemError(
+            "conflict",
+            "Only the home cell hands out the directory of cells and tenants to other cells.",
+        )
     if services.cells is None:  # This cluster was restored from a backup older than its cells.
         await propose(services, CopyDirectory((request.cell,)))
     runtime = _runtime(services)
     if runtime is None or runtime.publisher is None:
-        raise ProblemError("not_ready", "This node does not lead the cell home. Try again.")
+        raise ProblemError("not_ready", "This node is not the leader of the home cell. Try again.")
     return _packed(await runtime.publisher.answer(request))
 
 

@@ -266,7 +266,7 @@ class CellRuntime:
         if reply.status == 401:
             raise ProblemError(
                 "conflict",
-                "The cell home does not accept this cell. All cells need the same cluster_secret.",
+                "The home cell does not accept this cell. All cells need the same cluster_secret.",
             )
         if reply.status != 200:
             raise ProblemError("conflict", reply.problem[1])
@@ -281,7 +281,10 @@ class CellRuntime:
         """Let this cell begin to work with the directory that it has. Raises ProblemError."""
         departed = await Slices(self._services.clock).run(departed_tenants(self._raft.state))
         if departed:
-            log.warning("Removing tenants that live in other cells: %s", ", ".join(departed[:20]))
+            log.warning(
+                "Deleting this cell's leftover copy of tenants that now live in other cells: %s",
+                ", ".join(departed[:20]),
+            )
             await propose(self._services, DropMoved(tuple(departed)))
         await propose(self._services, ConfirmDirectory())
 
@@ -295,8 +298,8 @@ class CellRuntime:
 
     def warnings(self) -> list[str]:
         found = [
-            f"The cell {name} has not copied the directory from home for {age_s:.0f} s, so it "
-            "still accepts keys that were revoked since."
+            f"The cell {name} has not copied the directory of tenants and API keys from the home "
+            f"cell for {age_s:.0f} s, so it still accepts keys that were revoked since."
             for name, age_s in self.ages_s().items()
             if age_s > ABSENT_SECONDS
         ]
@@ -308,8 +311,8 @@ class CellRuntime:
             )
         if self._subscriber is not None and self._subscriber.is_stuck:
             found.append(
-                f"The cells {self.name} and home disagree about a tenant or a cell. Compare "
-                "their directories before you place further tenants."
+                f"The cell {self.name} and the home cell disagree about a tenant or a cell. "
+                "Compare their directories before you place further tenants."
             )
         return [*found, self._trouble] if self._trouble else found
 

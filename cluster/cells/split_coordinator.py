@@ -102,7 +102,10 @@ async def reserve(services: Services, name: str, reservation: Reservation) -> No
         if row.urls != reservation.urls:
             await propose(services, PutCell(name, reservation.urls))
     elif reservation.urls and (row.parent, row.urls) != (reservation.parent, reservation.urls):
-        raise ProblemError("conflict", f"Another cluster has become the cell {name}.")
+        raise ProblemError(
+            "conflict",
+            f"Another cluster has become the cell {name}. Split into a cell with another name.",
+        )
 
 
 async def crossings(services: Services, tenants: tuple[str, ...]) -> str:
@@ -114,8 +117,9 @@ async def crossings(services: Services, tenants: tuple[str, ...]) -> str:
     if not found:
         return ""
     return (
-        f"These connect the tenants that move with the rest of the cell: {', '.join(found[:10])}. "
-        "Let them finish or remove them. Give each moving tenant workers with its own key."
+        "The tenants that move are still connected to the rest of the cell by: "
+        f"{', '.join(found[:10])}. Let these finish or remove them. Give each moving tenant "
+        "workers with its own key."
     )
 
 
@@ -219,7 +223,9 @@ class Splitter:
         urls, cell = tuple(sorted(members.values())), tables.cells(raft.state).find(row.cell)
         if cell is None or (cell.parent, cell.urls) != (tables.own_cell(raft.state), urls):
             await self._reserve(row, urls)
-            raise WaitError(f"The cell home is registering the cell {row.cell}.")
+            raise WaitError(
+                f"The split waits, because the home cell is registering the cell {row.cell}."
+            )
         if found := await crossings(self._services, row.tenants):
             raise WaitError(found, CROSSING_SECONDS)
         await self._cut(SplitOff(row.number, tuple(members)))
@@ -229,7 +235,10 @@ class Splitter:
         all are ready."""
         raft, own = self._raft, own_report(self._services)
         if self._services.fetcher.activity not in ("complete", "unavailable"):
-            raise WaitError("The leader is still fetching its own history.")
+            raise WaitError(
+                "The split waits, because the leader is still fetching its own job history from "
+                "other nodes."
+            )
         peers, urls = {peer.id: peer for peer in raft.consensus.peers()}, {}
         for member_id in row.members:
             peer, member = peers.get(member_id), raft.consensus.members().find(member_id)
@@ -241,15 +250,21 @@ class Splitter:
                     "--join, and with the nodes of this cell as --peers."
                 )
             if member.standing != "learner":
-                raise WaitError(f"The node {member_id} has become a voter. Cancel the split.")
+                raise WaitError(
+                    f"The node {member_id} has become a voter of this cell, so it cannot move to "
+                    "the new cell. Cancel the split."
+                )
             urls[member.folder], commit_index = api_url(peer.meta), raft.commit_index
             report = await self._report(row, urls[member.folder])
             if report is None or report.id != member_id:
                 raise WaitError(f"The node {member_id} does not answer at {urls[member.folder]}.")
             if report.applied_index < commit_index - BEHIND_ENTRIES_MAX or peer.disk_full:
-                raise WaitError(f"The node {member_id} is copying the state, or has a full disk.")
+                raise WaitError(
+                    f"The node {member_id} of the new cell is copying the state, or has a full "
+                    "disk."
+                )
             if report.history_lacks > own.history_lacks:
-                raise WaitError(f"The node {member_id} is copying the history.")
+                raise WaitError(f"The node {member_id} of the new cell is copying the history.")
             if report.missing_keys not in ("", own.missing_keys):
                 raise WaitError(
                     f"The node {member_id} {report.missing_keys}. Add it to the node's "
@@ -315,7 +330,12 @@ async def write_new_cell(raft: RaftState, history: History, settings: Settings) 
     state, index = raft.state, raft.split_off_at
     row = splits(state).current
     assert row is not None
-    log.warning("a split is founding the cell %s at log entry %d", row.cell, index)
+    log.warning(
+        "a split is founding the cell %s at log entry %d, and this node becomes a member of that "
+        "new cell",
+        row.cell,
+        index,
+    )
     await history.flushed(index)
     origin = f"split {raft.consensus.cluster_id} {index} {state.digest}".encode()
 

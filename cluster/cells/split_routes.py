@@ -162,5 +162,5 @@ async def get_member(call: Call[None, Query]) -> MemberReport:
 )
 async def put_reservation(call: Call[Reservation, Query]) -> None:
     if tables.own_cell(call.services.raft.state) != HOME:
-        raise ProblemError("not_ready", "Only the cell home registers new cells.")
+        raise ProblemError("not_ready", "Only the home cell registers new cells.")
     await reserve(call.services, call.path("name"), call.body)

@@ -54,7 +54,8 @@ class ManualClock:
         """Advance both clocks. Raises ValueError for a negative delta; use `set_now` for that."""
         if delta_ms < 0:
             raise ValueError(
-                f"time cannot pass by {delta_ms} ms; set_now() corrects the wall clock"
+                f"the clock cannot advance by a negative time ({delta_ms} ms); set_now() corrects "
+                "the wall clock"
             )
         self._now_ms += delta_ms
         self._monotonic_ms += delta_ms

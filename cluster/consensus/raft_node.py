@@ -520,9 +520,9 @@ class Consensus:
             if not is_leading or now() > give_up_at:
                 raise MembershipError(
                     "change_pending",
-                    f"the primary has the lease, but {', '.join(unaware)} did not confirm it, so a "
-                    "failover might not wait for it. Check those members and repeat the command, "
-                    "or run `quorate cluster lease off`",
+                    f"the standby lease is set on the primary, but {', '.join(unaware)} did not "
+                    "confirm it, so a failover might not wait for it. Check those members and "
+                    "repeat the command, or run `quorate cluster lease off`",
                 )
 
     async def fail_over(

@@ -142,7 +142,12 @@ class History:
             self._index_missing = None  # the gap covers the dropped rows
             self._changed.notify()
         gap = self._missing.gaps[-1]
-        log.warning("the job history %s lacks log entries %d to %d", self._path, gap[0], gap[2])
+        log.warning(
+            "the job history %s lacks the jobs that finished in log entries %d to %d",
+            self._path,
+            gap[0],
+            gap[2],
+        )
         self._notify_gap()
 
     def _notify_gap(self) -> None:

@@ -41,8 +41,8 @@ def _take_out(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
     gaps.add(db, [Gap(first, 0, last, finished_ms)])
     db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,))
     log.error(
-        "the job history %s: chunk %d is damaged and set aside as %s; the jobs that log "
-        "entries %d to %d finished are missing until they are fetched from a peer",
+        "the job history %s: chunk %d is damaged and set aside as %s; the jobs that finished in "
+        "log entries %d to %d are missing until they are fetched from a peer",
         path, chunk_id, aside.name, first, last,
     )  # fmt: skip
 

@@ -67,7 +67,7 @@ def _note_lost(writer: Store, last: int, now_ms: int) -> None:
     first = standing.complete_to + 1
     if last >= first:
         log.error(
-            "the history is missing the jobs that log entries %d to %d finished; this node "
+            "the history is missing the jobs that finished in log entries %d to %d; this node "
             "will fetch them from its peers",
             first,
             last,

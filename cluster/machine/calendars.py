@@ -70,7 +70,8 @@ class PutCalendar(Struct, array_like=True, frozen=True, gc=False, tag=21):
         same_length(self.days, self.labels)
         if len(self.days) > CALENDAR_DAYS_MAX or not is_increasing(self.days):
             raise ValueError(
-                "the calendar has too many days, or its days are not in ascending order"
+                "the log command is malformed: the calendar has too many days, or its days are "
+                "not in ascending order"
             )
 
 

@@ -257,8 +257,8 @@ class Asked:
     def __getattr__(self, name: str) -> Any:
         if name not in self._kinds:
             raise LookupError(
-                f"a listener reads the effects {name} and did not ask for them: see "
-                "`RaftState.on_effects`"
+                f"internal error: a state listener reads the effects {name} and did not ask for "
+                "them: see `RaftState.on_effects`"
             )
         return getattr(self._effects, name)
 

@@ -141,7 +141,15 @@ NOUN = Noun(
             "The cluster has no room to keep more events for later steps. Send the event "
             "with a shorter ttl, or with ttl 0 if no later step needs it.",
         ),
-        Rejected.BACKLOG_FULL: ("conflict", "Too many events of this name wait for functions."),
-        Rejected.BACKLOGS_FULL: ("conflict", "Too many events wait for functions."),
+        Rejected.BACKLOG_FULL: (
+            "conflict",
+            "Too many events of this name have not yet been received by the durable functions "
+            "that wait for them.",
+        ),
+        Rejected.BACKLOGS_FULL: (
+            "conflict",
+            "Too many events have not yet been received by the durable functions that wait for "
+            "them.",
+        ),
     },
 )

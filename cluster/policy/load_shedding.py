@@ -77,7 +77,7 @@ class Overload:
     def warnings(self) -> list[str]:
         """Return the warning for operators while load is being shed."""
         measures = "; ".join(STAGES[1 : self.stage + 1])
-        return [f"the cluster has too much to do and sheds load: {measures}"] if self.stage else []
+        return [f"the cluster is overloaded and sheds load: {measures}"] if self.stage else []
 
     def clear(self) -> None:
         """Reset the stage when this node stops leading."""

@@ -428,8 +428,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         found = []
         if self.node_count % 2 == 0 and not self.join:
             found.append(
-                f"{self.node_count} nodes survive no more failures than "
-                f"{self.node_count - 1}: add or remove one node"
+                f"{self.node_count} nodes survive no more failures than {self.node_count - 1} "
+                "nodes do: add or remove one node"
             )
         if not self.fsync:
             found.append(

@@ -134,7 +134,9 @@ def _wire(
     elif isinstance(link, JobRequest):
         request = link
     else:
-        raise TaskDefinitionError(f"{link!r} is not a task, a job or a group")
+        raise TaskDefinitionError(
+            f"{link!r} is not a task, a job or a group, so it cannot be part of a chain or group"
+        )
     step = {**request.to_step(), "id": step_id, "after": before}
     task = app.tasks.get(request.name)
     if task is not None and (undo := task.undo_request()) is not None:

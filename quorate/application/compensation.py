@@ -48,7 +48,10 @@ class Undoable:
 
     def _declare_undo(self, options: Mapping[str, Any], function: Callable[..., Any]) -> Task[Any]:
         if self.undo_task is not None:
-            raise TaskDefinitionError(f"{self._title} already has an undo: {self.undo_task.name}")
+            raise TaskDefinitionError(
+                f"{self._title} already has an undo: {self.undo_task.name}. It can have only one "
+                "undo (compensation) task"
+            )
         self.undo_task = self._declare(function, options)
         return self.undo_task
 

@@ -72,6 +72,6 @@ def _taken(function: Callable[..., Any], arguments: Values, where: str) -> dict[
     if len(names) == 1 and arguments:
         return {names[0]: next(iter(arguments.values()))}
     raise TaskDefinitionError(
-        f"{where}: the function that computes it takes {', '.join(names)}, but the job's "
-        f"arguments are {', '.join(arguments) or 'empty'}"
+        f"{where}: the function that computes this key or cost takes {', '.join(names)}, but the "
+        f"job's arguments are {', '.join(arguments) or 'empty'}"
     )

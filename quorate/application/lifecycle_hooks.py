@@ -122,7 +122,7 @@ class Hooks:
             try:
                 hook()
             except Exception:
-                logger.exception("the hook %s failed", _name(hook))
+                logger.exception("the lifecycle hook %s failed", _name(hook))
 
     def wrap(self, task: Task[Any]) -> Callable[..., Any]:
         """Returns the task's function, wrapped in the hooks and watchers that apply to it."""
@@ -162,7 +162,7 @@ class Hooks:
                     try:
                         end(context, failure)
                     except Exception:
-                        logger.exception("the hook %s failed", _name(end))
+                        logger.exception("the lifecycle hook %s failed", _name(end))
 
         async def run_async(**arguments: Any) -> Any:
             context, failure = current(), None
@@ -178,7 +178,7 @@ class Hooks:
                     try:
                         await _settled(end(context, failure))
                     except Exception:
-                        logger.exception("the hook %s failed", _name(end))
+                        logger.exception("the lifecycle hook %s failed", _name(end))
 
         return watched(task, run_async if is_async else run)
 
@@ -189,7 +189,9 @@ def _is_async(hook: Callable[..., Any]) -> bool:
 
 def _plain(hook: F) -> F:
     if _is_async(hook):
-        raise TaskDefinitionError(f"the hook {_name(hook)} must be a plain function, not async")
+        raise TaskDefinitionError(
+            f"the lifecycle hook {_name(hook)} must be a plain function, not async"
+        )
     return hook
 
 

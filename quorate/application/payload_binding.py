@@ -145,7 +145,7 @@ def _names_only(by_name: Bind, names: Sequence[str]) -> Bind:
         if raw[:MARK_BYTES] == ALONE:  # The object is one argument, whatever its fields are called.
             raise PayloadInvalid(
                 "the job was submitted with one argument, but the function needs "
-                f"{', '.join(names)}"
+                f"{', '.join(names)}: pass these by name"
             )
         return by_name(raw)
 

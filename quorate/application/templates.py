@@ -122,10 +122,10 @@ def _root_tasks(flow: Flow) -> list[Task[Any]]:
     found: list[Task[Any]] = []
     for step in flow.steps.values():
         if isinstance(step, Pause) and callable(step.fields["wait_for"].get("event")):
-            placeholders = (
-                f"step {step.id} waits for an event whose name depends on the run's input"
+            raise TaskDefinitionError(
+                f"a template of {flow.name} cannot be made: step {step.id} waits for an event "
+                "whose name depends on the run's input"
             )
-            raise TaskDefinitionError(f"a template of {flow.name} cannot be made: {placeholders}")
         if isinstance(step, Whole) and not step.fields["after"]:
             found += _root_tasks(step.inner)
         elif isinstance(step, Step) and not step.fields["after"] and step.fields["each"] is None:

@@ -81,8 +81,8 @@ class Output:
 
     def __bool__(self) -> bool:
         raise TypeError(
-            "a step's output has no value until the workflow runs: compare it, as in "
-            "after=check.output['total'] > 100"
+            "a step's output has no value until the workflow runs, so `if`, `and` and `or` "
+            "cannot test it: compare it, as in after=check.output['total'] > 100"
         )
 
     def __eq__(self, value: Plain) -> Edge:  # type: ignore[override]

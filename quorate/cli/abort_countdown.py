@@ -17,7 +17,9 @@ SECONDS = 3
 def yes_option(parser: argparse.ArgumentParser) -> None:
     """Adds --yes. It deliberately has no environment variable."""
     parser.add_argument(
-        "--yes", action="store_true", help=f"skip the {SECONDS}-second delay at a terminal"
+        "--yes",
+        action="store_true",
+        help=f"skip the {SECONDS}-second countdown in which you can abort at a terminal",
     )
 
 

@@ -44,7 +44,7 @@ def add(verbs: Commands) -> None:
             store,
             f"--{scope}",
             scope="alert",
-            help=f"watch only this {scope}; * watches each one separately",
+            help=f"watch only this {scope}; * watches each {scope} separately",
         )
     option(
         store,

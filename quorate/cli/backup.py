@@ -58,7 +58,13 @@ def add(verbs: Commands) -> None:
 
 def taking(parser: argparse.ArgumentParser) -> None:
     """Adds the arguments that `backup take` and `cluster backup` share."""
-    parser.add_argument("to", help="a file, an https address that takes a PUT, or s3://bucket/key")
+    parser.add_argument(
+        "to",
+        help=(
+            "where to write the backup: a file, an https address that takes a PUT, or "
+            "s3://bucket/key"
+        ),
+    )
     option(parser, "--history", scope="backup", action="store_true", help="include finished jobs")
 
 

@@ -113,8 +113,9 @@ def _show_export(result: dict[str, Any]) -> None:
         print(f"{result['until']} is never true in this recording: try another --from and --to")
     else:
         print(
-            f"`quorate incident run` fails on this recording because {result['until']} in it. "
-            "Fixing the cluster does not change that; only a fix in Quorate can."
+            "`quorate incident run` fails on this recording, because the condition "
+            f"{result['until']} becomes true in it. Fixing the cluster does not change that; only "
+            "a fix in Quorate can."
         )
 
 
@@ -196,7 +197,7 @@ def show_bisect(result: dict[str, Any]) -> None:
     if result["submitted"]:
         print("\nSubmitted in the 10 minutes before:")
     for each in result["submitted"]:
-        print(f"{each['jobs']} jobs {each['task']}, by {_person(each['by'])}")
+        print(f"{each['jobs']} jobs of task {each['task']}, by {_person(each['by'])}")
 
 
 def _show_nothing(result: dict[str, Any]) -> None:

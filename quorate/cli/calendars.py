@@ -70,7 +70,7 @@ def add(verbs: Commands) -> None:
         "--replace",
         scope="calendar",
         action="store_true",
-        help="remove the calendar's existing days",
+        help="remove the calendar's existing days, instead of adding the imported days to them",
     )
     file = taken.add_argument_group("with a file")
     file.add_argument(

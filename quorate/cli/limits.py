@@ -63,7 +63,10 @@ async def run_set(client: Client, args: Namespace) -> Shown:
     if args.weight is not None:
         limits["weight"] = args.weight
     if not any(limits.values()):
-        raise UsageError("this would leave no limit: use `quorate limits delete` to remove it")
+        raise UsageError(
+            "these flags would leave the key without any limit: use `quorate limits delete` to "
+            "remove its limits"
+        )
     view = await client.limits.set(args.key, args.value, **limits)
     share = [f"has a weight of {view.weight}"] if view.weight else []
     text = " and ".join(filter(None, [limits_text(view), *share]))

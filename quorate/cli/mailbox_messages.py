@@ -58,7 +58,9 @@ def add(verbs: Commands) -> None:
 
 def _add_address(parser: ArgumentParser) -> None:
     parser.add_argument("job", help="the id of the job, or with --unique-key the name of its task")
-    option(parser, "--unique-key", scope=SCOPE, help="the key that the job was submitted with")
+    option(
+        parser, "--unique-key", scope=SCOPE, help="the unique key that the job was submitted with"
+    )
     option(parser, "--queue", scope=SCOPE, help="with --unique-key: the queue of the job")
 
 
@@ -131,5 +133,5 @@ async def run_state(client: Client, args: Namespace) -> Shown:
         return rows((await client.messages.mailbox(_address(args))).state, STATE_COLUMNS)
     view = await client.messages.published(_address(args), args.name, wait=args.wait or 0)
     if view.published_at is None:
-        raise NotFound(f"The function has not published {args.name!r}.")
+        raise NotFound(f"The function has not published a state named {args.name!r}.")
     return _value(view.payload)

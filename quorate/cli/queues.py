@@ -182,7 +182,11 @@ async def run_share(client: Client, args: Namespace) -> Shown:
     """Runs `quorate queues share`."""
     key = None if args.key == "none" else args.key
     view = await client.queues.change(args.name, fair_by=key)
-    how = f"is shared fairly by {view.fair_by}" if view.fair_by else "is served in order"
+    how = (
+        f"is shared fairly by {view.fair_by}"
+        if view.fair_by
+        else ("is no longer shared fairly by a key")
+    )
     return done(f"queue {view.name} {how}", view)
 
 
@@ -191,7 +195,7 @@ async def run_stick(client: Client, args: Namespace) -> Shown:
     key = None if args.key == "none" else args.key
     view = await client.queues.change(args.name, sticky_by=key)
     key = view.sticky_by
-    how = f"the same {key} goes to the same worker" if key else "jobs go to any worker"
+    how = f"jobs with the same {key} go to the same worker" if key else "jobs go to any worker"
     return done(f"queue {view.name}: {how}", view)
 
 
@@ -314,7 +318,9 @@ def limits_text(view: Any) -> str:
     if view.rate:
         phrases.append(f"starts {view.rate}{burst}")
     if breaker := getattr(view, "breaker", None):
-        phrases.append(f"is held back after {breaker} outages in a row")
+        phrases.append(
+            f"is held back by its circuit breaker after {breaker} outage failures in a row"
+        )
     return " and ".join(phrases)
 
 

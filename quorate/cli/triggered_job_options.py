@@ -21,7 +21,8 @@ def add_started(parser: ArgumentParser, scope: str) -> None:
     )
     option(
         parser, "--key", scope=scope, metavar="FIELD",
-        help="a payload field, e.g. customer; jobs with the same value start in order",
+        help="a field of the event or webhook body, e.g. customer; jobs with the same value "
+        "run one after another, in order",
     )  # fmt: skip
     option(
         parser, "--job", scope=scope, type=json_value, default={}, metavar="JSON",

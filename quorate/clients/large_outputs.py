@@ -132,16 +132,18 @@ class LargeOutputs:
         names = [self._name(address) for address in addresses]  # Validate all before reading any.
         sizes = [int(each[2]) for each in found]
         if sum(sizes) > STORED_BYTES_MAX:
-            message = f"the referenced large outputs total {sum(sizes)} bytes, which is too much"
-            raise OutputRefused(f"{message}: {STORED_BYTES_MAX} are allowed")
+            raise OutputRefused(
+                f"the referenced large outputs total {sum(sizes)} bytes, which is too much: "
+                f"{STORED_BYTES_MAX} are allowed"
+            )
         outputs: dict[str, bytes] = {}
         for name, size in zip(names, sizes, strict=True):
             if name not in outputs:
                 outputs[name] = self._read(name)
             if (found_bytes := len(outputs[name])) != size:
-                message = f"{self._shown}/{name} has {found_bytes} bytes, and not the {size}"
                 raise OutputMissing(
-                    f"the large output is damaged: {message} that its reference names"
+                    f"the large output is damaged: {self._shown}/{name} has {found_bytes} bytes, "
+                    f"and not the {size} that its reference names"
                 )
         parts, at = list[bytes](), 0
         for each, name in zip(found, names, strict=True):
@@ -167,8 +169,10 @@ class LargeOutputs:
             if wrote == "0":
                 message = f"the large payload {where} is gone: submit it again"
                 raise OutputMissing(message) from None
-            message = f"the large output {where} is gone: job {wrote}, which returned it"
-            raise OutputMissing(f"{message}, has to run again") from None
+            raise OutputMissing(
+                f"the large output {where} is gone: job {wrote}, which returned it, has to run "
+                "again"
+            ) from None
         except Exception as error:  # Each storage library has its own exceptions.
             raise _store_error(f"the large output {where} cannot be read", error) from error
 

@@ -32,7 +32,10 @@ async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0
         regions = view.get("regions") or {}
         if regions and regions["moving_to"] != region:
             if regions["primary"] != region or regions["moving_to"]:
-                raise Conflict(f"another switchover has replaced the one to the region {region}")
+                raise Conflict(
+                    f"the switchover to the region {region} did not complete, because another "
+                    "switchover has replaced it"
+                )
             return view
         if time.monotonic() > give_up_at:
             raise NotCaughtUp(

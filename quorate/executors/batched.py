@@ -151,7 +151,10 @@ class Batched(Executor):
         except BaseException as error:  # sys.exit() in a task must not end the worker
             # A future cannot deliver these.
             if isinstance(error, asyncio.CancelledError | StopIteration):
-                error = RuntimeError(f"the batch ended with {type(error).__name__}")
+                error = RuntimeError(
+                    f"the batch function raised {type(error).__name__}, so all jobs of the batch "
+                    "fail"
+                )
             for member in members or group.members:
                 if not member.result.done():
                     member.result.set_exception(error)

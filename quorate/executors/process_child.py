@@ -212,7 +212,13 @@ class Process:
 
     def _run(self, task: Task[Any] | None, job: wire.Run) -> wire.Ended:
         if task is None:
-            return wire.Failed("unknown_task", f"no task {job.name!r} here", False, "", None)
+            return wire.Failed(
+                "unknown_task",
+                f"the pool process found no task {job.name!r} after importing the application",
+                False,
+                "",
+                None,
+            )
         if self._cpu_seconds:
             limit_cpu(self._cpu_seconds)
         self._port.worker_id, self._port.non_retryable = job.worker_id, task.non_retryable

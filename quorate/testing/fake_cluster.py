@@ -814,7 +814,10 @@ def _finish(work: Coroutine[Any, Any, None]) -> None:
     """Runs the worker without an event loop. It then starts a loop for each async task."""
     with suppress(StopIteration):
         work.send(None)
-        raise AssertionError("a job awaited something outside of its own event loop")
+        raise AssertionError(
+            "internal error in the in-memory cluster: a job awaited something outside of its own "
+            "event loop"
+        )
 
 
 async def _deferred(work: Coroutine[Any, Any, T]) -> T:

@@ -99,8 +99,8 @@ class JobRequest(Request, gc=False):
         work(),
         not_both("run_at", "delay_seconds"),
         not_both("expires_at", "queue_timeout_seconds"),
-        needs("unique_ttl_seconds", "unique_key", "this needs a unique_key"),
-        needs("delay_max_seconds", "unique_key", "this needs a unique_key"),
+        needs("unique_ttl_seconds", "unique_key", "unique_ttl_seconds needs a unique_key"),
+        needs("delay_max_seconds", "unique_key", "delay_max_seconds needs a unique_key"),
         Rule(_waits_twice, silent, "depends_on"),
         needs(
             "timezone",

@@ -47,7 +47,7 @@ def _cannot_start(request: Any) -> Broken | None:
     """Checks that the request's job has options with which a message can start it."""
     job = request.job
     if job.unique_key is None:
-        return "/job/unique_key", "The job needs a key, by which later messages find it."
+        return "/job/unique_key", "The job needs a unique key, by which later messages find it."
     if job.on_conflict != "return":
         text = "The job that has the key gets the message. Leave `on_conflict` out."
         return "/job/on_conflict", text

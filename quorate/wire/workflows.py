@@ -155,7 +155,8 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
         ),
         alone(
             "workflow", "id", "after", "join", "payload", "priority", "keys",
-            told="give this to the steps inside of `workflow`", usual=BUILT_IN_OPTIONS,
+            told="a nested workflow has no such field: give this to the steps inside of `workflow`",
+            usual=BUILT_IN_OPTIONS,
         ),
         work("workflow", "wait_for"),
         needs("max_parallel", "each"),
@@ -207,7 +208,7 @@ class WorkflowRequest(Request):
     """Submits a workflow. If another workflow holds `key`, that one is returned instead. A key is
     held until `key_ttl_seconds` after its workflow ends."""
 
-    RULES = Rules(needs("key_ttl_seconds", "key", "this needs a key"))
+    RULES = Rules(needs("key_ttl_seconds", "key", "key_ttl_seconds needs a key"))
 
     name: PrintableLabel
     steps: Annotated[list[StepRequest], Meta(min_length=1, max_length=STEPS_MAX)]

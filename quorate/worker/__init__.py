@@ -465,7 +465,7 @@ class Worker:
             return
         if OWN_CELL_HEADER in answer.headers and not answer.json().get("queues"):
             logger.warning(
-                "This cluster has cells, and this worker serves `*` only in the cell home. Jobs of "
+                "This cluster has cells, and this worker serves `*` only in the home cell. Jobs of "
                 "tenants in other cells need their own workers: start one for each cell with "
                 "--cell NAME. With --cell home, this warning is not shown."
             )
@@ -494,16 +494,18 @@ class Worker:
             assert self._runner is not None
             self._runner.abandon(run)
         else:
-            self._leave_to_restart("without the job that hangs")
+            self._leave_to_restart("because a job hangs and cannot be stopped")
 
     def _check_descriptors(self, descriptors: Descriptors, runner: Runner) -> None:
         if descriptors.are_lost(lambda: runner.running):
-            self._leave_to_restart("because tasks have left all file descriptors open")
+            self._leave_to_restart(
+                "because tasks have used up its file descriptors and left them open"
+            )
 
     def _leave_to_restart(self, why: str) -> None:
         if not self._stop.is_set():
             self.needs_restart = True
-            logger.error("the worker is shutting down to restart %s", why)
+            logger.error("the worker is shutting down to restart, %s", why)
             self.stop()
 
     async def _leave_on_stop(

@@ -52,7 +52,12 @@ class OutcomeReporter:
         if reason in (CANCELLED, STALE, LEFT):
             return
         if reason == TIMEOUT and isinstance(error, NeverBegun):
-            logger.info("job %d (%s) is handed back: %s", run.key[0], run.kind.name, error)
+            logger.info(
+                "job %d (%s) is handed back to the cluster without using a retry: %s",
+                run.key[0],
+                run.kind.name,
+                error,
+            )
             self._outbox.released(run.key)
         elif reason == TIMEOUT:
             self._fail_timeout(run, error)

@@ -76,7 +76,8 @@ def require_valid_built_in_queues(
             raise ValueError(WANTED[name])
         if name in without:
             raise ValueError(
-                f"the built-in task {name} is switched off and has queues: leave out one of the two"
+                f"the built-in task {name} is switched off, but queues are set for it: leave out "
+                "one of the two options"
             )
         if app is not None and name in app.tasks:
             raise ValueError(

@@ -125,7 +125,11 @@ class Declarer:
             if not self.has_options:
                 return 0.0
             if error.code not in NOT_UPGRADED and error.status != 404:
-                logger.error("the options of the tasks were not stored: %s", error)
+                logger.error(
+                    "the declared options of this worker's tasks were not stored in the cluster: "
+                    "%s",
+                    error,
+                )
                 return 0.0
             if not self.tried.is_set():
                 logger.warning(

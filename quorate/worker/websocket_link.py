@@ -322,7 +322,10 @@ class StreamLink:
                 # A task may have blocked the loop; what arrived meanwhile must be read first.
                 await asyncio.sleep(min(0.5, self._ttl_seconds / 10))
                 if loop.time() - self._received_at > self._ttl_seconds:
-                    raise LinkLost(f"the node was silent for {self._ttl_seconds:g} s")
+                    raise LinkLost(
+                        f"the node was silent for {self._ttl_seconds:g} s, so the worker connects "
+                        "again"
+                    )
             if self._takes_usage and self._parts.usage and (usage := self._parts.usage.read()):
                 self._usage = usage
                 self._parts.outbox.wake.set()
@@ -348,5 +351,7 @@ class StreamLink:
                 pause_s = DOUBT_SECONDS
                 continue
             if await self._finder.another_leads(url):
-                raise LinkLost(f"{url} is silent, and another node is the leader")
+                raise LinkLost(
+                    f"{url} is silent, and another node is the leader, so the worker connects again"
+                )
             pause_s = min(pause_s * 1.5, self._ttl_seconds / 4)

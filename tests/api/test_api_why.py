@@ -34,8 +34,13 @@ async def test_every_obstacle_is_named_with_what_helps(api: Api) -> None:
     assert list(held) == ["queue_paused", "task_limit", "key_limit"]
     assert held["queue_paused"][0] == "operator"
     assert held["queue_paused"][1].endswith(": disk full")
-    assert held["task_limit"] == ("passes", "1 jobs of task t run, and the limit is 1")
-    assert held["key_limit"][1].startswith("customer a starts 1/h: the next one at 2")
+    assert held["task_limit"] == (
+        "passes",
+        "task t has a concurrency limit of 1, and is running 1 job",
+    )
+    assert held["key_limit"][1].startswith(
+        "customer a has a rate limit of 1/h: the next start is at 2"
+    )
     ran = await why(api, first)
     assert (ran["status"], ran["obstacles"], ran["position"]) == ("running", [], None)
     assert ran["explanation"].startswith("attempt 1 started at 2")

@@ -62,7 +62,7 @@ def test_a_gap_in_the_log_names_the_backup_that_leads_beyond_it(
     lose_the_end(backup_folder)
     keep(backup_folder.folder, NODE_B, 7, 9)
     assert restored(old, "--log", backup_folder.folder, data=tmp_path / "data") == 1
-    assert "does not go on from index 50" in (told := capsys.readouterr().err)
+    assert "cannot be replayed beyond index 50" in (told := capsys.readouterr().err)
     assert f"from a newer backup, {new}" in told
 
 

@@ -45,9 +45,9 @@ def test_what_one_node_did_not_keep_another_one_has(tmp_path: Path) -> None:
 def test_a_gap_in_the_kept_log_is_never_restored_over(tmp_path: Path) -> None:
     keep(tmp_path, NODE_A, 1, 5)
     keep(tmp_path, NODE_B, 7, 9)
-    with pytest.raises(BackupError, match="does not go on from index 50"):
+    with pytest.raises(BackupError, match="cannot be replayed beyond index 50"):
         replayed_to(replayed(3), 30, Target(tmp_path))
-    with pytest.raises(BackupError, match="archived log in s3://bucket/x does not go on"):
+    with pytest.raises(BackupError, match="archived log in s3://bucket/x cannot be replayed"):
         replayed_to(replayed(3), 30, Target(tmp_path, fetched_from="s3://bucket/x"))
     assert replayed_to(replayed(3), 30, Target(tmp_path, 50)) == (2, 50)
 

@@ -372,7 +372,7 @@ async def test_a_shared_worker_is_told_that_it_serves_only_one_cell(
 ) -> None:
     await plain.tenant("red", "c2")
     await plain.tenant("blue", "home")
-    home, warning = plain.url("home"), "serves `*` only in the cell home"
+    home, warning = plain.url("home"), "serves `*` only in the home cell"
     both = Worker(app, nodes=home, key=ADMIN, queues=["red.mail", "blue.mail"], grace=0)
     with pytest.raises(WorkerRefused, match="mail' belongs to the cell c2"):
         await both.run()
@@ -447,7 +447,7 @@ async def test_the_client_warns_of_a_cell_that_still_accepts_a_revoked_key(
     monkeypatch.setattr(directory_replication, "COPY_SECONDS", 0.01)
     async with Client(plain.url("home"), key=ADMIN) as client:
         await client.access.revoke(red.split("_")[1])
-    assert "accept the revoked key until they reach the cell home again: c2" in caplog.text
+    assert "accept the revoked key until they reach the home cell again: c2" in caplog.text
 
 
 def test_no_default_error_speaks_of_cells() -> None:

@@ -143,7 +143,7 @@ async def test_bad_settings_are_told_and_change_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = application()
-    with pytest.raises(ValueError, match="data is one of the settings"):
+    with pytest.raises(ValueError, match="got both data= and settings="):
         embedded(app, data=tmp_path, settings=Settings())
     before = app.nodes
     monkeypatch.setenv("QUORATE_PEERS", "127.0.0.1:7002,127.0.0.1:7003")

@@ -77,8 +77,8 @@ def test_steps_of_workflows_are_looked_at_as_well() -> None:
         ("@daily", {"except_": ["61 * * * *"]}, "minute"),
         ("@daily", {"priority": 0}, "priority"),
         ("@daily", {"windows": ["25:00-26:00"]}, "'25:00' is not a time of day"),
-        ("@daily", {"on_holiday": "skip"}, "on_holiday: this needs calendars"),
-        ("@daily", {"note": "broken"}, "note: this says why the schedule is paused"),
+        ("@daily", {"on_holiday": "skip"}, "on_holiday needs calendars"),
+        ("@daily", {"note": "broken"}, "note: `note` says why the schedule is paused"),
         (
             "@daily",
             {"except_": [{"every": 5, "schedule": "@daily"}]},

@@ -187,7 +187,7 @@ async def test_what_will_run_is_read_at_a_glance(observed: ObservedNode, cli: Cl
 
     observed.scripted["/v1/schedules/preview"] = cut_short
     code, out = await cli("preview", *berlin)
-    assert (code, "the search was cut short" in out) == (0, True)
+    assert (code, "the search stopped at its limit" in out) == (0, True)
     assert sent(observed)[2] == {"schedule": "30 2 * * *", "timezone": "Europe/Berlin", "count": 10}
 
 

@@ -232,7 +232,7 @@ async def test_a_worker_whose_tasks_leave_no_file_descriptor_free_starts_anew(
     await fake.dispatch()
     assert (await finished(fake, job_id))["status"] == "completed"
     process.terminate()
-    assert "left all file descriptors open" in await ended(process)
+    assert "used up its file descriptors" in await ended(process)
     assert process.returncode == 0
 
 

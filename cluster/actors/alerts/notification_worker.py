@@ -288,7 +288,11 @@ class Notifier(Actor):
             response,
         )
         if payload.event == "escalated" and response.acknowledged_ms:
-            return _Delivery(channel, notification, "it was acknowledged before it could be sent")
+            return _Delivery(
+                channel,
+                notification,
+                "the incident was acknowledged before its escalation could be sent",
+            )
         # Skip the message if the incident is over, or the receiver would wait for a resolution that
         # was already sent.
         is_late = bool(incident.over_ms) and payload.event != "over"

@@ -115,11 +115,15 @@ class Sender:
         except NotAnswered as error:
             raise NotSent(f"the request got no response: {error}") from None
         if 200 <= answer.status < 300:
-            return f"it was answered {answer.status}"
+            return f"the receiver answered with HTTP status {answer.status}"
         response_text = " ".join(
             _without_secrets(full, answer.body.decode(errors="replace")).split()
         )
-        text = f"it was answered {answer.status}: {response_text:.300}".rstrip(": ")
+        text = (
+            f"the receiver answered with HTTP status {answer.status}: {response_text:.300}".rstrip(
+                ": "
+            )
+        )
         after_s = retry_after_seconds(answer.headers.get("Retry-After"))
         if after_s is not None:
             after_s = min(after_s, WAIT_SECONDS_MAX)

@@ -304,9 +304,12 @@ def describe_checkin(row: Checkin, now_ms: int) -> str:
     if condition == "late" and row.began_ms:
         return f"it began {span((now_ms - row.began_ms) / 1000)} ago and has not reported its end"
     if condition == "late":
-        last = f"last heard of {span((now_ms - row.heard_ms) / 1000)} ago"
+        last = f"its last check-in was {span((now_ms - row.heard_ms) / 1000)} ago"
         expected = span((now_ms - row.due_ms) / 1000)
-        return f"it was expected {expected} ago, and {last if row.heard_ms else 'never heard of'}"
+        return (
+            f"it was expected {expected} ago, and "
+            f"{last if row.heard_ms else 'it has never checked in'}"
+        )
     if condition == "failed":
         if MARK.decode() in row.message:  # An incident is stored unencrypted.
             return f"{RUN_FAILED}; `quorate checkins show` has its message"

@@ -151,7 +151,7 @@ class Fetcher(Actor):
             how = "history_fetch_mb_per_second is 0, so they are not fetched"
         elif self.last_error and self.activity != "fetching":
             how += f" (the last attempt failed: {self.last_error})"
-        return [f"this node's history lacks the jobs that {entries} log entries finished; {how}"]
+        return [f"this node's history lacks the finished jobs of {entries} log entries; {how}"]
 
     # -- life ------------------------------------------------------------------------------------
 

@@ -307,9 +307,9 @@ class BackupScheduler(Actor):
         if claim.refusal:
             self._troubles.met(
                 what,
-                f"{place.where} has backups of another cluster of this name, whose data "
-                f"is lost: {claim.refusal}. No backups are written or removed there until "
-                "you move those away; see docs/run/backup.md",
+                f"{place.where} has backups of another cluster with the same id, whose data this "
+                f"cluster does not have: {claim.refusal}. No backups are written or removed there "
+                "until you move those away; see docs/run/backup.md",
             )
         elif is_ours:
             self._troubles.over(what)

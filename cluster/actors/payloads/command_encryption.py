@@ -72,7 +72,7 @@ if TYPE_CHECKING:
     from cluster.settings import Settings
 
 # The error of a job whose payload the leader cannot decrypt. No worker reports it.
-AWAITS_KEY = "the leader lacks the key of its tenant: see its log"
+AWAITS_KEY = "the leader lacks the encryption key of this job's tenant: see the leader's log"
 
 Failures = TypeVar("Failures", c.FailJobs, c.FailByOutage)
 Group = TypeVar("Group", bound=JobGroup)
@@ -337,11 +337,10 @@ class Sealer:
         then = {tenant_of(changes.queue)} if changes.queue is not None else now
         boxed = {tenant for tenant in now | then if self.data_keys.find(tenant) is not None}
         if boxed and (then != now or (changes.payload is not None and len(now) > 1)):
-            message = (
-                f"the payloads of {min(boxed)} are encrypted: change this tenant's jobs "
-                "in a separate request"
+            raise TenantsMixed(
+                f"the payloads of {min(boxed)} are encrypted: change this tenant's jobs in a "
+                "separate request, and keep them in the tenant's queues"
             )
-            raise TenantsMixed(f"{message}, and keep them in the tenant's queues")
         if changes.payload is None:
             return changes
         envelopes = self.data_keys.sealing(f"{min(then)}.") if boxed else None

@@ -61,7 +61,10 @@ def _scan(
     found: set[bytes] = set()
     for record in records:
         if os.getppid() != parent:
-            raise OSError("the node is gone, so its scan for file references stops")
+            raise OSError(
+                "the node's process has exited, so its child process stops scanning the state "
+                "for references to stored files"
+            )
         text = opened(record) if opened is not None and MARK in record else record
         found.update(wanted.intersection(_FILE.findall(text)))
     return found

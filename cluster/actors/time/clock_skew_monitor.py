@@ -150,8 +150,7 @@ class ClockWatch(Actor):
             log.error("%s", _ahead(ahead_ms))
         elif was_ahead and not self._is_ahead:
             log.warning(
-                "the clock has caught up with the cluster's time, which is no longer ahead of "
-                "this leader's clock"
+                "this leader's clock has caught up with the cluster's time, which had run ahead"
             )
 
     def _watch_releases(self) -> None:
@@ -168,8 +167,8 @@ class ClockWatch(Actor):
     def _releases_sentence(self, differing: dict[str, str]) -> str:
         others = "; ".join(f"{peer}: {releases}" for peer, releases in sorted(differing.items()))
         return (
-            f"nodes compute schedules with different releases (here {self.releases}; {others}): "
-            "install the same ones everywhere"
+            "nodes compute schedules with different versions of the time zone and cron libraries "
+            f"(here {self.releases}; {others}): install the same ones everywhere"
         )
 
     # -- leading ---------------------------------------------------------------------------------

@@ -266,8 +266,8 @@ async def rotate_key(call: Call[RotateRequest, Query]) -> FurtherKey:
         until = f"{datetime.fromtimestamp(row.old_until_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
         raise ProblemError(
             "conflict",
-            "a key has two secrets at most, and the secret from before the last rotation "
-            f"is valid until {until}: rotate after that, or rotate without overlap, which "
+            "an API key has two secrets at most, and the secret from before the last rotation is "
+            f"valid until {until}: rotate after that, or rotate without overlap, which "
             "invalidates all earlier secrets now",
         )
     secret = new_secret(key_id)

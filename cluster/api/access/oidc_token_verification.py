@@ -126,8 +126,8 @@ class Issuers:
             if told.issuer != issuer:
                 raise unavailable(
                     issuer,
-                    f"the sign-on issuer calls itself {told.issuer:.200}: use that URL as the "
-                    "issuer",
+                    f"the sign-on provider reports its issuer as {told.issuer:.200}, which "
+                    "differs from the configured URL: use that URL as the issuer",
                 )
             for place in filter(None, (told.jwks_uri, told.token_endpoint)):
                 require_private(place)

@@ -66,7 +66,8 @@ def offered(queues: Sequence[str]) -> tuple[str, ...]:
         if who.beginnings:
             raise ProblemError(
                 "forbidden",
-                "this key is not for all queues: name the queues that the worker serves",
+                "this API key is not for all queues, so the worker cannot serve `*`: name the "
+                "queues that the worker serves",
             )
         return tuple(sorted(who.queues))
     named = tuple(map(own, queues))

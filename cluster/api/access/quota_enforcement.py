@@ -69,7 +69,7 @@ async def room_for_schedule(services: Services) -> AsyncIterator[None]:
 
     def room() -> int:
         if (has := scheduled(services, tenant)) >= maximum:
-            raise _exceeded("schedules", maximum, f"the tenant already has {has}")
+            raise _exceeded("schedules", maximum, f"the tenant already has {has} schedules")
         return maximum - has
 
     if not maximum:
@@ -87,7 +87,7 @@ def require_below_count_limit(
     who = WHO.get()
     own = {each for each in names if each.startswith(who.prefix)} if who.tenant else set()
     if len(own) >= most and name not in own:
-        raise _exceeded(what, most, f"the tenant already has {len(own)}")
+        raise _exceeded(what, most, f"the tenant already has {len(own)} {what}")
 
 
 def submissions_max(row: Tenant) -> int:

@@ -242,8 +242,9 @@ def _require_safe_url(payload: bytes, granted: set[str]) -> None:
     if names := mentioned_in(filled(url, dict.fromkeys(granted, b""))) & granted:
         raise ProblemError(
             "conflict",
-            f"the URL contains the text secret://{min(names)} as data, and this worker's release "
-            "would put the secret there: upgrade the worker, and run the job again",
+            f"the URL of this `http` job contains the text secret://{min(names)} as data, and "
+            "this worker's release would put the secret there: upgrade the worker, and run the "
+            "job again",
         )
 
 

@@ -279,8 +279,8 @@ async def _admit(call: Call[Any, Any], row: SignOn, token: str, nonce: str | Non
     if grant is None:
         raise ProblemError(
             "forbidden",
-            f"{name} is known to {row.name}, but has no role in this cluster: an admin "
-            "can grant one with `quorate access sign-on`",
+            f"{name} has signed on with {row.name}, but has no role in this cluster: an admin can "
+            "grant one with `quorate access sign-on`",
         )
     secret = new_secret(key_id := new_key_id())
     key = Key(

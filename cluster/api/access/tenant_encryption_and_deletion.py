@@ -74,7 +74,7 @@ def _wrapped(services: Services, tenant: str, box: bytes) -> bytes:
     if not wrapping.is_on:
         raise ProblemError(
             "encryption_unavailable",
-            f"the nodes have no key for {tenant}: add the line `{tenant}=KEY` to their "
+            f"the nodes have no encryption key for {tenant}: add the line `{tenant}=KEY` to their "
             "encryption_key_file, where KEY is the output of `openssl rand -hex 32`",
         )
     if box and wrapping.is_newest(box):

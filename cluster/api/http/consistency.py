@@ -53,8 +53,10 @@ async def prove(proof: LeadershipProof) -> None:
     try:
         await proof.confirm()
     except ReadError as error:
-        detail = f"whether this node still leads is not known: {error}; nothing was applied"
-        raise _problem(error, f"{detail}, try again") from None
+        raise _problem(
+            error,
+            f"whether this node still leads is not known: {error}; nothing was applied, try again",
+        ) from None
 
 
 async def of_leader(proof: LeadershipProof, answer: Callable[[], Awaitable[T]]) -> T:

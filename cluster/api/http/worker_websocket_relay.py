@@ -35,7 +35,10 @@ async def relay(
         protocols=protocols, max_msg_size=FRAME_BYTES_MAX, compress=False, timeout=CLOSE_SECONDS
     )
     if not near.can_prepare(request).ok:
-        raise ProblemError("upgrade_required", "open this address as a WebSocket")
+        raise ProblemError(
+            "upgrade_required",
+            "this address is for workers, and accepts only a WebSocket connection",
+        )
     kept = [(name, value) for name, value in headers.items() if not name.lower().startswith(OWN)]
     try:
         far = await session.ws_connect(

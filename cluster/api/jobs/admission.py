@@ -101,7 +101,7 @@ def problem_with(services: Services, queue: str, count: int) -> ProblemError | N
         return problem
     overload = services.proposer.overload
     if overload.stage == STAGE_MAX:
-        text = "the cluster has too much to do and temporarily rejects new jobs; try again later"
+        text = "the cluster is overloaded and temporarily rejects new jobs; try again later"
         raise ProblemError("too_busy", text, retry_after_s=overload.retry_after_s)
     pending, maximum = views.pending_in_queue(services.raft.state, queue), _maximum(services, queue)
     if services.vitals.memory.is_warned and (reason := _shortage(services, queue, pending + count)):

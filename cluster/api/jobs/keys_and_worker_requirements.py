@@ -144,8 +144,8 @@ def asked_release(request: JobRequest | JobChangesRequest) -> str:
     """Returns the release that the request asks for, or "" for any. Raises ProblemError."""
     if request.release == SAME:
         message = (
-            "only the submitter knows its own release: write the name of the release here, "
-            "as the Python client does"
+            "`same` cannot be used over HTTP, because only the submitter knows its own release: "
+            "write the name of the release here, as the Python client does"
         )
         raise refuse("/release", message)
     if request.release in (None, ANY):

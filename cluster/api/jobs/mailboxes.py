@@ -148,10 +148,12 @@ def _to_live_job(
         and (body.queue is None or view.spec.queue == own(body.queue))
     }
     if not found:
-        text = f"No live job of task {body.task!r} has this key, so the message was not stored."
+        text = (
+            f"No live job of task {body.task!r} has this unique key, so the message was not stored."
+        )
         raise ProblemError("unknown_job", text)
     if len(found) > 1:
-        raise refuse("/queue", "Jobs in several queues have this key. Name the queue.")
+        raise refuse("/queue", "Jobs in several queues have this unique key. Name the queue.")
     ((job_id, queue),) = found.items()
     return replace(command, job_id=job_id, queue=queue)
 
@@ -177,7 +179,8 @@ async def _submit_or_send(
             if not WHO.get().sees(queue):
                 raise refuse(
                     "/job/unique_key",
-                    "The job with this key was moved to a queue that your API key may not use.",
+                    "The job with this unique key was moved to a queue that your API key may not "
+                    "use.",
                 )
             sent = replace(command, job_id=holder, queue=queue)
         else:
@@ -191,7 +194,8 @@ async def _submit_or_send(
             return replace(sent, job_id=now), result
     raise ProblemError(
         "overloaded",
-        "Jobs with this key end faster than a message reaches them. Send the message again.",
+        "The message was not stored, because the job with this unique key kept changing while "
+        "the request was handled. Send the message again.",
     )
 
 

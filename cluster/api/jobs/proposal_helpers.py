@@ -117,7 +117,9 @@ def _numbered(key: str, number: str, ttl_ms: int, services: Services) -> AtomicB
     found = _NUMBERED.fullmatch(key)
     if found is None or found[2] != number:
         raise ProblemError(
-            "validation", f"Idempotency-Key must end in .{number}, after letters and digits"
+            "validation",
+            f"with the header X-Quorate-Key-Number, Idempotency-Key must end in .{number}, "
+            "after letters and digits",
         )
     ordinary = AtomicBatchKey(request_key_of(key), 0, ttl_ms)
     if services.raft.feature_level < RELAYS or answered_before(services, ordinary) is not None:

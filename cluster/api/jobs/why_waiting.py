@@ -58,6 +58,9 @@ STORED_ERRORS = {
     "began again without it": "that durable function restarted with BeginAgain",
     "needs it no more": "that durable function stopped waiting for this job",
     "has got another payload": "that durable function's payload was changed, so it starts over",
+    "its step runs again": "a rerun of its workflow replaced this job with a new one",
+    "its step was marked": "a user marked its workflow step as completed or skipped",
+    "total_timeout_seconds passed": "the time limit of the whole job includes its waiting time",
 }
 NAMES_COMPARED_MAX = 100  # on each side of the name's position in sorted order
 
@@ -174,10 +177,16 @@ def _limit(services: Services, gate: str, demand: Demand) -> Obstacle:
         return Obstacle(gate, text, "operator")
     opens_ms = wait_reasons.opens_ms(services.raft.state, demand)
     if not opens_ms:
-        text = f"{running} jobs of {whose} run, and the limit is {limit.concurrency}"
+        text = (
+            f"{whose} has a concurrency limit of {limit.concurrency}, and is running "
+            f"{running} job{'s' * (running != 1)}"
+        )
         return Obstacle(gate, text, "passes")
     costs = f", and this job counts as {cost}" if cost != 1 else ""
-    text = f"{whose} starts {rate_text(limit.rate)}{costs}: the next one at {time_text(opens_ms)}"
+    text = (
+        f"{whose} has a rate limit of {rate_text(limit.rate)}{costs}: the next start is at "
+        f"{time_text(opens_ms)}"
+    )
     return Obstacle(gate, text, "passes", time_field(opens_ms))
 
 
@@ -339,7 +348,7 @@ def _past(services: Services, view: JobView) -> str:
     if first > 1 and view.attempt >= ATTEMPTS_SKIPPED_MIN:
         text += "; the job was restored from a backup, and a restore skips attempt numbers"
     elif view.attempt > 1:
-        text += f"; {view.attempt - 1} attempts came before"
+        text += f"; {view.attempt - 1} attempt{'s' * (view.attempt > 2)} came before"
     elif delayed_s >= 1:
         text += f"; it was submitted {delayed_s:g} s before it was due"
     return text

@@ -210,14 +210,14 @@ async def remove_member(call: Call[None, RemoveQuery]) -> MembersAnswer:
 def _at_risk(member_id: str, risk: Risk) -> ProblemError:
     if risk.answers:
         text = (
-            f"only {member_id} has the jobs that {risk} finished: try again when the "
-            "other members have fetched them (GET /v1/cluster/history on each member "
-            "shows its progress)"
+            f"only {member_id} has the jobs that finished in {risk}: try again when the other "
+            "members have fetched them (GET /v1/cluster/history on each member shows its "
+            "progress)"
         )
     else:
         text = (
-            f"{member_id} does not answer, and no reachable member has the jobs that "
-            f"{risk} finished: start it, so that the other members can fetch them"
+            f"{member_id} does not answer, and no reachable member has the jobs that finished in "
+            f"{risk}: start it, so that the other members can fetch them"
         )
     return ProblemError(
         "history_at_risk",
@@ -241,8 +241,8 @@ async def _remove(services: Services, member_id: str) -> MembersAnswer:
         # response.
         raise ProblemError(
             "handed_over",
-            f"leadership was handed over before the removal: {services.raft.leader_id} leads now; "
-            "ask again to remove this node",
+            "the leader cannot remove itself, so leadership was handed over before the removal: "
+            f"{services.raft.leader_id} leads now; ask again to remove this node",
             leader=services.raft.leader_http,
             headers={HANDED_OVER: "1"},
         ) from None

@@ -47,7 +47,7 @@ def _epoch_open(services: Services) -> str:
         return (
             "this node was elected, and waits for a majority to confirm its clock before it leads"
         )
-    return "this node was elected, and waits for a majority to hold its first entry"
+    return "this node was elected, and waits for a majority to store its first log entry"
 
 
 def _caught_up(services: Services) -> str:

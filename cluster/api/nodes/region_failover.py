@@ -150,4 +150,8 @@ async def _audit_late(services: Services, act: NoteAct) -> None:
                 await asyncio.sleep(RETRY_S)
             await propose(services, act)
     except (TimeoutError, NotLeader, OutcomeUnknown, Overloaded, ProblemError) as error:
-        log.warning("the change of the lease is not in the audit trail: %r", error)
+        log.warning(
+            "the standby lease was changed, but the change could not be written to the audit "
+            "trail: %r",
+            error,
+        )

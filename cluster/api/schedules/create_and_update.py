@@ -117,9 +117,9 @@ class Condition(NamedTuple):
         """Raises the problem `version_mismatch` if the schedule does not meet the precondition."""
         if view is None:
             if self.must_exist:
-                raise mismatch("there is no such schedule")
+                raise mismatch("there is no such schedule, so it cannot match If-Match")
         elif self.must_be_new:
-            raise mismatch("the schedule exists already")
+            raise mismatch("the schedule exists already, and the request has If-None-Match: *")
         elif self.version and view.version != self.version:
             raise mismatch(
                 f"the schedule is at version {view.version}, which is not the version in If-Match"

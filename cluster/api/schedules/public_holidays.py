@@ -51,7 +51,7 @@ def _library() -> Any:
 def _of_country(library: Any, country: str, subdivision: str | None, years: list[int]) -> Any:
     known = library.list_supported_countries()
     if country not in known:
-        raise _invalid("/country", _unknown("country", country, known, "an ISO code like DE"))
+        raise _invalid("/country", _unknown("country", country, known, "write an ISO code like DE"))
     parts = known[country]
     if subdivision is not None and subdivision not in parts:
         example = f"{country} has {', '.join(sorted(parts)[:8])}" if parts else "it has none"
@@ -62,7 +62,7 @@ def _of_country(library: Any, country: str, subdivision: str | None, years: list
 def _of_exchange(library: Any, exchange: str, years: list[int]) -> Any:
     known = library.list_supported_financial()
     if exchange not in known:
-        raise _invalid("/exchange", _unknown("exchange", exchange, known, "a code like XNYS"))
+        raise _invalid("/exchange", _unknown("exchange", exchange, known, "write a code like XNYS"))
     return library.financial_holidays(exchange, years=years)
 
 

@@ -292,7 +292,11 @@ def _moved(spec: JobSpec, before: JobSpec) -> JobSpec:
     if (problem := queue_problem(spec.queue)) is not None:
         raise problem
     if tenant_of(spec.queue) != tenant_of(before.queue):
-        raise ProblemError("conflict", "the job's new queue would belong to another tenant")
+        raise ProblemError(
+            "conflict",
+            "the job cannot move to the new template version, because that version's queue "
+            "belongs to another tenant",
+        )
     return with_creator_of(spec, before)
 
 

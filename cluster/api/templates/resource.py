@@ -176,11 +176,11 @@ def _require_share(table: Templates, size: int) -> None:
         return
     used = sum(row.size for row in table.page(who.prefix, "", ADDRESSES_MAX))
     if used + size > TENANT_BYTES_MAX:
-        detail = (
-            f"the templates of {who.tenant} may have {TENANT_BYTES_MAX} bytes in total, "
-            "counting all versions"
+        raise ProblemError(
+            "quota_exceeded",
+            f"the templates of {who.tenant} may have {TENANT_BYTES_MAX} bytes in total, counting "
+            "all versions: delete unused templates",
         )
-        raise ProblemError("quota_exceeded", f"{detail}: delete unused templates")
 
 
 async def change(services: Services, command: Any) -> None:

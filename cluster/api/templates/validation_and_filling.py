@@ -85,8 +85,11 @@ def content_in(services: Services, row: Template, version: TemplateVersion) -> T
 def kept(request: TemplateContent) -> bytes:
     """Returns the stored form of a template. Raises ProblemError if it is too large."""
     if is_far_too_large(request):
-        detail = f"the template is far larger than the {CONTENT_BYTES_MAX} bytes that are allowed"
-        raise ProblemError("payload_too_large", f"{detail}: pass large data as parameters")
+        raise ProblemError(
+            "payload_too_large",
+            f"the template is far larger than the {CONTENT_BYTES_MAX} bytes that are allowed: "
+            "pass large data as parameters",
+        )
     content = content_of(request)
     if len(content) > CONTENT_BYTES_MAX:
         detail = f"the template has {len(content)} bytes; {CONTENT_BYTES_MAX} are allowed"
@@ -206,9 +209,11 @@ def _require_short_samples(content: TemplateContent, settings: Settings) -> None
     """The sample of a text parameter is as long as its `min_length`. Raises ProblemError."""
     least = sum(each.min_length or 0 for each in content.parameters.values())
     if least > (most := _request_bytes_max(settings)):
-        detail = f"the parameters need at least {least} bytes, and a request may have {most}"
         raise ProblemError(
-            "payload_too_large", f"{detail}: lower min_length", pointer="/parameters"
+            "payload_too_large",
+            f"the parameters need at least {least} bytes, and a request may have {most}: "
+            "lower min_length",
+            pointer="/parameters",
         )
 
 

@@ -111,7 +111,10 @@ def decode(data: bytes) -> Incoming | None:
                 f"the worker's frame has too many fields: a frame has at most {FIELDS_MAX} fields"
             )
         if kind == "register" and len(data) > REGISTER_BYTES_MAX:
-            raise BadFrame(f"a worker registers with at most {REGISTER_BYTES_MAX} bytes")
+            raise BadFrame(
+                "the worker's register frame is too large: a worker registers with at most "
+                f"{REGISTER_BYTES_MAX} bytes"
+            )
     try:
         frame: Incoming = _decode(data)
     except msgspec.DecodeError as error:
@@ -120,7 +123,7 @@ def decode(data: bytes) -> Incoming | None:
             return None
         raise BadFrame(str(error)) from None
     except RecursionError:
-        raise BadFrame("the frame is nested too deeply") from None
+        raise BadFrame("the worker's frame is nested too deeply") from None
     return frame
 
 

@@ -70,11 +70,11 @@ async def _only(scaling: Scaling, name: str, target_s: float = 0) -> SlotDemand:
         )
         raise ProblemError("ambiguous_pool", message)
     known = ", ".join([*pools][:NAMED_MAX]) or "none yet"
-    message = (
-        f"no workers of a pool {name!r:.250} have ever registered, and no queue of that name "
-        "has jobs"
+    raise ProblemError(
+        "unknown_pool",
+        f"no workers of a pool {name!r:.250} have ever registered, and no queue of that name has "
+        f"jobs; the known pools are: {known}",
     )
-    raise ProblemError("unknown_pool", f"{message}; the known pools are: {known}")
 
 
 @routes.add(

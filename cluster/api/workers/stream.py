@@ -75,7 +75,10 @@ async def worker_stream(call: Call[None, Query]) -> web.StreamResponse:
         compress=False,
     )
     if not socket.can_prepare(request).ok:
-        raise ProblemError("upgrade_required", "open this address as a WebSocket")
+        raise ProblemError(
+            "upgrade_required",
+            "this address is for workers, and accepts only a WebSocket connection",
+        )
     await socket.prepare(request)
     connection = Connection(services, socket, request)
     # Shielded, so that received results are committed even if the server cancels the request.
@@ -243,7 +246,15 @@ class Connection:
         except NotLeader as error:
             self.close_moved(error.leader_http)
         except (OutcomeUnknown, Overloaded) as error:
-            self._outbox.close(encode(from_node.Error("try_again", str(error) or "try again")))
+            self._outbox.close(
+                encode(
+                    from_node.Error(
+                        "try_again",
+                        str(error)
+                        or "the leader could not handle the worker's frame in time; try again",
+                    )
+                )
+            )
         finally:
             await self._end(writer)
 
@@ -441,7 +452,8 @@ class Connection:
                 self._outbox.close(
                     encode(
                         from_node.Error(
-                            "try_again", "the results could not be committed; send them again"
+                            "try_again",
+                            "the worker's job results could not be committed; send them again",
                         )
                     )
                 )

@@ -365,15 +365,17 @@ def _require_outputs(flow: Workflow, graph: Graph, marked: set[int], *, has_outp
         conditions = (edge.step for edge in reader.after if edge.when is not None)
         for place in sorted(passed_over & {*reader.inputs, reader.each, *conditions}):
             plan, state = flow.plans[place], flow.steps[place].state
-            reads = f"Step {reader.id} reads the output of step {plan.id}"
             if place in marked:
                 is_timer = plan.wait is not None and not plan.wait.event
                 if not (has_output or is_timer or plan.is_group):
                     raise refuse(
                         "/output",
-                        f"{reads}. Mark step {plan.id} with an `output`, which may be null.",
+                        f"Step {reader.id} reads the output of step {plan.id}. Mark step "
+                        f"{plan.id} with an `output`, which may be null.",
                     )
             elif state != lifecycle.SKIPPED and all(edge.step != place for edge in reader.after):
                 raise ProblemError(
-                    "conflict", f"{reads}, which has not completed. Mark step {plan.id} first."
+                    "conflict",
+                    f"Step {reader.id} reads the output of step {plan.id}, which has not "
+                    f"completed. Mark step {plan.id} first.",
                 )

@@ -177,10 +177,10 @@ def require_supported_features(
         require_level(services.raft.feature_level, HOLDS, "steps that consume events need")
     for step in map(plans.__getitem__, judged):
         if services.data_keys.sealing(step.spec.queue) is not None:
-            detail = f"the output of step {step.id!r} is encrypted, so a condition cannot read it"
             raise ProblemError(
                 "validation",
-                f"{detail}: check the output in a step instead, and let that step fail",
+                f"the output of step {step.id!r} is encrypted, so a condition cannot read it: "
+                "check the output in a step instead, and let that step fail",
             )
 
 

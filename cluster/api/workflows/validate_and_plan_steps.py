@@ -83,11 +83,10 @@ def _traced(plan: StepPlan, traceparent: str) -> StepPlan:
 def _plans(laid: Sequence[Laid], settings: Settings) -> Steps[tuple[StepPlan, ...]]:
     requests, names = [each.step for each in laid], {each.step.id: each.id for each in laid}
     if sum(len(request.after) for request in requests) > EDGES_MAX:
-        detail = f"the steps of a workflow may have at most {EDGES_MAX} entries in `after` in total"
         raise refuse(
             "/steps",
-            f"{detail}: add an intermediate step that waits for many steps, and depend on "
-            "that step",
+            f"the steps of a workflow may have at most {EDGES_MAX} entries in `after` in total: "
+            "add an intermediate step that waits for many steps, and depend on that step",
         )
     places: dict[str, int] = {}
     for place, request in enumerate(requests):

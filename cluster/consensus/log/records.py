@@ -107,10 +107,15 @@ def records_in(body: memoryview) -> Iterator[tuple[int, int, int, bytes]]:
     offset = 0
     while offset < len(body):
         if offset + RECORD.size > len(body):
-            raise ValueError("a record header is cut off inside an intact batch")
+            raise ValueError(
+                "the journal is corrupt: a record header is cut off inside a batch with a valid "
+                "checksum"
+            )
         kind, a, b, size = RECORD.unpack_from(body, offset)
         offset += RECORD.size
         if offset + size > len(body):
-            raise ValueError("a record is cut off inside an intact batch")
+            raise ValueError(
+                "the journal is corrupt: a record is cut off inside a batch with a valid checksum"
+            )
         yield kind, a, b, bytes(body[offset : offset + size])
         offset += size

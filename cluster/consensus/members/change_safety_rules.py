@@ -211,7 +211,7 @@ class Membership(Side):
         self._proposals.enter(index, self._engine.term, callback)
         self._counters.member_changes += 1
         logger.info(
-            "the cluster's membership has changed: members %d at entry %d: %s",
+            "the cluster's membership has changed to version %d at entry %d: %s",
             members.epoch,
             index,
             members.members,

@@ -27,7 +27,7 @@ WORDS = {
     "other_protocol": "its release speaks another protocol",
     "wrong_member": "another member answers at its address",
     "this_node_itself": "its address leads back to this node: correct the list of members",
-    "same_id_twice": "two running processes claim this id: stop the one that should not be",
+    "same_id_twice": "two running processes claim this node id: stop one of them",
     "tls_on_one_side": "only one of the two sides uses TLS: all nodes need raft_tls_* or none",
     "tls_no_certificate": "it showed no certificate",
     "tls_other_authority": "its certificate is not signed by raft_tls_ca",

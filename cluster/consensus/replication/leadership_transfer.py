@@ -55,7 +55,11 @@ async def give_way(core: Core, wake: Callable[[], None], successor: str) -> None
         await transfer_leadership(core, wake, successor, GIVE_WAY_MS)
     except TransferError as error:
         if core.engine.is_leader and core.space.is_out and not core.halted:
-            logger.error("this node is stepping down, as the disk is full and %s", error)
+            logger.error(
+                "this node is stepping down, as the disk is full and the leadership transfer "
+                "failed: %s",
+                error,
+            )
             core.engine.step_down()
             wake()
 

@@ -97,7 +97,11 @@ class Proposals:
                 self._ended.append((proposal, ProposalOutcome.APPLIED, result))
             else:
                 self._ended.append(
-                    (proposal, ProposalOutcome.REFUSED, "another entry took its place")
+                    (
+                        proposal,
+                        ProposalOutcome.REFUSED,
+                        "a new leader replaced this log entry before it was committed",
+                    )
                 )
         if not self._calls_outside:
             while self._ended:  # what the library does
@@ -156,9 +160,9 @@ class Proposals:
         if not self._is_bounded:
             return None
         if len(self) >= config.uncommitted_entries_max:
-            return f"{BUSY}: {len(self)} proposals for the quorum"
+            return f"{BUSY}: {len(self)} log entries are not yet committed by a majority"
         if self._bytes + size > config.uncommitted_bytes_max:
-            return f"{BUSY}: {self._bytes} bytes of proposals for the quorum"
+            return f"{BUSY}: {self._bytes} bytes of log entries are not yet committed by a majority"
         return None
 
 

@@ -77,7 +77,9 @@ def write_content(
     total_crc, count, size = 0, 0, 0
     for chunk in itertools.chain((encode_members(members),), chunks):
         if not keep_going():
-            raise InterruptedError("the node that wanted this snapshot is gone")
+            raise InterruptedError(
+                "the node's process has exited, so its child process stops writing the snapshot"
+            )
         if len(chunk) > CHUNK_BYTES_MAX:
             raise OverflowError(
                 f"a snapshot chunk of {len(chunk)} bytes is too large to be written"

@@ -43,7 +43,10 @@ class ForkedChild:
             self._child = 0
             if status != 0:
                 message = os.read(reader, ERROR_BYTES).decode(errors="replace")
-                raise SnapshotError(message or f"the child ended with status {status}")
+                raise SnapshotError(
+                    message
+                    or f"the child process that writes the snapshot ended with status {status}"
+                )
         finally:
             os.close(reader)
             if writer >= 0:

@@ -100,14 +100,14 @@ class Snapshotter:
         while self._task is not None:
             await asyncio.wait([self._task])
         if self._closing:
-            raise SnapshotError("the node is stopping")
+            raise SnapshotError("no snapshot is taken, because the node is stopping")
         task = self._start()
         try:
             await asyncio.wait((task,))  # `shield` logs errors that come after a cancellation
             return task.result()
         except asyncio.CancelledError:
             if task.cancelled():
-                raise SnapshotError("the node is stopping") from None
+                raise SnapshotError("no snapshot is taken, because the node is stopping") from None
             raise
 
     async def close(self) -> None:
@@ -186,8 +186,8 @@ class Snapshotter:
         except SnapshotError as error:
             if watch.done():
                 raise SnapshotError(
-                    "the snapshot was abandoned, because the writer did nothing for "
-                    f"{HUNG_AFTER_S:g} s"
+                    "the snapshot was abandoned, because the process that writes it did nothing "
+                    f"for {HUNG_AFTER_S:g} s"
                 ) from error
             raise
         finally:
@@ -218,8 +218,8 @@ class Snapshotter:
             core.counters.errors["history_behind"] += 1
             why = str(error) or f"no answer within {HISTORY_WAIT_S:g} s"
             raise SnapshotError(
-                f"the history is not written up to entry {index}, so {core.journal.log_bytes} "
-                f"bytes of log are kept: {why}"
+                f"the history is not written up to entry {index}, so the Raft log cannot be "
+                f"shortened, and {core.journal.log_bytes} bytes of log are kept: {why}"
             ) from error
         core.space.log_is_stuck = False
 

@@ -206,9 +206,14 @@ def unpack(column: Column, count: int) -> list[Any]:
     try:
         values = column.unpack(count)
     except (struct.error, IndexError, TypeError, ValueError) as error:
-        raise ValueError(f"a column does not fit its chunk: {error}") from error
+        raise ValueError(
+            f"a column in a chunk of the job history cannot be decoded: {error}"
+        ) from error
     if len(values) != count:
-        raise ValueError(f"a column has {len(values)} rows, but its chunk has {count}")
+        raise ValueError(
+            f"a chunk of the job history is damaged: a column has {len(values)} rows, but its "
+            f"chunk has {count}"
+        )
     return values
 
 

@@ -7,7 +7,10 @@ from collections.abc import Container, Iterable, Iterator
 from cluster.insight.forecast.simulation_input import ForecastInput
 
 COMING = "there is less than a day of history, so the number of future jobs is unknown"
-WORKERS = "the last two days had different workers, so the number of future workers is unknown"
+WORKERS = (
+    "the set of workers changed during the last two days, so the number of future workers is "
+    "unknown"
+)
 NO_RUN_TIME = (
     "the run time of {task} is not known yet: a job is counted about half a minute after it ends"
 )

@@ -61,7 +61,10 @@ def _parser() -> argparse.ArgumentParser:
     search.add_argument("--until", required=True)
     save = commands.add_parser("export", help="export an incident to a file")
     save.set_defaults(run=_export)
-    save.add_argument("--until", help="the condition; by default, the worst problem found")
+    save.add_argument(
+        "--until",
+        help="the condition that describes the problem; by default, the worst problem found",
+    )
     save.add_argument("--into", required=True, type=Path)
     save.add_argument("--open", action="store_true")
     again = commands.add_parser("run", help="check whether an incident still reproduces")
@@ -108,8 +111,8 @@ def _opened(args: argparse.Namespace, wanted: Range, scratch: Path) -> RecordedL
     oldest = record.starts[0].at_ms
     if wanted.to_ms < oldest:
         raise BackupError(
-            f"{record.where} reaches back to {utc(oldest)} only: give a folder of "
-            "backups with their log"
+            f"{record.where} reaches back to {utc(oldest)} only, which is after the requested "
+            "time range: give a folder of backups with their log"
         )
     return with_quiet_end(record, wanted.to_ms, IdlePeriod(*args.quiet))
 

@@ -9,14 +9,18 @@ from operator import lt
 def same_length(column: Sized, *others: Sized | None) -> None:
     for other in others:
         if other is not None and len(other) != len(column):
-            raise ValueError(f"the columns differ in length: {len(column)} and {len(other)} rows")
+            raise ValueError(
+                f"the log command is malformed: its columns differ in length: {len(column)} and "
+                f"{len(other)} rows"
+            )
 
 
 def shared_out(worker_ids: Sized, counts: Sequence[int], job_ids: Sized) -> None:
     same_length(worker_ids, counts)
     if sum(counts) != len(job_ids):
         raise ValueError(
-            f"the workers' counts add up to {sum(counts)}, but there are {len(job_ids)} jobs"
+            f"the log command is malformed: the workers' job counts add up to {sum(counts)}, but "
+            f"there are {len(job_ids)} jobs"
         )
 
 

@@ -69,7 +69,10 @@ class RemakeJobs(Struct, array_like=True, frozen=True, gc=False, tag=155):
 
     def __post_init__(self) -> None:
         if self.jobs and max(job.spec for job in self.jobs) >= len(self.specs):
-            raise ValueError("a job refers to a definition that is not in the command")
+            raise ValueError(
+                "the log command is malformed: a job refers to a job definition that is not in "
+                "the command"
+            )
 
     @property
     def job_ids(self) -> list[int]:

@@ -195,7 +195,8 @@ class NoteJobs(Struct, array_like=True, frozen=True, gc=False, tag=147):
     def __post_init__(self) -> None:
         if self.places and max(self.places) > len(self.texts):
             raise ValueError(
-                "a log entry gives a job a description or metadata that the entry lacks"
+                "the log command is malformed: a job refers to a description or metadata that is "
+                "not in the command"
             )
 
 

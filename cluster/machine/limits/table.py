@@ -104,7 +104,9 @@ def rate_of(count: int, period_ms: int, burst: int) -> Rate:
     spread = count if burst else count - at_once + 1
     interval_ns = -(-period_ns // spread)
     if at_once * interval_ns > DEBT_MAX_NS:
-        raise ValueError("the burst is too large: it allows more than a year's starts at once")
+        raise ValueError(
+            "the burst is too large: at this rate it would take more than a year to refill"
+        )
     return Rate(count, period_ms, burst, interval_ns, at_once * interval_ns)
 
 

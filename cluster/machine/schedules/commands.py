@@ -185,11 +185,13 @@ class StartBackfill(Struct, array_like=True, frozen=True, gc=False, tag=19):
     def __post_init__(self) -> None:
         if not 0 < len(self.nominals) <= BACKFILL_NOMINALS_MAX:
             raise ValueError(
-                f"a backfill needs 1 to {BACKFILL_NOMINALS_MAX} nominal times, but has "
-                f"{len(self.nominals)}"
+                f"the log command is malformed: a backfill needs 1 to {BACKFILL_NOMINALS_MAX} "
+                f"nominal times, but has {len(self.nominals)}"
             )
         if not is_increasing(self.nominals):
-            raise ValueError("the nominal times of a backfill must increase")
+            raise ValueError(
+                "the log command is malformed: the nominal times of a backfill must increase"
+            )
 
 
 class StartDatedBackfill(StartBackfill, array_like=True, frozen=True, gc=False, tag=263):
@@ -207,7 +209,10 @@ class StartDatedBackfill(StartBackfill, array_like=True, frozen=True, gc=False, 
     def __post_init__(self) -> None:
         super().__post_init__()
         if len(self.starts) != len(self.nominals):
-            raise ValueError("a backfill needs one interval start for each nominal time")
+            raise ValueError(
+                "the log command is malformed: a backfill needs one interval start for each "
+                "nominal time"
+            )
 
 
 class StopBackfill(Struct, array_like=True, frozen=True, gc=False, tag=20):

@@ -99,7 +99,10 @@ NOUN = Noun(
     of_tenants=("schedule",),
     refusals={
         Rejected.UNKNOWN_SCHEDULE: ("unknown_schedule", "no schedule has this id"),
-        Rejected.STALE_FIRE: ("conflict", "this occurrence was launched already"),
+        Rejected.STALE_FIRE: (
+            "conflict",
+            "this occurrence of the schedule has already started a run",
+        ),
         Rejected.PAUSED: ("conflict", "the schedule is paused"),
         Rejected.ENDED: (
             "ended",

@@ -119,11 +119,14 @@ class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):
             if step.inputs or step.each is not None:
                 named += step.sources()
             if named and not 0 <= min(named) <= max(named) < place:
-                raise ValueError("a step depends on a step that does not come before it")
+                raise ValueError(
+                    "the log command is malformed: a workflow step depends on a step that does "
+                    "not come before it"
+                )
             if len(step.texts) != len(step.inputs) + 1:
                 raise ValueError(
-                    "a workflow step's payload template is malformed: a payload needs exactly "
-                    "one more text than it has inputs"
+                    "the log command is malformed: a workflow step's payload template needs "
+                    "exactly one more text than it has inputs"
                 )
 
 

@@ -120,7 +120,9 @@ def _trigger(trigger: Trigger, schedule_id: str, field: str) -> Trigger:
 
 def _calendars(names: tuple[str, ...], calendars: Calendars) -> tuple[str, ...]:
     if len(names) > CALENDARS_MAX:
-        raise TimingError(f"at most {CALENDARS_MAX} calendars can be named", "/calendars")
+        raise TimingError(
+            f"at most {CALENDARS_MAX} calendars can be named in one schedule", "/calendars"
+        )
     for place, name in enumerate(names):
         if name not in calendars:
             known = ", ".join(sorted(calendars)[:5]) or "the cluster has no calendars yet"

@@ -38,9 +38,7 @@ def named(plan: Plan, schedule_id: str) -> Hits:
         excluded = _Excluded(exceptions)
         for hit in union:
             if not hit.reason and excluded.has(hit.at_ms):
-                yield Hit(
-                    hit.at_ms, (), "excluded", "an exception of the schedule excludes this time"
-                )
+                yield Hit(hit.at_ms, (), "excluded", "the schedule's `except` excludes this time")
             else:
                 yield hit
 

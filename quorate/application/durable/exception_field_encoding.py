@@ -100,7 +100,7 @@ class Saver:
         self.work -= 1
         self.use(VALUE_BYTES)
         if id(value) in self._path or len(self._path) > DEPTH_MAX:
-            raise Unsavable("the value contains itself or is nested too deeply")
+            raise Unsavable("the value in the step's error contains itself or is nested too deeply")
         self._path.append(id(value))
         try:
             return self._save(value)
@@ -263,4 +263,4 @@ def _instance(place: str, value: Any, *, is_enum: bool) -> Any:
             if name in value or not hasattr(kind, name):  # A new field may have a default.
                 object.__setattr__(instance, name, value[name])
         return instance
-    raise Unsavable(f"the value's class {place} has changed since it was saved")
+    raise Unsavable(f"the value's class {place} has changed since the step's error was saved")

@@ -101,8 +101,8 @@ class ChunkBuffer:
         with self._lock:
             if self._put_bytes - self._taken_bytes > AHEAD_BYTES_MAX:
                 raise PieceRefused(
-                    "the job sends faster than the cluster takes it: write `await ctx.send(...)`, "
-                    "which waits until there is room"
+                    "the job sends stream chunks faster than the cluster takes them: write "
+                    "`await ctx.send(...)`, which waits until there is room"
                 )
             self._put_bytes += ITEM_BYTES + len(text or b"")
             self._new.append(_Item(step, text, self._put_bytes))

@@ -27,7 +27,10 @@ def add(verbs: Commands) -> None:
     )
     listing.add_argument(
         "--tenant",
-        help="list only the changes made by this tenant's users (default: users without a tenant)",
+        help=(
+            "list only the changes made with this tenant's API keys; `default` selects the "
+            "keys without a tenant"
+        ),
     )
     export = leaf(verbs, "export", run_export, "append new entries to a file, oldest first")
     deleted = ask(

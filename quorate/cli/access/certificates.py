@@ -114,7 +114,10 @@ def read_authority(certificate_pem: bytes, key_pem: bytes) -> Pair:
     except (ValueError, TypeError):
         raise UsageError("ca.key is not an unencrypted private key in PEM format") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not is_authority(certificate):
-        raise UsageError("this authority was not made by quorate tls ca: use its own tool to sign")
+        raise UsageError(
+            "this certificate authority was not made by `quorate tls ca`: sign the node's "
+            "certificate with the tool that made the authority"
+        )
     if certificate.public_key() != key.public_key():
         raise UsageError("ca.key does not belong to ca.crt")
     return Pair(certificate, key)

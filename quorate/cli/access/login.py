@@ -81,9 +81,10 @@ def run_login(args: argparse.Namespace) -> int:
     if name is None:
         known = ", ".join(view.sign_on)
         raise UsageError(
-            f"name the sign-on provider: {known}"
+            f"the cluster has several sign-on providers; name one of them: {known}"
             if known
-            else "this cluster has no sign-on provider"
+            else "this cluster has no sign-on provider: an admin can add one with `quorate access "
+            "sign-on`"
         )
     print(_in_browser(node, name), flush=True)
     return 0

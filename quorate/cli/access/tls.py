@@ -65,7 +65,10 @@ def add(verbs: Commands) -> None:
         action="append",
         default=[],
         metavar="HOST",
-        help="an additional host name or IP address, for tools that check it",
+        help=(
+            "an additional host name or IP address to put in the certificate, for clients "
+            "that check it"
+        ),
     )
     _out(cert)
     option(

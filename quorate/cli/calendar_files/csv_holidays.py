@@ -50,7 +50,7 @@ def events_of(text: str, dates: Order) -> list[Event]:
         try:
             start, end = _written(row, columns, "start"), _written(row, columns, "end")
             if start is None:
-                raise CalendarRefused("the calendar's row has no date")
+                raise CalendarRefused("this row has no date")
             found.append((row, start, end))
         except CalendarRefused as error:
             faults.append(f"line {row[0]}: {error}")

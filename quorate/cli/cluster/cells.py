@@ -50,7 +50,7 @@ def add(verbs: Commands) -> None:
     split.add_argument("--tenants", help="the tenants that move, separated by commas")
     split.add_argument("--members", help="Raft addresses of the new nodes, separated by commas")
     split.add_argument(
-        "--cancel", action="store_true", help="give up a split that is still copying"
+        "--cancel", action="store_true", help="cancel a split whose tenants have not moved yet"
     )
     text = "how long to wait; the cluster continues the split afterwards (default: 3600)"
     option(split, "--timeout", scope="split", type=seconds, default=3600.0, help=text)

@@ -24,16 +24,18 @@ RESUBMITTED_BYTES_MAX = 1 << 20  # per request
 RESUBMITTED_JOBS_MAX = 500
 ACTIONS = {
     "exported": "were accepted and had not finished: submit them again",
-    "finished": "were accepted and finished there; the new primary does not know them",
+    "finished": (
+        "were accepted and finished in the old primary; the new primary does not know them"
+    ),
     "expired": "had not started, and their start deadline has passed: they are not exported",
-    "runs_again": "ended there, but not in the new primary, which may run them again",
+    "runs_again": "ended in the old primary, but not in the new primary, which may run them again",
     "recreated": "came from a schedule, a workflow or another job, which creates them again",
     "lost_workflow": "belong to a lost workflow: they run again only if that workflow is submitted",
     "manual": "have dependencies or follow-up jobs, and are not exported: submit them yourself",
 }
 WORKFLOW_ACTIONS = {
     "exported": "had not finished: submit it again, which also repeats its completed steps",
-    "finished": "finished there; the new primary does not know it",
+    "finished": "finished in the old primary; the new primary does not know it",
     "recreated": "was started by a lost job, which starts it again",
     "manual": "is not exported: if you need it, submit it again yourself",
 }
@@ -78,7 +80,11 @@ def add(verbs: Commands) -> None:
         action="store_true",
         help="also export and submit the jobs and workflows that the old primary had finished",
     )
-    option(lost, "--encryption-key-file", help="the nodes' file of keys, for encrypted payloads")
+    option(
+        lost,
+        "--encryption-key-file",
+        help="the nodes' encryption_key_file, which is needed to read encrypted payloads",
+    )
 
 
 # -- switchover ----------------------------------------------------------------------------------
@@ -132,7 +138,9 @@ async def run_lease(client: Client, args: Namespace) -> Shown:
     views = await node_views(client, lambda view: view["role"] == "leader")
     leaders = [(view["term"], url) for url, view in views.items() if view["role"] == "leader"]
     if not leaders:
-        raise Unavailable("the cluster has no leader at the moment, so the lease is unchanged")
+        raise Unavailable(
+            "the cluster has no leader at the moment, so the standby lease is unchanged"
+        )
     async with client_of(client, max(leaders)[1]) as single:
         view = await single.transport.json("POST", "/v1/cluster/lease", {"seconds": period})
     text = f"the primary stops if the standby falls {period:g} s behind"

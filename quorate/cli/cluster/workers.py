@@ -40,7 +40,10 @@ def add(verbs: Commands) -> None:
     many.add_argument(
         "--keep",
         type=int,
-        help="drain all but this many; also lists workers that are already draining",
+        help=(
+            "drain all workers of the pool except this many; also lists workers that are "
+            "already draining"
+        ),
     )
     release = "instead of an id: drain all workers of this release, once no job waits for it"
     drain.add_argument("--release", help=release)

@@ -63,7 +63,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--key",
         scope="submit",
-        help="unique key: no second job with the same key is created",
+        help=(
+            "a unique key: while another job of this task holds the key, no second job is created"
+        ),
     )
     option(
         parser,

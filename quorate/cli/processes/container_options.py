@@ -21,7 +21,11 @@ def add(parser: argparse.ArgumentParser) -> None:
             "images, such as python:*,registry.example.org/*, or * for all"
         ),
     )
-    option(parser, "--container-queues", help="take the task `container` from these queues only")
+    option(
+        parser,
+        "--container-queues",
+        help="run jobs of the built-in task `container` only from these queues",
+    )
     option(
         parser,
         "--container-volumes",

@@ -267,7 +267,7 @@ class DevCluster:
         if self._stop.is_set() or process not in (*self._nodes.values(), *self._workers.values()):
             return
         if code == 0 and name in self._workers:
-            print(f"{name} has left", flush=True)  # drained
+            print(f"{name} was drained and has exited", flush=True)  # drained
         elif self._args.reload and name in self._workers:
             print(
                 f"{name} ended with exit code {code}; it restarts after the next code change",

@@ -18,14 +18,20 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="NAMESPACE",
         help="run the task `kubernetes`, with the pod's service account or a kubeconfig",
     )
-    option(parser, "--kubernetes-queues", help="take the task `kubernetes` from these queues only")
+    option(
+        parser,
+        "--kubernetes-queues",
+        help="run jobs of the built-in task `kubernetes` only from these queues",
+    )
     option(
         parser,
         "--ray",
         metavar="URL",
         help="run the task `ray`, using the Jobs API at this address, such as http://head:8265",
     )
-    option(parser, "--ray-queues", help="take the task `ray` from these queues only")
+    option(
+        parser, "--ray-queues", help="run jobs of the built-in task `ray` only from these queues"
+    )
     option(
         parser,
         "--dask",
@@ -34,7 +40,9 @@ def add(parser: argparse.ArgumentParser) -> None:
             "run the task `dask`, using the scheduler at this address, such as tcp://scheduler:8786"
         ),
     )
-    option(parser, "--dask-queues", help="take the task `dask` from these queues only")
+    option(
+        parser, "--dask-queues", help="run jobs of the built-in task `dask` only from these queues"
+    )
 
 
 def engines_of(args: argparse.Namespace) -> Engines:

@@ -12,7 +12,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         parser,
         "--log-prints",
         action="store_true",
-        help="also capture what jobs print in their logs",
+        help="also capture what jobs print to stdout and stderr in each job's log",
     )
     option(
         parser,

@@ -22,7 +22,14 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--regular-price",
         help="the price without the --preemptible or --off-peak discount, to report savings",
     )
-    option(parser, "--off-peak", help="the local hours in which --price applies, e.g. 22:00-06:00")
+    option(
+        parser,
+        "--off-peak",
+        help=(
+            "the local hours in which the discounted --price applies, e.g. 22:00-06:00; "
+            "--regular-price applies otherwise"
+        ),
+    )
     option(
         parser,
         "--preemptible",

@@ -112,8 +112,14 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     option(parser, "--no-command", action="store_true", help="do not run the task `command`")
     option(parser, "--no-http", action="store_true", help="do not run the task `http`")
-    option(parser, "--command-queues", help="take the task `command` from these queues only")
-    option(parser, "--http-queues", help="take the task `http` from these queues only")
+    option(
+        parser,
+        "--command-queues",
+        help="run jobs of the built-in task `command` only from these queues",
+    )
+    option(
+        parser, "--http-queues", help="run jobs of the built-in task `http` only from these queues"
+    )
     container_options.add(parser)
     external_engine_options.add(parser)
     option(
@@ -435,7 +441,9 @@ def _run_fast(work: Coroutine[Any, Any, None]) -> None:
                     raise  # Ctrl-C before the worker has installed its handler.
                 how = repr(error)
             if not task.done():
-                logger.warning("a job has stopped the event loop by %s; the worker continues", how)
+                logger.warning(
+                    "a job has stopped the event loop by raising %s; the worker continues", how
+                )
         task.result()
 
 
@@ -456,7 +464,7 @@ def _end_in_time(worker: Worker) -> None:
         if worker.needs_restart:
             _restart()
         logger.warning(
-            "forcing the exit, because a hook, thread, process or exit handler did not "
+            "forcing the exit, because a lifecycle hook, thread, process or exit handler did not "
             "finish in time"
         )
         _exit_now(0 if worker.has_left else EXIT_FAILED)
@@ -510,7 +518,9 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
         is_below = not file.is_absolute() and ".." not in file.parts
         meant = ".".join(file.with_suffix("").parts) if is_below else file.stem
         place = "" if is_below else " in its folder"
-        raise UsageError(f"{spec!r} names a file: write {meant}:{name or 'app'}{place}")
+        raise UsageError(
+            f"{spec!r} names a file, but a module is needed: write {meant}:{name or 'app'}{place}"
+        )
     here = str(Path.cwd())
     if here not in sys.path:
         sys.path.insert(0, here)

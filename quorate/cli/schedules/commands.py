@@ -75,7 +75,7 @@ def add(verbs: Commands) -> None:
         run_prune,
         "delete the schedules that an application's code no longer declares",
     )
-    pruning.add_argument("app", help="module:name of the Scheduler that declared them")
+    pruning.add_argument("app", help="module:name of the Scheduler that declared the schedules")
     create_apply_change.add(verbs)
     next_runs_and_diff.add(verbs)
     backfill_and_rerun.add(verbs)

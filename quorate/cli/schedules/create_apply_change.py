@@ -38,7 +38,7 @@ def add(verbs: Commands) -> None:
         verbs, "change", run_change, "change the given fields of a schedule, and keep the others"
     )
     change.add_argument("id")
-    option(change, "--name", scope="schedule", help="another task to run")
+    option(change, "--name", scope="schedule", help="change the schedule to run this task")
     for parser in (create, apply, change):
         schedule_flags.add_timing(parser)
         schedule_flags.add_job(parser)
@@ -141,7 +141,10 @@ def _definitions(args: argparse.Namespace) -> list[dict[str, Any]]:
         if len(definitions) == 1:
             definitions = [{**definitions[0], **named, **flags}]
         elif flags or named:
-            raise UsageError("flags can only be added to a file with one schedule")
+            raise UsageError(
+                "the file has several schedules, and flags can only be added to a file with one "
+                "schedule"
+            )
     for number, definition in enumerate(definitions, 1):
         _require_names(args.file, number, definition)
     ids = [str(definition["id"]) for definition in definitions]

@@ -100,7 +100,9 @@ def _print_forecast(answer: dict[str, Any], args: Namespace) -> None:
     if not answer["next"]:
         print("there are no further runs")
     if not answer.get("complete", True) and len(answer["next"]) < args.count:
-        print("the search was cut short: ask again with --after")
+        print(
+            "the search stopped at its limit before it found enough runs: continue it with --after"
+        )
 
 
 def _print_occurrences(found: Sequence[Mapping[str, Any]]) -> None:

@@ -95,11 +95,10 @@ def _require_familiar(steps: Sequence[Step], gone: Sequence[str]) -> None:
     """Raises UsageError if --prune would delete templates although the folder has none of the
     stored ones, which suggests the wrong folder."""
     if gone and not any(step.does in ("changed", "same", "refused") for step in steps):
-        details = (
-            f"none of the {len(gone)} stored templates is in this folder, so it may be the "
-            "wrong one"
+        raise UsageError(
+            f"--prune was refused, because none of the {len(gone)} stored templates is in this "
+            "folder, so it may be the wrong one: nothing was changed"
         )
-        raise UsageError(f"--prune was refused, because {details}: nothing was changed")
 
 
 def show(args: argparse.Namespace, steps: Sequence[Step]) -> None:

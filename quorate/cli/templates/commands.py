@@ -63,10 +63,14 @@ def add(verbs: Commands) -> None:
         "--if-version", type=int, help="change the template only if this version is the active one"
     )
     rollback.add_argument(
-        "--pending", action="store_true", help="also roll back waiting jobs and schedules"
+        "--pending",
+        action="store_true",
+        help="also change waiting jobs and schedules of other versions to the restored version",
     )
     rollback.add_argument(
-        "--replay-failed", action="store_true", help="rerun the jobs that failed in the meantime"
+        "--replay-failed",
+        action="store_true",
+        help="rerun the jobs that failed while another version was active",
     )
     tag = ask(verbs, "tag", run_tag, "tag a version, which also keeps it from being discarded")
     untag = ask(verbs, "untag", run_untag, "remove a tag")
@@ -86,7 +90,10 @@ def add(verbs: Commands) -> None:
         "tenants",
         nargs="*",
         metavar="TENANT",
-        help="'*' for all tenants; give no tenant to stop sharing",
+        help=(
+            "the tenants that may use the template, or '*' for all tenants; give no tenant "
+            "to stop sharing"
+        ),
     )
     delete = ask(
         verbs, "delete", run_delete, "delete a template; jobs and schedules created from it stay"
@@ -175,7 +182,7 @@ def _also(args: Namespace, view: ActivatedTemplate) -> str:
     if args.replay_failed:
         text += f"; {view.jobs_replayed} failed jobs run again"
     if view.left_count:
-        text += f"; {view.left_count} keep their version"
+        text += f"; {view.left_count} jobs or schedules keep their version"
     if view.jobs_running:
         again = f"quorate templates rollback {shlex.quote(args.name)} {view.version}"
         text += (

@@ -132,8 +132,9 @@ def write(folder: Path, name: str, content: bytes, there: Sequence[TemplateFile]
         is_alone = sum(each.file == file for each in there) == 1
         if file.suffix.lower() != ".json" or not is_alone:
             raise ValueError(
-                f"the file {file} has a different definition and cannot be rewritten: remove the "
-                "template from it to export the template to its own file"
+                f"the file {file} has a different definition and cannot be rewritten, because it "
+                "is not JSON or holds other templates too: remove the template from it to export "
+                "the template to its own file"
             )
     file.write_text(text_of(name, content), encoding="utf-8", newline="\n")
     return "new" if before is None else "changed"

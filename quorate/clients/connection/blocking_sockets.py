@@ -131,7 +131,10 @@ class SocketPool:
             if there.origin() == here.origin():
                 there = there.with_user(here.user).with_password(here.password)
             node, target = str(there.with_path("")).rstrip("/"), there.raw_path_qs
-        raise AnswerLostError(f"the request was redirected {REDIRECTS_MAX} times")
+        raise AnswerLostError(
+            f"the request was redirected {REDIRECTS_MAX} times, which is the limit: check the "
+            "node's address and any proxy"
+        )
 
     def _exchange(self, node: str, origin: Origin, request: bytes, timeout: Timeout) -> Answer:
         if self._pid != os.getpid():  # Servers such as uWSGI fork without Python's fork hooks.

@@ -96,7 +96,9 @@ class FastConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         self._cancel_timer()
-        self._lose(AnswerLostError(str(error or "the connection was closed")))
+        self._lose(
+            AnswerLostError(str(error or "the connection was closed before the node responded"))
+        )
 
     def data_received(self, data: bytes) -> None:
         if self._answer is None or self._answer.done():
@@ -110,7 +112,9 @@ class FastConnection(asyncio.Protocol):
         if answer is None:
             return
         if answer.status in REDIRECTS:
-            self._lose(NotPlainError("the request was redirected"))
+            self._lose(
+                NotPlainError("the request was redirected, so the fast connection cannot handle it")
+            )
             return
         self._answer.set_result(answer)
         if not self._parser.is_reusable:

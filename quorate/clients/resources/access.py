@@ -148,7 +148,7 @@ class Access(Resource[AccessView]):
         if behind := response.headers.get(CELLS_BEHIND_HEADER):
             logger.warning(
                 "these cells could not be reached, and accept the revoked key until they reach "
-                "the cell home again: %s",
+                "the home cell again: %s",
                 behind,
             )
 

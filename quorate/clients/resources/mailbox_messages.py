@@ -250,9 +250,9 @@ class Messages(Resource[MessageView]):
         found = (await self._client.jobs.list(name=task, key=of.key, queue=of.queue)).items
         found = [job for job in found if not job.finished] or found
         if not found:
-            raise NotFound(f"No job of task {task!r} has this key.", code="unknown_job")
+            raise NotFound(f"No job of task {task!r} has this unique key.", code="unknown_job")
         if len({job.id for job in found}) > 1:
-            raise QuorateError("Jobs in several queues have this key. Name the queue.")
+            raise QuorateError("Jobs in several queues have this unique key. Name the queue.")
         return found[0].id
 
     async def _poll(

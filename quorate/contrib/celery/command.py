@@ -50,13 +50,21 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "-b",
         "--broker",
-        help="the broker's URL, which only decides the order of priorities: QUORATE_NODES "
-        "names the cluster",
+        help=(
+            "the old broker's URL; it is used only to tell whether low or high priority "
+            "numbers run first. QUORATE_NODES names the cluster"
+        ),
     )
     parser.add_argument("--workdir", help="the working directory")
     commands = parser.add_subparsers(dest="command", required=True, metavar="worker|beat")
     worker = commands.add_parser("worker", help="run tasks until the process gets a signal")
-    beat = commands.add_parser("beat", help="run the schedules that have their own is_due()")
+    beat = commands.add_parser(
+        "beat",
+        help=(
+            "run the beat_schedule entries that have their own is_due(); the cluster runs all "
+            "others"
+        ),
+    )
     for each in (worker, beat):
         each.add_argument("-A", "--app", default=argparse.SUPPRESS, help=argparse.SUPPRESS)
         each.add_argument("-l", "--loglevel", default="info")
@@ -82,7 +90,10 @@ def _parser() -> argparse.ArgumentParser:
         "-B",
         "--beat",
         action="store_true",
-        help="also run the schedules that have their own is_due()",
+        help=(
+            "also run the beat_schedule entries that have their own is_due(); the cluster "
+            "runs all others"
+        ),
     )
     add("--autoscale", metavar="MAX,MIN", help="always runs MAX tasks at a time; MIN is ignored")
     add("--max-tasks-per-child", type=int)

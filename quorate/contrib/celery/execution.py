@@ -113,7 +113,11 @@ def _hook(request: Request, hook: Callable[..., Any], *args: Any) -> None:
     except Exception:
         if request.is_eager:
             raise
-        logger.exception("A hook of task %s[%s] raised an exception.", request.task, request.id)
+        logger.exception(
+            "A Celery handler of task %s[%s], such as on_failure, raised an exception.",
+            request.task,
+            request.id,
+        )
 
 
 def _call(task: Task, request: Request) -> Outcome:
@@ -207,7 +211,11 @@ def work(task: Task, message: Message) -> Any:
     if kept.is_long and kept.until - time.time() > SOON_SECONDS:
         kept.attempt = context.attempt
         context.checkpoint(msgspec.to_builtins(kept))
-        raise RetryLater(kept.until - time.time(), "The retry is not due yet.")
+        raise RetryLater(
+            kept.until - time.time(),
+            "The task's retry has a long countdown and is not due yet, so the job is deferred "
+            "again.",
+        )
     request = request_of_job(task, message, context, kept)
     request.sender = sender
     sender.begin_run(kept.retries)

@@ -58,7 +58,8 @@ async def result_of(client: Client, view: JobView, task: Any, backend: str) -> A
         ) from None
     if call.backend != backend:
         raise TaskResultDoesNotExist(
-            f"job {view.id} is a result of the backend {call.backend!r}, not of this backend"
+            f"job {view.id} was submitted through the backend {call.backend!r}, so this backend "
+            "has no result for it"
         )
     events: Sequence[TimelineEvent] = ()
     if view.attempt > 1 or view.status not in STATUSES:

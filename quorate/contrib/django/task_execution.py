@@ -122,7 +122,12 @@ def _result(task: Any, call: Call, ctx: Context) -> Any:
         try:
             return task_backends[call.backend].get_result(ctx.job_id)
         except (QuorateError, TaskResultDoesNotExist) as error:
-            logger.warning("job %s could not load its earlier attempts: %s", ctx.job_id, error)
+            logger.warning(
+                "job %s could not load its earlier attempts, so its TaskResult lacks their "
+                "errors: %s",
+                ctx.job_id,
+                error,
+            )
     now = timezone.now()
     earlier = ctx.attempt - 1 if ctx.attempt <= ATTEMPTS_SKIPPED_MIN else ctx.failures
     return result(

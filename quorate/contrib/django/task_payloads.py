@@ -140,7 +140,9 @@ def _import_once() -> None:
     try:
         tasks()
     except Exception:
-        logger.warning("not all modules with tasks can be imported here", exc_info=True)
+        logger.warning(
+            "a module with Django tasks could not be imported in this process", exc_info=True
+        )
 
 
 def import_tasks() -> None:

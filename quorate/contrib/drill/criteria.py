@@ -62,7 +62,7 @@ def succeeded(name: str, submitted: int, statuses: Mapping[str, int], share: flo
 
 
 def within(
-    name: str, found: float | None, goal: float, why_none: str = "not in that time"
+    name: str, found: float | None, goal: float, why_none: str = "did not happen in that time"
 ) -> Criterion:
     """Passes if a duration in seconds was measured and is below its goal."""
     text = why_none if found is None else seconds_text(found)
@@ -105,7 +105,7 @@ def ended_once(
     leaps = int(restored)
     faults = [fault for job, events in stories.items() for fault in _faults(job, events, leaps)]
     found = "; ".join(faults[:SHOWN_MAX]) if faults else f"{len(stories)} did"
-    attempts = "attempts 1, 2, ..." + " and one leap" * leaps
+    attempts = "attempts 1, 2, ..." + " and one jump after the restore" * leaps
     return Criterion(name, f"{len(stories)} jobs end once, {attempts}", found, not faults)
 
 

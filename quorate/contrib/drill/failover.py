@@ -128,7 +128,7 @@ class Failover(Script):
         starts = first_starts(self.scene.crew.runs(), ids)
         last = max(starts) if len(starts) == len(ids) else time.monotonic()
         gap = longest_gap(starts, self.fault_at, last)
-        judge(criteria.within("time without starts", gap, goal))
+        judge(criteria.within("longest time without a job start", gap, goal))
         judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
         known = await drill_job_helpers.statuses(self.client, ids)
         report.rpo_jobs = len(set(ids) - set(known))

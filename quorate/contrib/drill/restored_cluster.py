@@ -120,8 +120,10 @@ class Region:
         for url, node in zip(self.urls, self._nodes, strict=True):
             while not await _is_ready(session, url):
                 if not node.is_running:
-                    result = f"exited with code {node.returncode} at startup: {node.last_words()}"
-                    raise DrillError(f"a restored node {result}")
+                    raise DrillError(
+                        f"a restored node exited with code {node.returncode} at startup: "
+                        f"{node.last_words()}"
+                    )
                 await asyncio.sleep(POLL_SECONDS)
 
     async def stop(self) -> None:

@@ -151,7 +151,9 @@ class Restoring(Script):
         await self.let_end(self.away)
         ids = self.scene.test_jobs.ids["running"]
         stories = await drill_job_helpers.timelines(self.away, ids)
-        self.scene.judge(criteria.ended_once("jobs that ran, restored", stories, restored=True))
+        self.scene.judge(
+            criteria.ended_once("jobs that were running, after the restore", stories, restored=True)
+        )
         return text
 
     async def give_up(self) -> str | None:

@@ -94,6 +94,6 @@ class WorkerLoss(Script):
 
     async def replace(self) -> str | None:
         if not self.held:
-            return "none was killed"
+            return "no worker was killed"
         await self.scene.crew.hire(1)
         return None

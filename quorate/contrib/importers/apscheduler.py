@@ -235,7 +235,10 @@ def _line(written: Sequence[Any]) -> str:
     """The cron expression. In APScheduler all fields must match, hence the plus sign."""
     given = {each["name"]: each["expressions"] for each in map(fields, written)}
     if _texts(given["week"]) != ["*"]:
-        raise CannotCarry("weeks of the year have no equivalent: use days or months instead")
+        raise CannotCarry(
+            "the trigger selects weeks of the year, which have no equivalent: use days or months "
+            "instead"
+        )
     places = [each for each in given["day"] if kind(each) == "WeekdayPositionExpression"]
     given["day"] = [each for each in given["day"] if each not in places]
     line = {name: _field(place, _texts(given[name])) for name, place in PLACES.items()}
@@ -244,7 +247,9 @@ def _line(written: Sequence[Any]) -> str:
         "day_of_week": _weekdays(given["day_of_week"]),
     }
     if places and line["day_of_week"] != "*":
-        raise CannotCarry("both `day` and `day_of_week` name weekdays: use only one of them")
+        raise CannotCarry(
+            "both `day` and `day_of_week` of the trigger name weekdays: use only one of them"
+        )
     if places:
         # These are alternatives to the other days, so the day field must not start with a star.
         line["day_of_week"] = ",".join(_place(fields(each)) for each in places)

@@ -199,7 +199,8 @@ def _add_options(body: dict[str, Any], options: Mapping[str, Any], told: list[st
     for name in ("countdown", "eta"):
         if options.get(name):
             raise CannotCarry(
-                f"the Celery option {name} delays each run: put the delay into the schedule"
+                f"the Celery option {name} delays each run, and cannot be imported: put the delay "
+                "into the schedule"
             )
     if queue := options.get("queue"):
         body["queue"] = str(getattr(queue, "name", queue))
@@ -304,5 +305,8 @@ def _field(place: int, value: Any) -> Field:
     elif isinstance(value, safe_pickle.UnbuiltObject) and kind(value) in ("set", "frozenset"):
         (value,) = value.args
     if not isinstance(value, list | tuple | set | frozenset | range):
-        raise CannotCarry(f"a crontab field is a {kind(value)}: write it as a string or a list")
+        raise CannotCarry(
+            f"a field of the Celery crontab has the type {kind(value)}: write it as a string or a "
+            "list"
+        )
     return Field("", expand(place, ",".join(map(str, value))))

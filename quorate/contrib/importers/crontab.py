@@ -204,7 +204,7 @@ class _Reader:
         zone = self._variables.get("TZ")
         if zone and zone != body["timezone"]:
             assumptions.append(
-                f"TZ={zone} applies only to the command, which fires in {body['timezone']}"
+                f"TZ={zone} applies only to the command; the schedule fires in {body['timezone']}"
             )
         if body["timezone"] != self._timezone:
             assumptions.append(
@@ -236,7 +236,7 @@ def _split(line: str) -> tuple[str, str]:
         return word.lower(), line[len(word) :].strip()
     fields = line.removeprefix("-").split(None, 5)  # a hyphen keeps SUSE's cron from logging
     if len(fields) < 5:
-        raise CannotCarry("a line needs five fields for its time, followed by a command")
+        raise CannotCarry("a crontab line needs five fields for its time, followed by a command")
     return " ".join(fields[:5]), fields[5] if len(fields) > 5 else ""
 
 

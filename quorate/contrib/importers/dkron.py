@@ -151,7 +151,7 @@ def _following(
             "can follow a job: make a workflow of them"
         )
     if names[0] in above:
-        raise CannotCarry(f"{names[0]} is its own ancestor: correct `parent_job`")
+        raise CannotCarry(f"the Dkron job {names[0]} is its own ancestor: correct `parent_job`")
     told.append(f"{names[0]} runs after each success of {name}, and has no schedule of its own")
     try:
         body = _work(found[0], told)
@@ -215,7 +215,10 @@ def _timing(job: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str,
         told.append(f"fires in {timezone}, because Dkron ignores the time zone {zone} for {text}")
         zone = timezone
     if field_count(text) == 5:
-        told.append("five fields are read as minute to weekday; Dkron requires the second first")
+        told.append(
+            "five fields are read as minute to weekday; Dkron itself requires six, beginning "
+            "with the seconds"
+        )
     upcoming = str(job.get("next") or NEVER)
     fired_at = None if upcoming.startswith(NEVER) else datetime.fromisoformat(upcoming)
     found = timing(_with_hashes(text, str(job["name"])), zone, fired_at=fired_at)
@@ -247,7 +250,8 @@ def _shell(config: Mapping[str, Any]) -> tuple[str, dict[str, Any], float]:
             payload["stdin"] = b64decode(config["payload"]).decode()
         except ValueError:
             raise CannotCarry(
-                "`payload` is not base64 of UTF-8 text: read it from a file"
+                "the Dkron job's `payload` is not base64 of UTF-8 text, so it cannot become the "
+                "command's stdin: let the command read it from a file"
             ) from None
     return "command", payload, to_seconds(str(config.get("timeout") or "") or WEEK_SECONDS)
 

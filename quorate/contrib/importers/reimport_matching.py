@@ -320,10 +320,7 @@ def _new_id(each: Planned, source: str, taken: set[str]) -> str:
         schedule_id = f"{words}-{short_hash([source, each.name, each.body, number])[:6]}"
         if schedule_id not in taken:
             return schedule_id
-    raise AssertionError(
-        "internal error: no unused schedule id was found, although one more id than there are "
-        "schedules is free"
-    )
+    raise AssertionError("internal error: no unused id was found for an imported schedule")
 
 
 def _program(body: Mapping[str, Any]) -> str:

@@ -51,7 +51,10 @@ _TUPLES = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3}
 def read(raw: bytes) -> Any:
     """Raises ValueError if the pickle is incomplete, or has opcodes that no scheduler writes."""
     if len(raw) > BYTES_MAX:
-        raise ValueError(f"the pickle has more than {BYTES_MAX >> 20} MiB")
+        raise ValueError(
+            f"the scheduler's pickled data has more than {BYTES_MAX >> 20} MiB, which is the "
+            "limit for an import"
+        )
     try:
         return _Reader().value(raw)
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:

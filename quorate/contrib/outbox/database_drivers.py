@@ -157,7 +157,9 @@ def _mysql(rest: str) -> Callable[[], Any]:
             cursor.execute("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
             if not any(cipher for _, cipher in cursor.fetchall()):
                 connection.close()
-                raise QuorateError("the address requires TLS, but the server does not offer it")
+                raise QuorateError(
+                    "the database address requires TLS, but the MySQL server does not offer it"
+                )
         return of_mysql(connection)
 
     return connect

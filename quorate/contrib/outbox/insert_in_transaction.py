@@ -52,7 +52,10 @@ def write_sync(connection: Any, jobs: Sequence[bytes]) -> None:
     driver errors pass through."""
     connection, driver = _known(connection)
     if _is_async(connection, driver):
-        raise TypeError(f"this connection of {driver} is async: write `await task.submit(...)`")
+        raise TypeError(
+            f"the outbox connection of {driver} is async, so submit_sync cannot use it: write "
+            "`await task.submit(...)`"
+        )
     with _translating_errors():
         for statement, values in _statements(driver, jobs):
             _execute(connection, driver, statement, values)

@@ -245,7 +245,10 @@ class Relay:
     def _log_drained(self) -> None:
         for lane in [each for each in self._full if not self._claims.is_waiting(each)]:
             logger.warning(
-                "%r: jobs for queue %r no longer wait in the outbox", self, self._full.pop(lane)
+                "%r: jobs for queue %r no longer wait in the outbox, because the queue accepts "
+                "jobs again",
+                self,
+                self._full.pop(lane),
             )
 
     async def _log_backlog(self, call: Callable[..., Any]) -> None:
@@ -255,7 +258,7 @@ class Relay:
         count, oldest_seconds = await call(self._claims.backlog)
         if oldest_seconds > OLD_SECONDS:
             self._logged_at = now
-            message = "%r: %s jobs wait, the oldest for %d s"
+            message = "%r: %s jobs wait in the outbox, the oldest for %d s"
             logger.warning(message, self, count, oldest_seconds)
 
     async def _rest(self, seconds: float) -> bool:

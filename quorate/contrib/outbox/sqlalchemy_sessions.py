@@ -107,7 +107,9 @@ def _only_bind(session: Session, binds: dict[Any, Any]) -> Any:
     if len(engines) == 1:
         return engines.pop()
     if session.bind is None:
-        raise TypeError(f"this session has several databases, and any may hold the outbox: {HOW}")
+        raise TypeError(
+            f"this SQLAlchemy session has several databases, and any may hold the outbox: {HOW}"
+        )
     _warn_of_default_bind()
     return session.bind
 

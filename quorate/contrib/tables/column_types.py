@@ -209,12 +209,12 @@ def _places(number: Decimal) -> int:
 
 def _integer(value: Any, kind: Kind) -> int:
     if isinstance(value, str) and re.fullmatch(r"\s*[-+]?0\d+\s*", value):
-        raise Inexact("has a leading zero, which an integer column would lose")
+        raise Inexact(f"{value!r:.200} has a leading zero, which an integer column would lose")
     if isinstance(value, str) and "e" in value.lower():  # 12E3 is more likely a code.
         raise ValueError(value)
     number = Decimal(value) if isinstance(value, float) else _number(value)
     if int(number) != number:
-        raise Inexact("has a fraction, which an integer column would lose")
+        raise Inexact(f"{value!r:.200} has a fraction, which an integer column would lose")
     return int(number)
 
 
@@ -223,7 +223,7 @@ def _decimal(value: Any, kind: Kind) -> Decimal:
     if not kind.digits or not number.is_finite():  # See `Store.refusals` for NaN and infinity.
         return number
     if number and number.adjusted() >= kind.digits - kind.scale:
-        raise Inexact(f"is too large for DECIMAL({kind.digits}, {kind.scale})")
+        raise Inexact(f"{value!r:.200} is too large for DECIMAL({kind.digits}, {kind.scale})")
     rounded = number.quantize(Decimal(1).scaleb(-kind.scale), context=_UNROUNDED)
     # Float arithmetic leaves noise after the 15th digit: 0.1 + 0.2 is meant as 0.3.
     is_noise = (
@@ -232,7 +232,7 @@ def _decimal(value: Any, kind: Kind) -> Decimal:
         and rounded == Decimal(f"{value:.{FLOAT_DIGITS}g}")
     )
     if rounded != number and not is_noise:
-        raise Inexact(f"has more than {kind.scale} decimal places")
+        raise Inexact(f"{value!r:.200} has more than {kind.scale} decimal places")
     return rounded
 
 
@@ -246,7 +246,7 @@ def _double(value: Any, kind: Kind) -> float:
     digits = len(number.as_tuple().digits)
     # The float must print as the same number, in its shortest form or with as many digits.
     if isinstance(value, int) or number not in (_number(found), Decimal(f"{found:.{digits}g}")):
-        raise Inexact("would lose digits in a 64-bit floating-point column")
+        raise Inexact(f"{value!r:.200} would lose digits in a 64-bit floating-point column")
     return found
 
 
@@ -257,7 +257,7 @@ def _single(value: Any, kind: Kind) -> float:
         return stored
     printed = (float(f"{stored:.{digits}g}") for digits in range(1, 10))
     if isinstance(value, int) or wanted not in printed:
-        raise Inexact("would lose digits in a 32-bit floating-point column")
+        raise Inexact(f"{value!r:.200} would lose digits in a 32-bit floating-point column")
     return stored
 
 
@@ -274,7 +274,7 @@ def _with_fraction(parsed: datetime | time, value: Any, kind: Kind) -> Any:
     found = _LONG_FRACTION.search(str(value))
     more = found[1] if found else ""
     if len(f"{parsed.microsecond:06}{more}".rstrip("0")) > kind.fraction:
-        raise Inexact(f"has more than {kind.fraction} digits after the second")
+        raise Inexact(f"{value!r:.200} has more than {kind.fraction} digits after the second")
     if not more:
         return parsed
     text = parsed.isoformat(timespec="microseconds").replace("T", " ")
@@ -296,14 +296,14 @@ def _timestamptz(value: Any, kind: Kind) -> Any:
 def _time(value: Any, kind: Kind) -> Any:
     parsed = value if isinstance(value, time) else time.fromisoformat(value)
     if parsed.tzinfo:
-        raise Inexact("has a time zone, which a time column would lose")
+        raise Inexact(f"{value!r:.200} has a time zone, which a time column would lose")
     return _with_fraction(parsed, value, kind)
 
 
 def _date(value: Any, kind: Kind) -> date:
     parsed = _datetime(value)
     if parsed.time() != time() or _LONG_FRACTION.search(str(value)):
-        raise Inexact("has a time of day, which a date column would lose")
+        raise Inexact(f"{value!r:.200} has a time of day, which a date column would lose")
     return parsed.date()
 
 
@@ -338,7 +338,7 @@ def as_text(value: Any) -> str:
 def _text(value: Any, kind: Kind) -> str:
     text = as_text(value)
     if kind.digits and len(text) > kind.digits:  # PostgreSQL would cut trailing spaces.
-        raise Inexact(f"is longer than {kind.digits} characters")
+        raise Inexact(f"{value!r:.200} is longer than {kind.digits} characters")
     return text
 
 
@@ -346,7 +346,9 @@ def _bytes(value: Any, kind: Kind) -> bytes:
     if not isinstance(value, str):
         return bytes(memoryview(value))
     if re.search(r"\\x[0-9a-fA-F]{2}", value):
-        raise Inexact("looks like escaped binary data, which a transform has to decode")
+        raise Inexact(
+            f"{value!r:.200} looks like escaped binary data, which a transform has to decode"
+        )
     return value.encode()
 
 
@@ -403,8 +405,8 @@ def converted(value: Any, kind: Kind) -> Any:
         return value  # PostgreSQL and DuckDB have infinite dates, but Python has none.
     try:
         return _CONVERTERS[kind.name](value, kind)
-    except Inexact as error:
-        raise ValueError(f"{value!r:.200} {error}") from error
+    except Inexact:
+        raise
     except (ValueError, TypeError, KeyError, ArithmeticError, AttributeError) as error:
         name = {"single": "32-bit float", "nested": "array or struct"}.get(kind.name, kind.name)
         raise ValueError(f"{value!r:.200} is not a valid {name} value") from error

@@ -66,7 +66,10 @@ def copy(
     order = Order(_names(by), _names(key), late)
     _check(order, target, replace, batch)
     if retry_rejected and not order.by:
-        raise ValueError("retry_rejected needs `by`. Other loads read all rows each time.")
+        raise ValueError(
+            "retry_rejected needs `by`, because a load without `by` reads all rows each time "
+            "anyway."
+        )
     kinds = {column: requested_kind(text) for column, text in (types or {}).items()}
     is_transformed = bool(transform or transform_batch)
     with ExitStack() as stack:

@@ -139,7 +139,7 @@ class World:
             seconds = to_seconds(period)
             if seconds < 1:
                 raise ValueError(
-                    f"{name} every {period!r} leaves no time to recover: use 1 s or more"
+                    f"the fault {name} every {period!r} leaves no time to recover: use 1 s or more"
                 )
             self._begin_period(name, seconds)
 

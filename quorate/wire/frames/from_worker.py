@@ -94,7 +94,10 @@ class Completed(Struct, array_like=True, tag="completed"):
     def __post_init__(self) -> None:
         columns = (self.attempts, self.outputs, self.logs)
         if any(column is not None and len(column) != len(self.job_ids) for column in columns):
-            raise ValueError("the columns of a completed frame must have one length")
+            raise ValueError(
+                "the worker's `completed` frame is malformed: its lists must all have the same "
+                "length"
+            )
 
     @property
     def ids(self) -> list[int]:

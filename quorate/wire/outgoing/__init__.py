@@ -165,7 +165,9 @@ class Outgoing:
         refused, address = _REFUSED.get(), str(place[0])
         if refused is not None and not self._rules.allow(address):
             refused.append(address)
-            raise PermissionError(f"connections to {address} are not allowed")
+            raise PermissionError(
+                f"{address} is not among the allowed addresses for outgoing requests"
+            )
         return socket.socket(family, kind, protocol)
 
 

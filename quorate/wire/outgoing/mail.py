@@ -123,7 +123,7 @@ class Delivery:
 
     def _greeted(self, address: str, port: int) -> _Server:
         if self._is_over:
-            raise TimeoutError("the delivery timed out")
+            raise TimeoutError("the delivery of the mail timed out")
         line: socket.socket = socket.create_connection((address, port), CONNECT_SECONDS)
         self._line = line
         try:
@@ -229,7 +229,8 @@ class _Server(smtplib.SMTP):
         if user:
             if not self._is_safe and not self._is_here:
                 raise ValueError(
-                    "the server offers no encryption, so the password would be sent in plain text"
+                    "the mail server offers no encryption, so the password would be sent in "
+                    "plain text"
                 )
             self.login(user, _Utf8(password))
 

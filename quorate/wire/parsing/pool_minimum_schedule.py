@@ -54,7 +54,10 @@ def parse_minimums(texts: Iterable[str], timezone: str | None = None) -> Minimum
     if len(parts) > PERIODS_MAX:
         raise ValueError(f"a pool can have at most {PERIODS_MAX} minimums, not {len(parts)}")
     if timezone is not None and not parts:
-        raise ValueError("a time zone applies only to minimums by time of day: add one")
+        raise ValueError(
+            "a time zone applies only to minimums by time of day: add such a minimum, or leave "
+            "out the time zone"
+        )
     return Minimums(tuple(map(_period, parts)), UTC if timezone is None else _zone(timezone))
 
 

@@ -77,7 +77,11 @@ TimeOfDay = Annotated[
 ]
 
 
-OWN_ANCHOR = needs("anchor", "every_seconds", "only every_seconds has an anchor")
+OWN_ANCHOR = needs(
+    "anchor",
+    "every_seconds",
+    "`anchor` applies only to an interval: give every_seconds, or leave it out",
+)
 
 
 class TriggerRequest(Struct, forbid_unknown_fields=True):
@@ -130,7 +134,7 @@ class BlackoutRequest(Struct, forbid_unknown_fields=True):
 def _without_calendars(request: Any) -> Broken | None:
     if request.on_holiday in (None, "run") or request.calendars:
         return None
-    return "/on_holiday", "this needs calendars: name at least one"
+    return "/on_holiday", "on_holiday needs calendars: name at least one"
 
 
 NAMES_CALENDARS: Schema = {
@@ -157,7 +161,7 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
         work("workflow", "template"),
         not_both("workflow", "template"),
         *SAYS_WHEN,
-        needs("note", "paused", "this says why the schedule is paused: give paused, too"),
+        needs("note", "paused", "`note` says why the schedule is paused: give paused, too"),
     )
 
     schedule: Expression | None = None

@@ -147,8 +147,8 @@ class Embedded:
                 return url
             await asyncio.sleep(POLL_SECONDS)
         raise TimeoutError(
-            f"another process has locked {home.folder} and does not say where its node "
-            "is: that process is stuck or about to exit"
+            f"another process has locked {home.folder} to host the embedded node, but has not "
+            "written the node's address there: that process is stuck or about to exit"
         )
 
     async def _host_node(self, home: DataFolder) -> None:
@@ -313,7 +313,7 @@ def embedded(
     elif data is None:
         given = {name: getattr(settings, name) for name in settings.__struct_fields__}
     else:
-        raise ValueError("data is one of the settings: set it in settings= instead of passing both")
+        raise ValueError("embedded() got both data= and settings=: put data into settings= instead")
     work = {"slots": slots, "processes": processes, "queues": queues, "grace": grace}
     return Embedded(app, given, work if worker else None, thread=thread)
 

@@ -60,7 +60,9 @@ def _free_address(*taken: str) -> str:
         address = f"{LOOPBACK}:{random.choice(PORTS)}"
         if address not in taken and _is_free(address):
             return address
-    raise OSError(f"no port from {PORTS.start} to {PORTS.stop - 1} is free on {LOOPBACK}")
+    raise OSError(
+        f"the embedded node found no free port from {PORTS.start} to {PORTS.stop - 1} on {LOOPBACK}"
+    )
 
 
 def _from_here(address: str) -> str:

@@ -185,7 +185,10 @@ async def test_a_channel_is_tested_and_says_what_is_wrong(tmp_path: Path) -> Non
         assert (await people.next())["routing_key"] == "r" * 32
         people.answers = [403]
         view = await client.channels.test("pager")
-        assert (view.delivered, view.detail) == (False, "it was answered 403: <no>")
+        assert (view.delivered, view.detail) == (
+            False,
+            "the receiver answered with HTTP status 403: <no>",
+        )
         shown = msgspec.json.encode(await client.channels.list())
         assert b"rrrr" not in shown
         assert b"/pager" not in shown
@@ -307,6 +310,6 @@ async def test_a_check_in_that_stays_away_is_told(tmp_path: Path) -> None:
             assert answer.status == 204
         assert (await people.next())["data"]["text"] == "it checks in on time"
         await client.checkins.set("sync", every_seconds=1, grace_seconds=1)
-        assert "never heard of" in (await people.next())["data"]["text"]
+        assert "never checked in" in (await people.next())["data"]["text"]
         await client.checkins.delete("sync")
         assert "check-in no longer exists" in (await people.next())["data"]["text"]

@@ -60,8 +60,9 @@ async def test_an_incident_that_ends_while_pagerduty_is_throttled_pages_nobody()
             pass
         pager.is_throttled = False
         assert await ended(client) == [
-            "the incident ended before its notification could be sent", "it was answered 202",
-        ]  # fmt: skip
+            "the incident ended before its notification could be sent",
+            "the receiver answered with HTTP status 202",
+        ]
         assert pager.open == set()
         assert pager.pages == []
 
@@ -192,7 +193,10 @@ async def test_a_broken_channel_is_seen() -> None:
         while (await client.channels.list())[0].state == "untried":
             pass  # each answer takes a moment
         (view,) = await client.channels.list()
-        assert (view.state, view.error) == ("broken", "it was answered 404: no")
+        assert (view.state, view.error) == (
+            "broken",
+            "the receiver answered with HTTP status 404: no",
+        )
         assert "alerts have not reached ops since" in (await warnings(client))[-1]
         hook.answers.clear()  # somebody has mended it
         assert (await hook.next())["type"] == "alert.firing"
@@ -250,6 +254,6 @@ async def test_what_a_receiver_repeats_of_an_address_stays_secret() -> None:
         await client.channels.set("pager", "pagerduty", url=f"{place}hook", secret=ROUTING_KEY)
         for name in ("chat", "pager"):
             said = (await client.channels.test(name)).detail
-            assert said.startswith("it was answered 404: Cannot POST ")
+            assert said.startswith("the receiver answered with HTTP status 404: Cannot POST ")
             assert "T0/B0" not in said
             assert ROUTING_KEY not in said

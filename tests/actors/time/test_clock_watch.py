@@ -365,7 +365,7 @@ async def test_other_releases_are_told_once_and_until_they_are_the_same(
     rig.others.releases["c"] = OWN
     await asyncio.sleep(20)
     assert rig.watch.warnings() == []
-    told = [r for r in caplog.records if "releases" in r.getMessage()]
+    told = [r for r in caplog.records if "different versions" in r.getMessage()]
     assert len(told) == 1
     await rig.stop()
 

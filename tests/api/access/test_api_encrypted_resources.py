@@ -123,7 +123,7 @@ async def test_a_channel_delivers(cluster: Encrypted) -> None:
         view = (await cluster("red", "PUT", "/v1/channels/c", channel)).json
         assert "127.0.0.1" in view.values()
         tested = (await cluster("red", "POST", "/v1/channels/c/test")).json
-        assert tested == {"delivered": True, "detail": "it was answered 200"}
+        assert tested == {"delivered": True, "detail": "the receiver answered with HTTP status 200"}
     mail = {"kind": "email", "url": f"smtp://u:{PRIVATE}@127.0.0.1:25", "sender": "a@example.com",
             "receivers": [f"{PRIVATE}@example.com"]}  # fmt: skip
     view = (await cluster("red", "PUT", "/v1/channels/m", mail)).json

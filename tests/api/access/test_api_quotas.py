@@ -174,7 +174,7 @@ async def test_what_runs_and_what_is_sent_has_quotas_as_well(tenants: Tenants) -
     held = f"/v1/jobs/{ids['red', 'web']}"
     assert (await tenants.get("red", held))["reason"] == "tenant_limit"
     why = (await tenants.get("red", f"{held}/why"))["obstacles"][0]
-    assert why["detail"] == "1 jobs of tenant red run, and the limit is 1"
+    assert why["detail"] == "tenant red has a concurrency limit of 1, and is running 1 job"
     assert (await tenants.get("cluster", "/v1/tenants/red"))["running"] == 1
     much = await tenants("red", "POST", "/v1/jobs", {"name": "t", "payload": "x" * 99})
     assert "quota bytes_per_minute of red is 99, and 53 bytes were sent" in much.json["detail"]

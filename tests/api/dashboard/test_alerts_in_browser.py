@@ -36,7 +36,7 @@ async def test_an_alert_is_made_and_fires(tmp_path: Path, monkeypatch: pytest.Mo
         await client.channels.set("pigeon", "slack", url=f"{server.make_url('/nowhere')}")
         assert not (await client.channels.test("pigeon")).delivered
         await at.open("#alerts")
-        await at.sees("it was answered 404")
+        await at.sees("the receiver answered with HTTP status 404")
         await at.click("New channel…")
         await at.page.locator("[name=name]").fill("ops")
         await at.page.locator("[name=kind]").select_option("webhook")
@@ -44,7 +44,7 @@ async def test_an_alert_is_made_and_fires(tmp_path: Path, monkeypatch: pytest.Mo
         await at.click("Create")
         await at.sees("not tried yet")
         await at.click("Test")
-        await at.sees("it was answered 200")
+        await at.sees("the receiver answered with HTTP status 200")
         await at.click("New alert…")
         await at.page.locator("[name=name]").fill("<b>waiting")
         await at.page.locator("[name=watch]").select_option("waiting")

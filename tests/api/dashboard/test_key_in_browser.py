@@ -31,7 +31,9 @@ async def test_a_key_is_asked_for_when_it_is_needed_and_when_it_has_ended() -> N
                 await key.fill(viewer.key)
                 await at.click("Use this key")
                 await key.wait_for(state="detached")
-                await at.sees("1 job of bake_bread in oven: no worker takes such jobs")
+                await at.sees(
+                    "1 job of bake_bread in oven: no worker serves this queue and runs this task"
+                )
                 await at.page.get_by_role("link", name="Waiting 1").wait_for()
                 await at.click("Jobs", "link")
                 await at.page.get_by_role("row", name="bake_bread").wait_for()

@@ -30,7 +30,7 @@ async def test_the_cause_of_many_failures_is_found_mended_and_replayed() -> None
     async with shop_node() as url, open_shop(url) as client, browsing(url) as at:
         async with customers(client):
             await at.open()
-            await at.sees("no worker takes such jobs")
+            await at.sees("no worker serves this queue and runs this task")
             await at.sees("CardMissing: customer # has no card on file")
             await at.picture("dashboard-now")
         await at.page.locator(".chart svg").last.dispatch_event("pointermove", {"clientX": 500})

@@ -64,7 +64,7 @@ def installing(node):
         (lambda node: node.follow(None), "leader_known: no leader is known here"),
         (
             elected_with_an_open_question,
-            "epoch_open: this node was elected, and waits for a majority to hold",
+            "epoch_open: this node was elected, and waits for a majority to store",
         ),
         (
             with_a_clock_nobody_vouches_for,

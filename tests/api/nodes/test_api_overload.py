@@ -23,7 +23,7 @@ async def test_each_stage_does_less(api: Api) -> None:
     assert (refused.status, refused.code, refused.headers["Retry-After"]) == (429, "too_busy", "5")
     batch = await api("POST", "/v1/jobs/batch", [{"name": "t"}])
     assert (batch.status, batch.code) == (429, "too_busy")
-    assert "too much to do" in (await api.get("/readyz?verbose"))["warnings"][-1]
+    assert "is overloaded" in (await api.get("/readyz?verbose"))["warnings"][-1]
     assert (await api("POST", "/v1/cluster/overload", {"stage": None})).json["stage"] == 0
     assert [str(job.job_id) for job in await worker.take()] == [late]
 

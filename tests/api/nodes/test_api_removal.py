@@ -51,7 +51,7 @@ async def test_a_member_that_alone_has_finished_jobs_stays(heir: tuple[Api, Api]
     assert (answer.status, answer.code) == (409, "history_at_risk")
     index = old.node.raft.applied_index
     assert answer.json["entries_at_risk"] == index
-    assert f"only a has the jobs that log entries 1 to {index} finished" in answer.json["detail"]
+    assert f"only a has the jobs that finished in log entries 1 to {index}" in answer.json["detail"]
     assert answer.headers["Retry-After"] == "1"
     assert new.node.log.standings == {"a": "voter"}
 
@@ -153,6 +153,6 @@ async def test_a_leader_that_goes_counts_on_the_others(
 async def test_a_node_that_lacks_history_warns_of_it(heir: tuple[Api, Api]) -> None:
     old, new = heir
     [warning] = (await new.get("/readyz?verbose"))["warnings"]
-    assert f"lacks the jobs that {old.node.raft.applied_index} log entries finished" in warning
+    assert f"lacks the finished jobs of {old.node.raft.applied_index} log entries" in warning
     assert (await new.get("/v1/cluster"))["warnings"] == [warning]
     assert (await old.get("/v1/cluster"))["warnings"] == []

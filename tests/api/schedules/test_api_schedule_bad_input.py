@@ -18,7 +18,7 @@ BAD = [
     ({**CRON, "every_seconds": 5}, "/every_seconds", "exactly one"),
     ({**CRON, "at": [NEW_YEAR]}, "/at", "exactly one"),
     ({**CRON, "any_of": [{"schedule": "@daily"}]}, "/any_of", "exactly one"),
-    ({**CRON, "anchor": NEW_YEAR}, "/anchor", "only every_seconds"),
+    ({**CRON, "anchor": NEW_YEAR}, "/anchor", "only to an interval"),
     ({"name": "t", "any_of": [{"at": [NEW_YEAR]}], "anchor": PAST}, "/anchor", "inside any_of"),
     ({"name": "t", "any_of": []}, "/any_of", "length >= 1"),
     ({"name": "t", "any_of": [{}]}, "/any_of/0", "exactly one"),

@@ -52,7 +52,7 @@ async def test_a_writer_that_hangs_is_ended(
             time.sleep(3600)
 
         node.machine.snapshot = hangs  # type: ignore[method-assign]
-        with pytest.raises(SnapshotError, match="the writer did nothing"):
+        with pytest.raises(SnapshotError, match="the process that writes it did nothing"):
             await node.consensus.snapshot_now()
         assert snapshots_of(node) == []
         node.machine.snapshot = works  # type: ignore[method-assign]

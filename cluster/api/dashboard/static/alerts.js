@@ -17,7 +17,7 @@ const WATCHES = {
   workers_lost: ["of the workers were lost (0.3: 30 %)", ["", "queue", "task"], (limit) => `${part(limit)} of the workers were lost`],
   waiting: ["jobs wait", ["queue", ""], (limit) => `${count(limit)} jobs wait`],
   oldest: ["seconds since the oldest job was due", ["queue", ""], (limit) => `the oldest job has been due for ${duration(limit)}`],
-  workers: ["workers are the minimum", ["", "queue", "task"], (limit) => `fewer than ${limit} ${limit === 1 ? "worker" : "workers"}`],
+  workers: ["workers are required, and fewer are connected", ["", "queue", "task"], (limit) => `fewer than ${limit} ${limit === 1 ? "worker" : "workers"}`],
   utilisation: ["of all slots are taken (0.9: 90 %)", [""], (limit) => `${part(limit)} of all slots are taken`],
   undos: ["failed workflows are not completely undone", [""], (limit) => `${limit} failed workflows are not completely undone`],
   silence: ["seconds without a success", SCOPES, (limit) => `no success for ${duration(limit)}`],
@@ -66,7 +66,7 @@ function EditAlert({ close, channels, alert }) {
     <${Line} title="Threshold" name="limit" type="number" min="0" step="any" fields=${fields} set=${set} />
     <${Choice} title="Scope" name="scope" value=${fields.scope} onChoose=${(scope) => set({ ...fields, scope })}
       options=${scopes.map((each) => [each, each || "the cluster"])} />
-    ${fields.scope && html`<${Line} title="Name in scope" name="subject" placeholder="* checks each one separately" fields=${fields} set=${set} />`}
+    ${fields.scope && html`<${Line} title=${`Name of the ${fields.scope}`} name="subject" placeholder="* checks each one separately" fields=${fields} set=${set} />`}
     <${Choice} title="Notify" name="notify" value=${fields.notify} onChoose=${(notify) => set({ ...fields, notify })}
       options=${[...channels.map((each) => [each.name, each.name]), ["", "nobody"]]} />
     <${Line} title="What to do" name="note" maxlength="2000" fields=${fields} set=${set} /><//>`;
@@ -96,7 +96,8 @@ function NewChannel({ close }) {
 
 function Delete({ noun, name, close }) {
   const act = () => change("DELETE", `/v1/${noun}s/${encodeURIComponent(name)}`);
-  return html`<${Dialog} title=${`Delete the ${noun} ${name}?`} verb="Delete" isBad act=${act} close=${close}><p></p><//>`;
+  return html`<${Dialog} title=${`Delete the ${noun} ${name}?`} verb="Delete" isBad act=${act} close=${close}>
+    <p>${noun === "alert" ? "Its open incidents end. Only paging channels are notified of that." : "A channel can be deleted only if no alert uses it."}</p><//>`;
 }
 
 /** Shows who has acknowledged an incident, or a button to do so while it is firing. */
@@ -125,7 +126,7 @@ function Incidents() {
           ${each.escalated_at && html` <span class=${each.over_at ? "soft" : "status failed"}>escalated</span>`}</td>
         <td class="text right"><${Acknowledge} incident=${each} /></td>
         <td class="soft right">${each.over_at ? `resolved after ${duration((Date.parse(each.over_at) - Date.parse(each.began_at)) / 1000)}`
-          : each.job_ids.length > 0 && html`<a href=${link("jobs", { job: each.job_ids.at(-1) })}>last message</a>`}</td></tr>`)}</table><//>
+          : each.job_ids.length > 0 && html`<a href=${link("jobs", { job: each.job_ids.at(-1) })}>last notification</a>`}</td></tr>`)}</table><//>
   </section>`;
 }
 

@@ -9,7 +9,7 @@ import { usePoll } from "./live.js";
 import { Empty, Given, Time, link } from "./parts.js";
 
 const HELD = {
-  no_worker: "no worker takes such jobs",
+  no_worker: "no worker serves this queue and runs this task",
   queue_paused: "the queue is paused",
   task_paused: "the task is paused",
 };

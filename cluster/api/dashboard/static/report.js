@@ -39,7 +39,7 @@ export function Report({ fields }) {
       <table class="list">
         <thead><tr><th>${asked.by[0].toUpperCase() + asked.by.slice(1)}</th>${head("jobs")}${head("failed")}<th class="right wide">Success</th>
           ${head("slowest")}<th class="right wide">p95</th><th class="right wide">Mean wait</th>${head("busy")}
-          ${isPriced && html`${head("cost")}${head("waste")}<th class="right wide">Per million jobs</th><th class="right wide">Saved</th>`}</tr></thead>
+          ${isPriced && html`${head("cost")}${head("waste")}<th class="right wide">Per million jobs</th><th class="right wide">Savings</th>`}</tr></thead>
         <tbody>${poll.data?.items.map((each) => html`<tr key=${each.name}>
           <td class="text name">${each.name && asked.by !== "tenant" ? html`<a href=${link("jobs", { filter: write({ [asked.by === "task" ? "name" : asked.by]: each.name }) })}>${each.name}</a>` : each.name || html`<span class="soft">others</span>`}</td>
           <td class="right">${brief(each.completed + each.failed + each.cancelled + each.skipped)}</td>

@@ -196,8 +196,9 @@ async def _as_first_time(call: Call[None, Query], result: Submitted) -> Grouped:
     last = result.first + result.count - 1
     raise ProblemError(
         "conflict",
-        f"this batch was accepted before, in part, as jobs {result.first} to {last}; the "
-        "node can no longer match those ids to the items of the batch",
+        f"this batch repeats an earlier request that was accepted in part, as jobs {result.first} "
+        f"to {last}; the node can no longer match those ids to the items of the batch, so look "
+        "those jobs up instead",
     )
 
 

@@ -36,10 +36,11 @@ def merged_payload(job_id: int, payload: bytes, changes: Fields) -> bytes:
     an object, because merging would discard it."""
     text = payload.strip()
     if text not in (b"", ABSENT) and not text.startswith(b"{"):
-        message = (
-            f"the payload of job {job_id} is not a JSON object, so there is nothing to merge into"
+        raise refuse(
+            "/payload_merge",
+            f"the payload of job {job_id} is not a JSON object, so there is nothing to merge "
+            "into: choose other jobs, or give a whole `payload`",
         )
-        raise refuse("/payload_merge", f"{message}: choose other jobs, or give a whole `payload`")
     return marked(respelled(merged(payload, changes), payload), mark_of(payload))
 
 

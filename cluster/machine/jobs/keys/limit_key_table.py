@@ -74,7 +74,10 @@ class KeyJobs(Struct, array_like=True, frozen=True, gc=False, tag=51):
 
     def __post_init__(self) -> None:
         if self.places and max(self.places) > len(self.sets):
-            raise ValueError("a job refers to a key set that is not in the command")
+            raise ValueError(
+                "the log command is malformed: a job refers to a set of limit keys that is not "
+                "in the command"
+            )
 
 
 class KeyColumns(Struct, array_like=True, frozen=True, gc=False, tag=57):

@@ -84,10 +84,12 @@ def _ends_of(entry: BlockEntry) -> Ends:
     data, size = entry.ends, len(entry.payloads)
     if isinstance(data, int):
         if data <= 0:
-            raise ValueError("a block of jobs has payloads that do not fit their offsets")
+            raise ValueError(
+                "the snapshot has a block of jobs whose payloads do not fit their offsets"
+            )
         return range(0, size + 1, data)
     if len(data) % 4:
-        raise ValueError("a block of jobs has payloads that do not fit their offsets")
+        raise ValueError("the snapshot has a block of jobs whose payloads do not fit their offsets")
     return array("I", data if IS_NATIVE else struct.unpack(f"<{len(data) // 4}I", data))
 
 
@@ -95,16 +97,17 @@ def block_of(entry: BlockEntry, kind: SpecRow, next_id: int) -> Block:
     """Rebuild a block from its snapshot entry. Raises ValueError if the entry is inconsistent."""
     if entry.state not in (lifecycle.READY, lifecycle.SCHEDULED):
         raise ValueError(
-            f"a block of jobs is in state {entry.state}, but only waiting jobs are stored in blocks"
+            f"the snapshot has a block of jobs in state {entry.state}, but only waiting jobs are "
+            "stored in blocks"
         )
     ends = _ends_of(entry)
     count, live = len(ends) - 1, len(ends) - 1
     if entry.gone:
         live = entry.gone.count(0)
         if len(entry.gone) != count or live + entry.gone.count(1) != count:
-            raise ValueError("a block of jobs has an invalid map of removed jobs")
+            raise ValueError("the snapshot has a block of jobs with an invalid map of removed jobs")
     if live <= 0 or ends[0] or ends[-1] != len(entry.payloads) or not _grows(ends):
-        raise ValueError("a block of jobs has payloads that do not fit their offsets")
+        raise ValueError("the snapshot has a block of jobs whose payloads do not fit their offsets")
     if entry.id <= 0 or entry.id + count > next_id:
         raise ValueError("the snapshot has a block of jobs that were never created")
     gone = bytearray(entry.gone) if entry.gone else None

@@ -94,11 +94,15 @@ class ContainerEngine:
             reply = await self._try_create(name, body)
         if reply.status == 404:
             raise EngineRefused(
-                f"The engine does not have the image {self._asked.image}. Pull or build it there."
+                f"The container engine does not have the image {self._asked.image}. Pull or build "
+                "it there."
             )
         if not reply.is_ok:
             if await self._state(name) is not None:  # An earlier request has created it.
-                raise EngineAway(f"The engine is already creating the container {name}.")
+                raise EngineAway(
+                    f"The container engine is already creating the container {name}, after an "
+                    "earlier request."
+                )
             raise _refusal(f"The container could not be created: {_brief(reply)}", reply)
 
     async def _post(self, path: str, body: Any = None, **query: str) -> Reply:
@@ -119,7 +123,9 @@ class ContainerEngine:
         if not any(each in reply.message for each in INITS):
             return False
         if self._api.has_init:
-            logger.info("The engine has no init program, so containers may ignore SIGTERM.")
+            logger.info(
+                "The container engine has no init program, so containers may ignore SIGTERM."
+            )
         self._api.has_init = False
         return True
 
@@ -169,7 +175,7 @@ class ContainerEngine:
             if answer.status != 200:
                 why = _brief(await reply_of(answer))
                 raise EngineAway(
-                    f"The engine answered {answer.status} for the container's log: {why}"
+                    f"The container engine answered {answer.status} for the container's log: {why}"
                 )
             async for line in reader.lines(answer.content):
                 yield line
@@ -179,7 +185,10 @@ class ContainerEngine:
         if state is None:
             return Ended(1, "The container was removed outside Quorate")
         if _is_running(state):
-            raise EngineAway(f"The container {name} was started again after its log had ended.")
+            raise EngineAway(
+                f"The container {name} was started again after its log had ended, so the worker "
+                "follows it again."
+            )
         code = int(state.get("ExitCode") or 0)
         limit = self._asked.memory
         if state.get("OOMKilled") and code:
@@ -259,7 +268,7 @@ async def _pull_error(answer: ClientResponse) -> str:
     try:
         event = msgspec.json.decode(last, type=dict[str, Any]) if last else {}
     except msgspec.DecodeError:
-        raise EngineAway("The engine's response to an image pull was cut off.") from None
+        raise EngineAway("The container engine's response to an image pull was cut off.") from None
     return str(event.get("error") or (event.get("errorDetail") or {}).get("message") or "")[:500]
 
 

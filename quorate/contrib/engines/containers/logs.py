@@ -102,7 +102,9 @@ class LogReader:
                 frame = await body.readexactly(int.from_bytes(head[4:]))
             except IncompleteReadError as error:
                 if head or error.partial:
-                    raise EngineAway("The log ended in the middle of a frame.") from None
+                    raise EngineAway(
+                        "The container's log stream was cut off in the middle of a frame."
+                    ) from None
                 return
             if head[0] == ENGINE_ERROR:
                 raise EngineAway(frame.decode(errors="replace").strip()[:500])

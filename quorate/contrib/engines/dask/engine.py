@@ -47,7 +47,7 @@ class DaskCluster:
         """Returns a connected client, or raises EngineAway."""
         async with self._lock:
             if self._is_closed:
-                raise EngineAway("The worker is stopping.")
+                raise EngineAway("The worker is stopping, so it does not connect to Dask.")
             if self._client is not None and self._client.status != "running":
                 await self._hang_up()
             if self._client is None:
@@ -159,7 +159,10 @@ class DaskEngine:
             return Ended(1, "The Dask task was deleted, or Dask's scheduler was restarted")
         # A lost connection cancels the client's futures, but the published task continues.
         if future.status in ("pending", "lost") or _is_disconnected(future):
-            raise EngineAway(f"The Dask task {name} has not ended, or its connection was lost.")
+            raise EngineAway(
+                f"The Dask task {name} has not ended, or its connection was lost. The worker "
+                "keeps waiting for it."
+            )
         if future.status != "finished":
             error = (
                 await self._cluster.asked(future.exception()) if future.status == "error" else None

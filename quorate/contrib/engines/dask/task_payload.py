@@ -24,4 +24,4 @@ class DaskPayload(msgspec.Struct, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if not self.command:
-            raise ValueError("command must not be empty")
+            raise ValueError("the field `command` of a Dask job must not be empty")

@@ -66,7 +66,11 @@ class Delegated(Executor):
             if not self._is_leaving or context.cancelled:
                 raise asyncio.CancelledError from None  # The traceback would tell the user nothing.
             task.uncancel()
-            raise RetryLater(0, "The worker is stopping. Another worker will take over.") from None
+            raise RetryLater(
+                0,
+                "The worker is stopping, and the job keeps running on its external engine. "
+                "Another worker will take over.",
+            ) from None
         finally:
             self.staying.discard(context.job_number)
             self._tasks.discard(task)

@@ -192,14 +192,18 @@ class KubernetesEngine:
             return self._given_up
         if self._pod is not None and self._pod.ended is not None:
             if self._pod.is_disrupted and self._pod.ended.exit_code:
-                raise await self._again(name, self._pod.ended.reason or "The pod was disrupted")
+                raise await self._again(
+                    name, self._pod.ended.reason or "The pod was preempted or deleted"
+                )
             return self._pod.ended
         job = await self._job(name)
         if job is None:
             return Ended(1, "The Kubernetes Job was deleted outside Quorate")
         end = _end_of(job)
         if end is None:
-            raise EngineAway(f"The Kubernetes Job {name} has not ended yet.")
+            raise EngineAway(
+                f"The Kubernetes Job {name} has not ended yet, so the worker keeps waiting for it."
+            )
         if end["type"] == "Complete":
             return Ended(0, log_error="the pod was deleted before the worker had read its log.")
         if end.get("reason") == "DeadlineExceeded":

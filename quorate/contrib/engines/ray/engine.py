@@ -68,7 +68,7 @@ class RayEngine:
                 logger.debug("Cannot follow the log of %s: %s", name, error)
             if is_over:
                 if count < number:
-                    raise LogUnreadable("Ray has deleted or truncated the log file.")
+                    raise LogUnreadable("Ray has deleted or truncated the job's log file.")
                 return
             job = await seen(self._api, name)
             if job is not None and job["status"] not in OVER:
@@ -85,7 +85,9 @@ class RayEngine:
         if status == "STOPPED":
             return Ended(1, "The Ray job was stopped outside Quorate")
         if status not in OVER:
-            raise EngineAway(f"The Ray job {name} has not ended yet.")
+            raise EngineAway(
+                f"The Ray job {name} has not ended yet, so the worker keeps waiting for it."
+            )
         is_program = kind == "JOB_ENTRYPOINT_COMMAND_ERROR"
         code = job.get("driver_exit_code") or 1
         return Ended(code, "" if is_program else str(job.get("message") or kind)[:1000])

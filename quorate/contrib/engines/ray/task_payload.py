@@ -38,7 +38,7 @@ class RayPayload(msgspec.Struct, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         if not self.command:
-            raise ValueError("command must not be empty")
+            raise ValueError("the field `command` of a Ray job must not be empty")
         if not isinstance(self.runtime_env.get("env_vars", {}), dict):
             raise ValueError("runtime_env.env_vars must be an object")
         for name, value in self.env.items():

@@ -212,7 +212,8 @@ def of_program(spec: str) -> Read:
     found = getattr(module, name, None)
     if type(found).__module__.startswith("quorate."):
         raise UsageError(
-            f"{spec} is a Quorate app: its workers store its schedules when they start"
+            f"{spec} is a Quorate app and needs no import: its workers store its schedules when "
+            "they start"
         )
     if hasattr(found, "get_jobs"):
         return Read(apscheduler.from_scheduler(found), "jobs of APScheduler")

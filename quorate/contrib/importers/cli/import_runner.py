@@ -103,7 +103,8 @@ async def import_all(
 
 def _no_thread() -> NoReturn:
     raise AssertionError(
-        "internal error: this lock is taken in an event loop, so it must not be used from a thread"
+        "internal error: the import's lock is taken in an event loop, so it must not be used "
+        "from a thread"
     )
 
 
@@ -232,8 +233,9 @@ def _require_same_task(steps: Sequence[Step]) -> None:
     ]
     if moved:
         raise UsageError(
-            f"these CronJobs run directly on a worker: {_named(moved)}. Nothing was changed. Pass "
-            "--run-on worker to keep that, or --run-on kubernetes to run them in their images"
+            f"these CronJobs were earlier imported to run directly on a worker: {_named(moved)}. "
+            "Nothing was changed. Pass --run-on worker to keep that, or --run-on kubernetes to "
+            "run them in their images"
         )
 
 
@@ -346,7 +348,10 @@ async def _carry_out(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
             await client.schedules.resume(schedule_id)
 
     if undone := await _each(pause, live):
-        complain("nothing else was imported, because old and new schedules would both run")
+        complain(
+            "nothing else was imported, because some old schedules could not be paused, so old "
+            "and new schedules would both run"
+        )
         return undone | {step.id for step in stored.values() if step.does != "keep"}
     undone = await _each(store, [s.id for s in stored.values() if s.does != "keep" or s.resumes])
     if runs_on := [step.id for step in stored.values() if step.runs_on]:
@@ -391,7 +396,7 @@ async def _alert(client: Client, plan: Plan, channel: str, undone: set[str]) -> 
     if not mailing:
         complain("--notify created no alert, as no entry sends mail: use `quorate alerts set`")
     if await _each(watch, [each for each in mailing if each not in undone]):
-        complain("these schedules run, but --notify could not create their alerts")
+        complain("the schedules run, but --notify could not create alerts for all of them")
         return False
     return True
 

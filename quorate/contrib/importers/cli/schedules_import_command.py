@@ -47,7 +47,8 @@ def add(
     option(parser, "--prune", scope=scope, action="store_true",
            help="delete schedules whose entry is gone, instead of pausing them")  # fmt: skip
     option(parser, "--replace", scope=scope, action="store_true",
-           help="continue even if no previously imported entry is left in the source")  # fmt: skip
+           help="import even if none of the previously imported entries is left in the "
+                "source, and stop their schedules")  # fmt: skip
     option(parser, "--skip-invalid", scope=scope, action="store_true",
            help="import the valid entries even if others are refused; exits with 1")  # fmt: skip
     option(parser, "--user-column", scope=scope, choices=("yes", "no"),
