@@ -14,6 +14,7 @@ from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloade
 from cluster.api.access.principals import KEY_PREFIX, SECRET_BYTES, digest_of
 from cluster.machine import views
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
+from cluster.machine.command_results import Rejected
 from cluster.machine.levels import SHARING
 from cluster.preflight import NodeStartError
 
@@ -21,6 +22,11 @@ log = logging.getLogger("quorate.access")
 
 NAME, RECOVERY = "access_key_file", "access_recovery_key_file"
 POLL_S = 0.1
+# Shell commands that print a key. A recovery key needs an id that no key of the cluster has.
+RECIPES = {
+    NAME: 'echo "qrt_0_$(openssl rand -hex 32)"',
+    RECOVERY: 'echo "qrt_$(openssl rand -hex 4)_$(openssl rand -hex 32)"',
+}
 _KEY = re.compile(rf"{KEY_PREFIX}([0-9a-z]{{1,40}})_([0-9a-f]{{64,128}})")
 
 
@@ -33,9 +39,7 @@ def read_first_key(path: Path, name: str = NAME) -> Key:
         raise NodeStartError(f"{name} = '{path}' cannot be read: {why}") from None
     found = _KEY.fullmatch(text)
     if found is None:
-        raise NodeStartError(
-            f"{name} = '{path}' holds no key: make one with echo \"qrt_0_$(openssl rand -hex 32)\""
-        )
+        raise NodeStartError(f"{name} = '{path}' holds no key: make one with {RECIPES[name]}")
     return Key(found[1], digest_of(found[2]), "admin", name, sees_payloads=True)
 
 
@@ -44,16 +48,33 @@ async def recover(services: Services, key: Key) -> None:
     a person who can change a node's settings already controls the node."""
     raft = services.raft
     SIGNER.set(f"{key.name} ({key.id})")
-    while views.keys(raft.state).find(key.id) is None:
+    while (stored := views.keys(raft.state).find(key.id)) is None:
         if raft.is_leader and views.opening(raft.state) is not None:
             with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
-                await services.proposer.propose(AddKey(key))
-                log.warning(
-                    "the key from the setting %s was added as admin key %s: remove the setting now",
-                    key.name,
-                    key.id,
-                )
+                result = await services.proposer.propose(AddKey(key))
+                if result is Rejected.FULL:
+                    log.error(
+                        "the key from the setting %s was not added, because the cluster has as "
+                        "many keys as it allows: restart this node after a key has expired",
+                        key.name,
+                    )
+                    return
+                if not isinstance(result, Rejected):
+                    log.warning(
+                        "the key from the setting %s was added as admin key %s: "
+                        "remove the setting now",
+                        key.name,
+                        key.id,
+                    )
         await asyncio.sleep(POLL_S)
+    if stored.digest != key.digest:
+        log.error(
+            "the key from the setting %s was not added, because the cluster already has another "
+            "key with the id %s: make a key with a new id with %s, and restart this node",
+            key.name,
+            key.id,
+            RECIPES[RECOVERY],
+        )
 
 
 async def ask_for_keys(services: Services, first: Key) -> None:

@@ -50,6 +50,19 @@ async def test_who_lost_all_admin_keys_adds_one_by_a_setting(tmp_path: Path) -> 
         assert len((await api.get("/v1/keys", **shown))["items"]) == 2
 
 
+async def test_a_recovery_key_with_the_id_of_another_key_is_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    first, second = tmp_path / "first", tmp_path / "second"
+    first.write_text(KEY)
+    second.write_text("qrt_0_" + "7a" * 32)
+    async with serving(tmp_path) as api, asyncio.timeout(60):
+        await ask_for_keys(api.node.services, read_first_key(first))
+        await recover(api.node.services, read_first_key(second, RECOVERY))
+    assert "already has another key with the id 0" in caplog.text
+    assert "qrt_$(openssl rand -hex 4)_" in caplog.text
+
+
 async def test_a_cluster_in_an_upgrade_names_the_command_that_ends_it(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         api.node.set_level(SHARING - 1)
