@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
+from cluster.consensus.pysyncobj_patches import RealTimeAndRandomness, surround
 
 # Snapshots, segments and tails of a few entries, and snapshots on request only.
 SMALL = {
@@ -110,6 +112,35 @@ class TestNode:
         return TestNode(replace(self.config, **changes))
 
 
+class StallFreeClock(RealTimeAndRandomness):
+    """The real clock, less the time in which the event loop did not run. Nodes that share the loop
+    therefore do not start an election because the machine stalled."""
+
+    BEAT_S, GAP_S_MAX = 0.01, 0.05
+
+    def __init__(self) -> None:
+        self._beat_at, self._skipped_s = time.monotonic(), 0.0
+
+    def monotonic(self) -> float:  # type: ignore[override]
+        return min(time.monotonic(), self._beat_at + self.GAP_S_MAX) - self._skipped_s
+
+    def _beat(self) -> None:
+        now = time.monotonic()
+        self._skipped_s += max(now - self._beat_at - self.GAP_S_MAX, 0)
+        self._beat_at = now
+        self._timer = asyncio.get_running_loop().call_later(self.BEAT_S, self._beat)
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        self._beat()
+        before = surround(self)
+        try:
+            yield
+        finally:
+            surround(before)
+            self._timer.cancel()
+
+
 class Cluster:
     """A set of nodes that are started, stopped and crashed by name."""
 
@@ -186,9 +217,10 @@ async def until(condition: Callable[[], T | None], seconds: float = 60.0) -> T:
 @contextlib.asynccontextmanager
 async def running(folder: Path, count: int, **settings: Any) -> AsyncIterator[Cluster]:
     cluster = Cluster(folder, count, **settings)
-    try:
-        await cluster.start()
-        yield cluster
-        assert [node.fatal for node in cluster.nodes] == [[] for _ in cluster.nodes]
-    finally:
-        await cluster.stop()
+    with StallFreeClock().installed():
+        try:
+            await cluster.start()
+            yield cluster
+            assert [node.fatal for node in cluster.nodes] == [[] for _ in cluster.nodes]
+        finally:
+            await cluster.stop()

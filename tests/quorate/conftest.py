@@ -7,7 +7,7 @@ import os
 import ssl
 import sys
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -29,9 +29,20 @@ def only_own_requests(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="session")
-def site_database(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Of `examples/django_site.py`. Django keeps its settings for as long as a process lives."""
+def site_file(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(tmp_path_factory.mktemp("site") / "site.sqlite3")
+
+
+@pytest.fixture
+def site_database(site_file: str) -> Iterator[str]:
+    """The database of `examples/django_site.py`. Django keeps its settings for as long as a process
+    lives, so the site's URLs are unset between tests: a Celery app would try to import them."""
+    settings = pytest.importorskip("django.conf").settings
+    if settings.configured:
+        settings.ROOT_URLCONF = "django_site"
+    yield site_file
+    if settings.configured:
+        settings.ROOT_URLCONF = None
 
 
 @pytest.fixture(scope="session")
