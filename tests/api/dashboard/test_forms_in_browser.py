@@ -10,6 +10,7 @@ from dashboard_shop import ask
 
 from quorate import Client
 from quorate.testing import local_node
+from quorate.wire.alerts import WATCHED
 
 pytestmark = [pytest.mark.e2e, needs_chromium]
 
@@ -80,3 +81,17 @@ async def test_a_schedule_is_created_with_a_preview_and_edited_by_an_operator() 
             stored = await admin.schedules.get("nightly")
             assert (stored.schedule, stored.jitter_seconds) == ("15 4 * * *", 0.5)
             assert (stored.template, stored.parameters) == ("etl", values)
+
+
+async def test_the_alert_form_offers_every_kind_and_keeps_a_check_in() -> None:
+    async with local_node() as url, Client(url) as client, browsing(url) as at:
+        await client.checkins.set("backup", every_seconds=3600)
+        await client.alerts.set("late", watch="checkins", limit=1, checkin="backup")
+        await at.open("#alerts")
+        await at.click("Edit…")
+        await expect(at.page.locator("[name=watch] option")).to_have_count(len(WATCHED))
+        await at.fill({"note": "Call the vendor."})
+        await at.click("Set")
+        await at.closes_dialog()
+        stored = await client.alerts.get("late")
+        assert (stored.checkin, stored.note) == ("backup", "Call the vendor.")

@@ -20,6 +20,7 @@ const WATCHES = {
   workers: ["workers are required, and fewer are connected", ["", "queue", "task"], (limit) => `fewer than ${limit} ${limit === 1 ? "worker" : "workers"}`],
   utilisation: ["of all slots are taken (0.9: 90 %)", [""], (limit) => `${part(limit)} of all slots are taken`],
   undos: ["failed workflows are not completely undone", [""], (limit) => `${limit} failed workflows are not completely undone`],
+  checkins: ["check-ins are late or have failed", ["checkin", ""], (limit) => `${limit} late or failed ${limit === 1 ? "check-in" : "check-ins"}`],
   silence: ["seconds without a success", SCOPES, (limit) => `no success for ${duration(limit)}`],
 };
 const KINDS = { webhook: "Webhook", slack: "Slack", pagerduty: "PagerDuty", email: "E-mail" };
@@ -40,7 +41,7 @@ function Test({ channel }) {
     <button onClick=${send}>Test</button>`;
 }
 
-const scopeOf = (alert) => SCOPES.find((name) => alert[name]) || "";
+const scopeOf = (alert) => [...SCOPES, "checkin"].find((name) => alert[name]) || "";
 
 function EditAlert({ close, channels, alert }) {
   const [fields, set] = useState(alert
