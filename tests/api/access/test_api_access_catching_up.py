@@ -32,7 +32,9 @@ def apply_init(api: Api) -> None:
     ("method", "path"),
     [("GET", "/v1/jobs?consistency=linearizable"), ("POST", "/v1/cluster/backup")],
 )
-@pytest.mark.parametrize(("key", "code"), [("", "unauthorized"), (SECRET.text, "not_ready")])
+@pytest.mark.parametrize(
+    ("key", "code"), [("", "unauthorized"), (SECRET.text, "not_ready")], ids=["none", "admin"]
+)
 async def test_a_linearizable_request_that_catches_up_with_the_keys(
     api: Api, monkeypatch: pytest.MonkeyPatch, method: str, path: str, key: str, code: str
 ) -> None:
