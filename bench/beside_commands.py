@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 from bench.flow import Load
 from bench.harness import batch_body
 from chaos.live.processes import ROOT, LocalCluster
-from cluster.api.jobs.proposal_helpers import IN_BULK_PER_S
+from cluster.api.jobs.write_route_helpers import IN_BULK_PER_S
 from quorate.resources.backups import LOG
 
 BATCH = 10_000

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from cluster.machine.access.tenants import SetQuotas, Tenant
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.commands import Command, JobGroup, PutSchedule, SubmitJobs
-from cluster.machine.events import SendEvent
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.locks import AcquireLock
-from cluster.machine.queues import SetControl
+from cluster.machine.published_events import SendEvent
+from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workers.job_requirements import PARTS, Wants
 from quorate.node import Node

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
 
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.history.archivist import Archivist
@@ -36,7 +36,7 @@ from cluster.api.workers.result_commits import ReportIntake
 from cluster.consensus import ConsensusConfig, ProposalCallback, ProposalOutcome, Role
 from cluster.consensus.members.member_list import MemberList, first_members
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState

@@ -21,7 +21,7 @@ from cluster.history import hourly_and_daily_totals, totals_writer
 from cluster.history.chunks import chunk_codec, inverted_index, search_skip_hashes
 from cluster.history.chunks.chunk_codec import Chunk, Values
 from cluster.history.chunks.inserts import Inserts
-from cluster.history.finished_job_conversion import spec_bytes
+from cluster.history.job_rows_to_records import spec_bytes
 from cluster.history.schema import transaction
 from cluster.history.sqlite_store import Store
 from cluster.machine.shared_value_types import JobSpec

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from bench.micro import replay
 from bench.micro.leader import CountingSink, Leader
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import AttemptError
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper

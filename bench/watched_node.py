@@ -20,8 +20,8 @@ from collections import Counter
 from pathlib import Path
 
 import cluster.main
-from cluster.api.jobs import proposal_helpers
-from cluster.api.undo import resource
+from cluster.api.jobs import write_route_helpers
+from cluster.api.undo import undo_routes
 from cluster.vitals.stack_dumps import stack_line
 
 TICK_S = 0.005
@@ -63,7 +63,7 @@ class Pulse:
 def main() -> int:
     settle, data = cluster.main._settle_memory, sys.argv[sys.argv.index("--data") + 1]
 
-    for module in (proposal_helpers, resource):
+    for module in (write_route_helpers, undo_routes):
         for name in ("ROWS_PER_S", "IN_BULK_PER_S"):
             setattr(module, name, getattr(module, name) * int(os.environ.get("HURRY", "1")))
 

@@ -22,8 +22,8 @@ from cluster.api.access.bootstrap_admin_key import (
 from cluster.api.access.no_auth_warning import log_notice
 from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.app import build_app
+from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION
 from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.http.interruption import INTERRUPTION
 from cluster.api.http.tls import LOOK_S, ServerCertificate
 from cluster.api.workers.stream import CONNECTIONS
 from cluster.machine.access.api_keys import Key

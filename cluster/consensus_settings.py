@@ -11,7 +11,7 @@ from typing import Any
 from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
 from cluster.consensus.members.regions_and_generations import generation_of
 from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
-from cluster.machine.levels import Support
+from cluster.machine.feature_level_support import Support
 from cluster.settings import Settings
 from cluster.vitals import memory
 from quorate.wire.package_versions import release_of

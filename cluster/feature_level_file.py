@@ -12,9 +12,9 @@ from zlib import crc32
 
 import msgspec
 
-from cluster.consensus.log.data_folder_lock import JOURNAL_FOLDER
+from cluster.consensus.log.data_folder_lock_and_checks import JOURNAL_FOLDER
 from cluster.consensus.log.file_system_interface import FILES, write_file
-from cluster.machine.levels import Support, refusal
+from cluster.machine.feature_level_support import Support, refusal
 
 FILE = "feature-level.json"
 ADVICE = "move it away and start the node again, because the log also records the feature level"

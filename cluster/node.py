@@ -30,13 +30,13 @@ from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
 from cluster.actors.maintenance.dead_letter_step_pruner import DeadStepPruner
 from cluster.actors.maintenance.feature_level_upgrader import Upgrader
 from cluster.actors.maintenance.missing_leader_logging import LeaderWatch
-from cluster.actors.maintenance.standby_status import RegionWatch
+from cluster.actors.maintenance.standby_region_monitor import RegionWatch
 from cluster.actors.payloads.command_encryption import Sealer
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.proposals.result_waiters import Waiters
 from cluster.actors.proposals.submission_merging import Submissions
+from cluster.actors.schedules.fire_time_calculator import Planner
 from cluster.actors.schedules.launch_fast_path import PromptLauncher
-from cluster.actors.schedules.occurrence_queries import Planner
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import CellHooks, Services
@@ -67,7 +67,7 @@ from cluster.consensus_settings import consensus_config, release
 from cluster.feature_level_file import LevelError, LevelFile
 from cluster.history import History
 from cluster.machine.cells import identity
-from cluster.machine.levels import OWN, Support
+from cluster.machine.feature_level_support import OWN, Support
 from cluster.policy.timing import RELEASES
 from cluster.preflight import NodeStartError, prepare_folder, require_free, require_store
 from cluster.projections.metrics import Metrics
@@ -347,7 +347,7 @@ class Node:
         services = self.services
         is_needed = self.settings.restore_awaits_cells or identity(self.raft.state) is not None
         if services.cells is None and is_needed:
-            from cluster.cells.runtime import CellRuntime
+            from cluster.cells.node_integration import CellRuntime
 
             services.cells = CellRuntime(services, self.serving.check_workers)
         return services.cells

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from cluster.backup import BackupError
 from cluster.consensus import ConsensusConfig, ConsensusStartError, check_tls
-from cluster.consensus.log.data_folder_lock import IDENTITY_FILE, DataFolder
+from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE, DataFolder
 from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.members.identity import decode_identity
 from cluster.settings import parse_address

@@ -36,8 +36,15 @@ from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import decode_batch, encode_entry
 from cluster.machine.effects import Asked, Concern, Effects, EffectsListener, Listeners
-from cluster.machine.incarnation.restored_counters import after_failover, opening
-from cluster.machine.levels import BASE_LEVEL, ISOLATION, OWN, MemberLevels, Support, refusal
+from cluster.machine.feature_level_support import (
+    BASE_LEVEL,
+    ISOLATION,
+    OWN,
+    MemberLevels,
+    Support,
+    refusal,
+)
+from cluster.machine.incarnation.counter_values_after_restore import after_failover, opening
 from cluster.machine.state import State
 from cluster.step_result_spilling import StepStore
 

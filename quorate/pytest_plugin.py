@@ -14,13 +14,13 @@ import pytest
 
 if TYPE_CHECKING:
     from .clients.sync import LoopThread
-    from .testing.fake_cluster import SubmittedJobs
+    from .testing.eager_cluster import SubmittedJobs
 
 
 @pytest.fixture
 def quorate_submitted() -> Iterator[SubmittedJobs]:
     """Records the jobs that the test submits, in order, without running them."""
-    from .testing.fixtures_for_all_apps import submitted
+    from .testing.pytest_fixture_support import submitted
 
     with submitted() as jobs:
         yield jobs
@@ -29,7 +29,7 @@ def quorate_submitted() -> Iterator[SubmittedJobs]:
 @pytest.fixture
 def quorate_eager() -> Iterator[SubmittedJobs]:
     """Records the jobs that the test submits, and runs each one before `submit` returns."""
-    from .testing.fixtures_for_all_apps import eager
+    from .testing.pytest_fixture_support import eager
 
     with eager() as jobs:
         yield jobs
@@ -66,7 +66,7 @@ def quorate_node(
 def quorate_worker(quorate_node: str, _quorate_thread: LoopThread) -> Iterator[str]:
     """Runs a worker for all tasks imported so far, and directs the program's submissions to
     `quorate_node`, so that jobs really run. Provides the node's URL."""
-    from .testing.fixtures_for_all_apps import working
+    from .testing.pytest_fixture_support import working
 
     with working(quorate_node, _quorate_thread):
         yield quorate_node

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from .application.context import current
 from .application.tasks import must_be_awaited
 from .clients.durations import Duration, to_seconds
-from .clients.uploads import without_credentials
+from .clients.upload_file_to_url import without_credentials
 from .errors import NonRetryable, QuorateError, RetryLater
 from .utils.minimal_thread_pool import run_apart
 

@@ -29,7 +29,7 @@ from cluster.consensus import (
 from cluster.consensus.members.member_list import Member, MemberList, Standing
 from cluster.consensus.public_types import RoleCallback
 from cluster.machine.commands import Command, decode_batch
-from cluster.machine.levels import Support
+from cluster.machine.feature_level_support import Support
 from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings

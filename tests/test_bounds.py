@@ -9,7 +9,7 @@ import pytest
 
 from cluster.api.http import worker_websocket_relay
 from cluster.api.jobs import output_limits
-from cluster.api.jobs.lookup import PAGE_BYTES_MAX
+from cluster.api.jobs.lookup_and_listing import PAGE_BYTES_MAX
 from cluster.api.workers import frame_codec
 from cluster.consensus.network import message_format
 from cluster.consensus.replication import replicator

@@ -20,7 +20,7 @@ from quorate.cli import main
 from quorate.clients.resources.backups import Backups
 from quorate.clients.resources.debug import DebugBundles
 from quorate.clients.transport import Transport
-from quorate.clients.uploads import upload
+from quorate.clients.upload_file_to_url import upload
 from quorate.utils.atomic_files import NewFile, sync_folder
 
 

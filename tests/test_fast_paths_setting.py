@@ -21,7 +21,7 @@ from cluster.api.http.fast_result_waits import JobWaits
 from cluster.api.jobs.cached_plans import Plans
 from cluster.api.workers import durable_step_frames
 from cluster.consensus.raft_protocol import Core
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from quorate import Client
 from quorate.clients.job_request_builder import JobRequest
 from quorate.testing import free_port

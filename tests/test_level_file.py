@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cluster.feature_level_file import FILE, LevelError, LevelFile
-from cluster.machine.levels import Support
+from cluster.machine.feature_level_support import Support
 
 
 def test_a_folder_remembers_its_level(tmp_path: Path) -> None:

@@ -22,8 +22,8 @@ from cluster.machine.durable import table
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.step_journal import CLEAN_UP, AdvanceFunctions, Record, Save
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.jobs.ending.failed_attempts import cancelled_for
-from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo import log as undo_log

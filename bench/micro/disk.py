@@ -14,7 +14,7 @@ from cluster.consensus.log.records import BASE, ENTRY, record
 from cluster.consensus.log.recovery import Recovered
 from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.history.chunks.merging import SPAN_MS_MAX, Merger
-from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.sqlite_store import Store
 from cluster.machine.commands import encode_batch
 

@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from bench.micro import replay
 from bench.micro.timing import Step, Work
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
@@ -23,8 +23,8 @@ from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock, SystemClock
 from cluster.consensus import ConsensusConfig
 from cluster.machine.commands import JobGroup, SubmitJobs
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.limits.table import SetLimit, rate_of
 from cluster.raft_state import RaftState
 from quorate.testing.memory_node import SoleConsensus

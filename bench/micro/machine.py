@@ -11,7 +11,7 @@ from bench.micro.timing import Step, Work
 from cluster.machine import snapshot
 from cluster.machine.commands import Batch, CancelJobs, FireSchedule, PutSchedule, RaiseLevel
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.state import State
 
 HOUR_MS = 3_600_000

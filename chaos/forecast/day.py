@@ -13,9 +13,9 @@ import msgspec
 
 from chaos.sim.node import SimNode
 from chaos.sim.world import World
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import AttemptError
-from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.pruning_and_merging import Maintenance
 from cluster.history.sqlite_store import Store
 from cluster.insight.forecast.child_job_discovery import live_runs

@@ -35,7 +35,7 @@ from cluster.machine.commands import (
     decode_batch,
     encode_batch,
 )
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from quorate.testing.simulation.loop import run_virtual

@@ -18,16 +18,16 @@ from unittest.mock import patch
 from chaos.sim.checkers import INVARIANTS_EVERY, Checker
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.schedules.launch_fast_path import PromptLauncher
-from cluster.history.finished_job_conversion import record_of
+from cluster.history.job_rows_to_records import record_of
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import assign_and_complete
 from cluster.machine.jobs.storage import blocks, bulk_fast_paths, slices
 from cluster.machine.jobs.storage.snapshot_columns import job_columns
 from cluster.machine.jobs.storage.table import single_jobs
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.state import State
 
 if TYPE_CHECKING:

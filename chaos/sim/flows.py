@@ -11,10 +11,10 @@ from chaos.sim.client import RETRY, SimClient
 from cluster.machine.command_results import Locked, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, Command, SubmitLinked
 from cluster.machine.effects import Effects, ready_rows
-from cluster.machine.events import SendEvent
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.published_events import SendEvent
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import (
     ITEM,

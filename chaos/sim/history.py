@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from cluster.history import FinishedJob, PastEvent
-from cluster.history.finished_job_conversion import record_of
 from cluster.history.hourly_and_daily_totals import Key, Total
+from cluster.history.job_rows_to_records import record_of
 from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 

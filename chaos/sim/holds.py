@@ -18,7 +18,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import has
 from cluster.machine.workflows.table import WORKFLOWS
-from cluster.schedule_plan import COUNT_MAX
+from cluster.schedule_timing_types import COUNT_MAX
 
 if TYPE_CHECKING:
     from chaos.sim.node import SimNode

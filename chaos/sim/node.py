@@ -25,7 +25,7 @@ from cluster.consensus import Consensus, ConsensusConfig
 from cluster.history import FinishedJob
 from cluster.history.hourly_and_daily_totals import Key, Total
 from cluster.machine.effects import Effects
-from cluster.machine.levels import HIGHEST_LEVEL, OWN, Support
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, OWN, Support
 from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings

@@ -14,8 +14,8 @@ from chaos.sim.client import RETRY, SimClient
 from cluster.machine.command_results import Numbered, PerJob, Rejected, Undone
 from cluster.machine.commands import CancelJobs, JobGroup
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import RELAYS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import RELAYS
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.log import BeginUndo, Undo
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from cluster.machine.commands import RaiseLevel, encode_entry
-from cluster.machine.levels import BASE_LEVEL, COMMAND_LEVELS, HIGHEST_LEVEL, MANY
+from cluster.machine.feature_level_support import BASE_LEVEL, COMMAND_LEVELS, HIGHEST_LEVEL, MANY
 from cluster.raft_state import BatchCallback, RaftState
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from chaos.sim.world import World, owned_task
 from cluster.api.workers.scaling import pools_of, view_of
 from cluster.history.hourly_and_daily_totals import Key as TotalKey
 from cluster.history.hourly_and_daily_totals import Total
-from cluster.insight.scaling.scaling import Scaling
+from cluster.insight.scaling.recommendation_service import Scaling
 from cluster.machine.commands import JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec

@@ -15,13 +15,13 @@ from chaos.sim.history import SimHistory
 from cluster.clock import Clock, ManualClock
 from cluster.consensus import ConsensusConfig
 from cluster.history import PastEvent
-from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.pruning_and_merging import Maintenance
 from cluster.history.sqlite_store import Store
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Command, RaiseLevel, encode_batch
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.levels import HIGHEST_LEVEL, Support
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, Support
 from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings

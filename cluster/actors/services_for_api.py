@@ -18,23 +18,23 @@ from cluster.actors.proposals.quota_reservations import QuotaReservations
 from cluster.actors.step_backpressure import StepRoom
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
-from cluster.insight.scaling.scaling import Scaling
+from cluster.insight.scaling.recommendation_service import Scaling
 from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, backlogs
 from cluster.machine.state import State
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.assignment_encoding import Assigned
+    from cluster.actors.dispatch.assignment_wire_format import Assigned
     from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
     from cluster.actors.history.gap_fetcher import Fetcher
     from cluster.actors.history.member_removal_check import RemovalCheck
     from cluster.actors.maintenance.backup_scheduler import BackupScheduler
     from cluster.actors.maintenance.feature_level_upgrader import Upgrader
-    from cluster.actors.maintenance.standby_status import RegionWatch
+    from cluster.actors.maintenance.standby_region_monitor import RegionWatch
     from cluster.actors.payloads.tenant_key_cache import DataKeys
     from cluster.actors.proposals.proposer import Proposer
     from cluster.actors.proposals.result_waiters import Waiters
     from cluster.actors.proposals.submission_merging import Submissions
-    from cluster.actors.schedules.occurrence_queries import Planner
+    from cluster.actors.schedules.fire_time_calculator import Planner
     from cluster.actors.time.clock_skew_monitor import ClockWatch
     from cluster.actors.time.time_corrector import TimeCorrector
     from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
@@ -158,8 +158,8 @@ class Sink(Protocol):
 
 
 class CellHooks(Protocol):
-    """What the API asks of `cluster.cells.runtime.CellRuntime`, which documents the methods. The
-    types are those of the API, which this layer does not know."""
+    """What the API asks of `cluster.cells.node_integration.CellRuntime`, which documents the
+    methods. The types are those of the API, which this layer does not know."""
 
     @property
     def is_ready(self) -> bool: ...

@@ -7,8 +7,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from cluster.actors.alerts.conditions_and_transitions import (
+    EACH,
+    SCOPES,
+    WATCHES,
+    Watch,
+    describe_scope,
+)
 from cluster.actors.alerts.incident_commands import acknowledgement, ends
-from cluster.actors.alerts.incident_rules import EACH, SCOPES, WATCHES, Watch, describe_scope
 from cluster.actors.alerts.watched_values import RUN_FAILED
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
@@ -18,10 +24,10 @@ from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import seconds_or_none, time_field
-from cluster.api.jobs.lookup import cursor_of, job_id_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, job_id_of, place_in
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import in_slices
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
@@ -38,7 +44,7 @@ from cluster.machine.alerts.table import (
 )
 from cluster.machine.checkins import NOUN as CHECKIN
 from cluster.machine.checkins import checkins
-from cluster.machine.levels import HOLDS, ISOLATION
+from cluster.machine.feature_level_support import HOLDS, ISOLATION
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 from quorate.wire import alerts as wire
 from quorate.wire.alerts import AlertView, EscalationView, IncidentView

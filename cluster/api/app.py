@@ -19,7 +19,7 @@ from cluster.api.access.auth_middleware import GUARD, Guard
 from cluster.api.access.principals import Keyring
 from cluster.api.access.quota_enforcement import SUBMISSIONS, SubmissionQuotas
 from cluster.api.access.response_decryption import Decryption
-from cluster.api.dashboard import live_counts as counts_stream
+from cluster.api.dashboard import job_count_event_stream as counts_stream
 from cluster.api.endpoint_framework import (
     HISTORY_HEADER,
     KEPT,
@@ -30,10 +30,10 @@ from cluster.api.endpoint_framework import (
     places,
 )
 from cluster.api.errors import ProblemError, method_not_allowed, problem_of
+from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION, Interruption
 from cluster.api.http.connection_timeouts import HANDLER_ARGS
 from cluster.api.http.cross_site_protection import Origins
 from cluster.api.http.forwarding import Forwarding, session_context
-from cluster.api.http.interruption import INTERRUPTION, Interruption
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from cluster.api.http.request_body_decoding import explain_read_only_fields
 from cluster.api.http.response_cache import SharedAnswers

@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 from cluster.actors.alerts.actor_setup import sender_of
 from cluster.actors.alerts.notification_formats import UNREADABLE, Message, library_key
+from cluster.actors.alerts.notification_sender import NotSent, decrypted_channel
 from cluster.actors.alerts.notification_worker import delivery_note
-from cluster.actors.alerts.send_attempt import NotSent, decrypted_channel
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.quota_enforcement import require_below_count_limit
@@ -21,17 +21,17 @@ from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import views
 from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
 from cluster.machine.alerts.table import Alert, Escalation, Incident, alerts, escalations
-from cluster.machine.levels import HOLDS
-from cluster.machine.queues import MESSAGES, Kind
+from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.queue_and_task_controls import MESSAGES, Kind
 from cluster.machine.state import State
 from quorate.wire.base import Items
 from quorate.wire.channels import HTTP, SMTP, ChannelRequest, ChannelView, DeliveryView
 from quorate.wire.parsing.job_fields import Label
-from quorate.wire.parsing.secrets_in_urls import MailAddress, filled_url
+from quorate.wire.parsing.substitute_secrets_in_urls import MailAddress, filled_url
 
 REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")
 WARNINGS_MAX = 5

@@ -21,8 +21,8 @@ from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_field
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine.checkins import (
     MESSAGE_CHARACTERS_MAX,
@@ -35,7 +35,7 @@ from cluster.machine.checkins import (
 )
 from cluster.policy.next_expected_checkin import expected_ms
 from cluster.policy.timing import TimingError
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.base import Page
 from quorate.wire.checkins import CheckinRequest, CheckinView
 from quorate.wire.parsing.job_fields import AddressName, Label

@@ -8,11 +8,11 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import OPERATE, OPERATE_TENANT
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import require_level
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.limits import limit_answer, subject_of
 from cluster.api.tasks import task_answer, task_of
 from cluster.machine import views
-from cluster.machine.levels import SHARING
+from cluster.machine.feature_level_support import SHARING
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Subject
 from quorate.wire.limits import BreakerRequest, LimitView

@@ -21,16 +21,16 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import fields
 
-from cluster.actors.proposals.leadership_proof import LeadershipProof
+from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import Need
 from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import of_leader
-from cluster.api.http.explicit_secret_references import needs_resolving, resolved_body
 from cluster.api.http.idempotency import Answers
 from cluster.api.http.query_decoding import check_places, decode_query
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
+from cluster.api.http.secret_references_in_body import needs_resolving, resolved_body
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
 
 B = TypeVar("B")

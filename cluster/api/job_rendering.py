@@ -18,15 +18,15 @@ from cluster.api.access.queue_scope import unique_key_of
 from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.jobs.unique_key_format import shown_key
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.creator_tag import split_tags
+from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import read_notes
-from cluster.machine.jobs.ending.outcome_encoding import as_json
+from cluster.machine.jobs.ending.outcome_json_for_dependents import as_json
 from cluster.machine.shared_value_types import RetrySpec
 from cluster.machine.views import JobView
 from cluster.machine.workers.attempt_cost import Spent, micros
 from cluster.machine.workers.job_requirements import PARTS, Wants
 from cluster.policy.dispatch import shut
-from cluster.projections.job_gate_facts import facts_of
+from cluster.projections.gate_facts_from_job_view import facts_of
 from quorate.wire import jobs as wire
 from quorate.wire.jobs import TimelineEvent
 

@@ -22,13 +22,13 @@ from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup import cursor_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
 from cluster.api.jobs.name_validation import check_label, refuse
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.base import pagination as pages
-from cluster.machine.levels import SHARING
+from cluster.machine.feature_level_support import SHARING
 from cluster.machine.limits.circuit_breakers import PROBE_MS
 from cluster.machine.limits.table import (
     NO_RATE,
@@ -40,7 +40,7 @@ from cluster.machine.limits.table import (
     rate_of,
     rate_text,
 )
-from cluster.schedule_plan import COUNT_MAX
+from cluster.schedule_timing_types import COUNT_MAX
 from quorate.wire.base import Page
 from quorate.wire.limits import RATE_TEXT, KeyPauseRequest, LimitChange, LimitRequest, LimitView
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label

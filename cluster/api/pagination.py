@@ -13,7 +13,7 @@ from cluster.api.access.principals import WHO
 from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.endpoint_framework import Call, ReadQuery
 from cluster.api.errors import refusal
-from cluster.api.jobs.lookup import cursor_of, fitting_answers, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, fitting_answers, place_in
 from cluster.machine.base.named_resources import NamedRows
 from cluster.machine.base.sorted_dict import Search
 from cluster.machine.command_results import Rejected

@@ -20,21 +20,21 @@ from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup import cursor_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
 from cluster.api.jobs.many.bulk_cancel_retry_status import cancel_in_parts
 from cluster.api.jobs.many.selection import live_by_filter
-from cluster.api.jobs.proposal_helpers import MANY_PATIENCE_S, propose
+from cluster.api.jobs.write_route_helpers import MANY_PATIENCE_S, propose
 from cluster.api.limits import More, limit_command, set_limit
 from cluster.api.pagination import CURSOR_CHARACTERS_MAX
 from cluster.api.shared_query_types import PageQuery
-from cluster.api.undo.record_creation import open_undo
+from cluster.api.undo.begin_undoable_operation import open_undo
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import OF_TENANT
 from cluster.machine.base import pagination as pages
 from cluster.machine.commands import CancelJobs
-from cluster.machine.levels import HOLDS, REPAIRS, SHARING
+from cluster.machine.feature_level_support import HOLDS, REPAIRS, SHARING
 from cluster.machine.limits.table import Limit, Subject, rate_text
-from cluster.machine.queues import EVERY, Kind, SetControl
+from cluster.machine.queue_and_task_controls import EVERY, Kind, SetControl
 from cluster.machine.views import JobFilter, QueueView
 from quorate.wire import queues as wire
 from quorate.wire.base import Page

@@ -37,7 +37,7 @@ from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.jobs.request_to_job_groups import callback_of
 from cluster.api.schedules.task_defaults_sync import follow_at_once
 from cluster.machine.command_results import Rejected
-from cluster.machine.levels import ISOLATION
+from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.task_declarations import (
     DEFINITION_BYTES_MAX,
     Declaration,

@@ -19,7 +19,7 @@ from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.limits import More, breaker_texts, limit_command, set_limit
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.queues import limit_texts, note_of, set_control
@@ -29,7 +29,7 @@ from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.tenant_task_names import OF_TENANT, named
 from cluster.machine.base import pagination as pages
-from cluster.machine.levels import HOLDS, ISOLATION
+from cluster.machine.feature_level_support import HOLDS, ISOLATION
 from cluster.machine.limits.table import Subject
 from cluster.machine.task_declarations import DeleteDeclaration, row_name
 from quorate.wire import tasks as wire

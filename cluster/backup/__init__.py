@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 from .errors import BackupError
 
 if TYPE_CHECKING:
-    from .archive_detection import open_bundle
     from .manifest import Manifest
+    from .open_compressed_backup import open_bundle
     from .tar_format import Bundle
 
 __all__ = ["BackupError", "Bundle", "Manifest", "open_bundle"]
@@ -30,6 +30,6 @@ def __getattr__(name: str) -> Any:
     """Import the other public names lazily, because most nodes need only `BackupError`."""
     if name not in __all__:
         raise AttributeError(f"module 'cluster.backup' has no attribute {name!r}")
-    from . import archive_detection
+    from . import open_compressed_backup
 
-    return getattr(archive_detection, name)
+    return getattr(open_compressed_backup, name)

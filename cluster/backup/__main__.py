@@ -17,19 +17,19 @@ from typing import Any
 import msgspec
 
 from cluster.clock import SystemClock
-from cluster.machine.incarnation.restored_counters import TOKEN_MAX
-from cluster.machine.levels import ISOLATION
+from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.incarnation.counter_values_after_restore import TOKEN_MAX
 from cluster.settings import Settings, SettingsError, without_credentials
 from quorate.wire.parsing.timestamps import parse_moment
 from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
-from .archive_detection import open_bundle
 from .archived_log_coverage import reach
 from .errors import BackupError
 from .listing import chosen, folder_of, fuller, has_log, listed
 from .log_archive import Target, utc
 from .manifest import Manifest
 from .object_store import fetched, fetched_log, is_address
+from .open_compressed_backup import open_bundle
 from .restore import Restored, restore, verify
 from .restored_state_cleanup import IDS_SKIPPED, SPEAK, allows_fencing
 from .tar_format import Bundle

@@ -16,12 +16,12 @@ from cluster.machine import snapshot
 from cluster.machine.commands import decode_batch
 from cluster.machine.state import State
 
-from .archive_detection import open_bundle
 from .errors import BackupError
 from .listing import Listed, listed
 from .log_archive import Replayed, Target, read_entries, readable_files, replay, utc
 from .manifest import STATE
 from .object_store import fetched
+from .open_compressed_backup import open_bundle
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ from typing import BinaryIO
 
 from cluster.history.transfer.gaps import between, without
 
-from .archive_detection import manifest_of
 from .manifest import Manifest
+from .open_compressed_backup import manifest_of
 
 Stretches = list[tuple[int, int]]
 

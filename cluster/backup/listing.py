@@ -15,7 +15,6 @@ from typing import BinaryIO
 
 from cluster.history.transfer.gaps import without
 
-from .archive_detection import manifest_of, open_plain
 from .atomic_files import PART
 from .errors import BackupError
 from .folder_ownership import MARK
@@ -25,6 +24,7 @@ from .log_archive import COPY as LOG
 from .log_archive import utc
 from .manifest import MANIFEST, Manifest, decode_manifest
 from .object_store import Store, is_address, reason
+from .open_compressed_backup import manifest_of, open_plain
 
 # In a store, only objects with these suffixes are opened.
 ENDINGS = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zip")

@@ -30,9 +30,9 @@ from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from quorate.wire.archived_log_format import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCED, record, synced
 
-from .archive_detection import DAMAGED, opened
 from .atomic_files import make_folder
 from .errors import BackupError
+from .open_compressed_backup import DAMAGED, opened
 
 # In an object store, the name also has the last index.
 NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")

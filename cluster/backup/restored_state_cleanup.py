@@ -3,7 +3,7 @@
 The old workers are removed, so each running job loses its attempt and is retried or becomes a dead
 letter. Job and worker ids that the old cluster may have issued since the backup are skipped, so
 that no id is reused. The first leader skips more, because a backup can be restored twice (see
-`cluster.machine.incarnation.restored_counters`).
+`cluster.machine.incarnation.counter_values_after_restore`).
 
 The old cluster may still be running while someone tests the restored copy. Alerts are therefore
 paused until an operator resumes them, so that they are not mistaken for the old cluster's.
@@ -16,9 +16,9 @@ from collections.abc import Sequence
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, RaiseLevel, RemoveWorker
 from cluster.machine.effects import Finished
-from cluster.machine.incarnation.restored_counters import await_life
-from cluster.machine.levels import ISOLATION, MANY, REPAIRS
-from cluster.machine.queues import MESSAGES, SetControl
+from cluster.machine.feature_level_support import ISOLATION, MANY, REPAIRS
+from cluster.machine.incarnation.counter_values_after_restore import await_life
+from cluster.machine.queue_and_task_controls import MESSAGES, SetControl
 from cluster.machine.state import State
 
 IDS_SKIPPED = 1_000_000

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from cluster.consensus import SnapshotError, SnapshotFileError, read_copy
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.feature_levels import RELAYS
 from cluster.machine.state import State
 
 from .atomic_files import replace_file

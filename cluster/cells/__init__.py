@@ -10,7 +10,8 @@ cells, the placement of tenants, the API keys and the sign-ons (`cluster.machine
 * `target_cell_lookup` decides which cell a request concerns, and `router` forwards the request
   there.
 * `peer_cell_client` chooses a node of another cell, and sends requests to it.
-* `runtime` connects these parts, and keeps a restored cell idle until its directory is current.
+* `node_integration` connects these parts, and keeps a restored cell idle until its directory is
+  current.
 * `split_coordinator` moves tenants into a new cell, and `split_routes` has its HTTP API.
 * `routes` has the HTTP API that adds cells and places tenants.
 

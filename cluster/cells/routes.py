@@ -22,13 +22,13 @@ from cluster.api.access.tenant_name_prefixes import require_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.api.nodes.health import warnings_of
 from cluster.api.pagination import in_slices
 from cluster.cells.directory_diff import SyncRequest
+from cluster.cells.node_integration import MSGPACK, CellRuntime
 from cluster.cells.peer_cell_client import Peers, own_urls
-from cluster.cells.runtime import MSGPACK, CellRuntime
 from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access import views as access_views
@@ -45,8 +45,8 @@ from cluster.machine.cells import (
     Urls,
 )
 from cluster.machine.command_results import Rejected
-from cluster.machine.levels import ISOLATION
-from cluster.machine.queues import SomeQueues
+from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.views import JobFilter
 from quorate.wire.base import Items
 from quorate.wire.cells import CellRequest, CellView, TenantCellRequest, TenantCellView

@@ -26,7 +26,7 @@ from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Keyring
 from cluster.api.errors import ProblemError, problem_of
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.cells.peer_cell_client import Peers
 from cluster.consensus import MembershipError
 from cluster.consensus.snapshots.new_cluster_from_member import write_successor

@@ -8,9 +8,9 @@ from cluster.api.access.role_permissions import ADMIN, NODE, READ
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.cells.node_integration import CellRuntime
 from cluster.cells.peer_cell_client import own_urls
-from cluster.cells.runtime import CellRuntime
 from cluster.cells.split_coordinator import (
     MemberReport,
     Reservation,
@@ -23,7 +23,7 @@ from cluster.consensus.network.listener import split_address
 from cluster.machine import cells as tables
 from cluster.machine.cells import CELLS_MAX, HOME, CellName, PutCell
 from cluster.machine.command_results import Rejected
-from cluster.machine.levels import ISOLATION
+from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.splits import BeginSplit, CancelSplit, Split, splits
 from cluster.machine.splitting.reducers import strangers
 from quorate.wire.cells import SplitRequest, SplitView

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from .component_dependencies import Shared, Side
 from .log.full_disk_handling import Space
 from .members.rejected_by_peers import Doubts
 from .network.mesh import Connected, Disconnected, Event, Received, Refused
@@ -33,7 +34,6 @@ from .replication.follower_appends import Acceptor
 from .replication.linearizable_reads import Reads
 from .replication.message_checks import implausibility_of
 from .replication.replicator import Replicator
-from .shared_dependencies import Shared, Side
 from .snapshots.install import Installer
 
 

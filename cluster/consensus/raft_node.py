@@ -18,7 +18,7 @@ from cluster.scratch_files import Scratch, ScratchError
 from .counters import Counters
 from .io_interfaces import Host, HostDisk, HostNetwork, RealHost
 from .log.compacted_log_archive import open_past
-from .log.data_folder_lock import DataFolder
+from .log.data_folder_lock_and_checks import DataFolder
 from .log.journal import Journal
 from .log.recovery import Recovered, read_journal, settle
 from .log.segments import Batch, SegmentFiles

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from .component_dependencies import Shared
 from .counters import Counters
 from .log.full_disk_handling import Space
 from .log.hung_disk_detector import DiskWatch
@@ -54,7 +55,6 @@ from .replication.proposals import Proposals
 from .replication.replicator import Replicator
 from .replication.replies_awaiting_fsync import SendQueue
 from .safety_guards import Guards
-from .shared_dependencies import Shared
 from .snapshots.install import Installer
 from .snapshots.receive import Arrived
 from .snapshots.store import SnapshotStore

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Self
 from cluster.clock import Clock, SystemClock
 from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.finished_job_conversion import FinishedBatch, record_of, size_bytes
+from cluster.history.job_rows_to_records import FinishedBatch, record_of, size_bytes
 from cluster.history.pruning_and_merging import Maintenance
 from cluster.history.reader_threads import Readers
 from cluster.history.record_types import FinishedJob, HistoryError, PastEvent, Query
@@ -35,13 +35,13 @@ from cluster.history.sqlite_store import Store
 from cluster.history.step_journals import StepJournalHistory
 from cluster.history.transfer.gap_tracker import MissingHistory
 from cluster.history.transfer.gaps import Gap, total_entries
-from cluster.history.transfer.peer_exchange_thread import Exchange
+from cluster.history.transfer.send_and_receive_thread import Exchange
 from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.lifecycle import STATUS
-from cluster.machine.queues import SomeQueues
-from cluster.vitals.cpu_thread_throttling import AT_ONCE, Pace
+from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.vitals.throttle_background_threads import AT_ONCE, Pace
 
 if TYPE_CHECKING:
     from cluster.history.reader_threads import Readers

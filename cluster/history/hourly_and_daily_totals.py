@@ -21,8 +21,8 @@ import msgspec
 
 from cluster.history.chunks import search_skip_hashes
 from cluster.history.chunks.chunk_codec import Chunk
-from cluster.history.chunks.collapsed_rows_for_totals import SAID, Ends, WeightedRows
 from cluster.history.chunks.inserts import BAND_BITS
+from cluster.history.chunks.weighted_rows_for_aggregation import SAID, Ends, WeightedRows
 from cluster.history.record_types import HistoryDamagedError
 from cluster.history.retry_and_arrival_totals import RetryTotals, first_due, tries_of
 from cluster.machine.workers.attempt_cost import PAID_MAX, Spent

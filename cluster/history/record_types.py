@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import msgspec
 
 from cluster.machine.jobs.description_and_metadata import Search
-from cluster.machine.queues import SomeQueues
+from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.workers.attempt_cost import Use
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from cluster.history.chunks.collapsed_rows_for_totals import WeightedRows
+from cluster.history.chunks.weighted_rows_for_aggregation import WeightedRows
 
 FAILED = ("failed", "timeout")  # outcomes that count towards a job's failures
 DUE_STEP_MS = 600_000

@@ -36,7 +36,7 @@ from cluster.history.chunks.cache import ChunkCache
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import BAND_BITS, OTHER_STATUS_BIT, STATUS_BITS, Inserts
 from cluster.history.chunks.recent_chunks import RecentChunks
-from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.record_types import (
     FinishedJob,
     HistoryDamagedError,
@@ -48,7 +48,7 @@ from cluster.history.schema import check, connect, failure, set_aside, transacti
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import Gap
 from cluster.machine.durable.step_journal import Function
-from cluster.machine.queues import SomeQueues
+from cluster.machine.queue_and_task_controls import SomeQueues
 
 CACHE_BYTES = 32 << 20
 # Limits for one slice of a listing, so that other searches get a turn.

@@ -23,10 +23,16 @@ from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Unreadable
 from cluster.machine.effects import Effects, new_effects
+from cluster.machine.feature_level_support import (
+    BASE_LEVEL,
+    HIGHEST_LEVEL,
+    REPAIRS,
+    SHARING,
+    is_known,
+)
 from cluster.machine.jobs import lock_handover
 from cluster.machine.jobs.ending import follow_ups_after_stop
 from cluster.machine.jobs.links import follow_up_immediate_dispatch, job_end_watchers
-from cluster.machine.levels import BASE_LEVEL, HIGHEST_LEVEL, REPAIRS, SHARING, is_known
 from cluster.machine.locks import new_leader
 from cluster.machine.nouns import NOUNS
 from cluster.machine.schedules.overlap import settle

@@ -14,12 +14,12 @@ from msgspec import Struct
 from sortedcontainers import SortedDict
 
 from cluster.machine.base.column_validation import is_increasing, same_length
-from cluster.machine.base.levels import BASE_LEVEL
+from cluster.machine.base.feature_levels import BASE_LEVEL
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.sorted_dict import Search
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Count
+from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

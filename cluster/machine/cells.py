@@ -20,11 +20,11 @@ from msgspec.structs import replace
 from cluster.machine.access.api_keys import Key, KeyId, Opening
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.sign_ons import SignOn, SignOns
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Count
+from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.base.named_resources import (
     Delete,
     Name,
@@ -24,7 +24,7 @@ from cluster.machine.base.named_resources import (
 from cluster.machine.base.noun import SEALED_GROWTH, Noun
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Count, Ms, Plan, key_bucket
+from cluster.schedule_timing_types import Count, Ms, Plan, key_bucket
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -3,8 +3,8 @@
 A command carries the leader's decisions (`retry_at_ms`, `next_fire_ms`, ids chosen by the
 dispatcher), never formulas, so policies can change between releases while old logs replay exactly.
 Tags are append-only, and fields are appended with defaults; `tests/machine/test_golden_log.py`
-checks that. `levels` decides which commands a mixed-release cluster may use. This module also
-re-exports the commands for jobs, schedules, calendars and workers.
+checks that. `feature_level_support` decides which commands a mixed-release cluster may use. This
+module also re-exports the commands for jobs, schedules, calendars and workers.
 
 The decoder checks what needs no state: the bounds of numbers, and that columns have equal lengths.
 Reducers may rely on both.
@@ -21,7 +21,6 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from cluster.machine.calendars import DeleteCalendar, PutCalendar
-from cluster.machine.cluster_commands import BeginLife, RaiseLevel, SetTimeBack
 from cluster.machine.jobs.change_commands import ChangeJob
 from cluster.machine.jobs.commands import (
     AssignJobs,
@@ -56,7 +55,7 @@ from cluster.machine.jobs.storage.submit_commands import (
 )
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.nouns import NOUNS
-from cluster.machine.queues import SetControl
+from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.schedules.commands import (
     DeleteSchedule,
     FireSchedule,
@@ -71,8 +70,9 @@ from cluster.machine.schedules.commands import (
     TriggerSchedule,
 )
 from cluster.machine.shared_value_types import JobChanges
+from cluster.machine.upgrade_restore_clock_commands import BeginLife, RaiseLevel, SetTimeBack
 from cluster.machine.workers.table import DrainWorker, RegisterWorker, RemoveWorker, UpdateWorker
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 
 INT64_MAX = (1 << 63) - 1
 

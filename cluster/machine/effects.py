@@ -15,13 +15,13 @@ from typing import Any, NamedTuple, Protocol
 
 from msgspec import Struct
 
-from cluster.machine.base.grouped_effect_list import RunList
+from cluster.machine.base.similar_effect_grouping import RunList
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage
 from cluster.machine.jobs.lifecycle import COMPLETED
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.limits.table import Limit, Subject
-from cluster.machine.queues import Control
+from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.shared_value_types import ScheduleEvent, WorkerSpec
 from cluster.machine.tables import Job, JobEntry, SpecRow
 from cluster.machine.workers.attempt_cost import Spent, Use

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec import Meta, Raw, Struct
 
-from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
 from cluster.machine.base.noun import all_but_name
 from cluster.machine.workflows.output_conditions import Condition
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 from quorate.wire.parsing.nesting_depth import is_too_deep
 
 if TYPE_CHECKING:

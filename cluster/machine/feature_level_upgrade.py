@@ -7,7 +7,14 @@ from cluster.machine.command_results import DONE, Result
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.effects import Effects
-from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION, LINES, REPAIRS, SHARING
+from cluster.machine.feature_level_support import (
+    CORRECTIONS,
+    HOLDS,
+    ISOLATION,
+    LINES,
+    REPAIRS,
+    SHARING,
+)
 from cluster.machine.state import State
 from cluster.machine.workflows.unique_keys import give_keys
 from cluster.machine.workflows.wait_steps import arm_pause_deadline

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
 from cluster.machine.base.noun import SEALED_GROWTH
 from cluster.machine.event_rules import audited_job
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

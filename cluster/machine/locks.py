@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.sorted_dict import Ordered, Search, names_after
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.command_results import DONE, Locked, Rejected, Result
-from cluster.schedule_plan import Count, Ms, key_bucket
+from cluster.schedule_timing_types import Count, Ms, key_bucket
 from quorate.wire.locks import PLACES_MAX
 
 if TYPE_CHECKING:
@@ -236,8 +236,8 @@ class Locks(Rows[str, Lock]):
 
 def _new_token(state: State) -> int:
     """Return a fencing token that is larger than all earlier ones. A restored cluster has a
-    separate counter (see `incarnation.restored_counters`). Any other cluster draws from the job id
-    counter."""
+    separate counter (see `incarnation.counter_values_after_restore`). Any other cluster draws from
+    the job id counter."""
     if state.next_token:
         state.next_token += 1
         return state.next_token - 1

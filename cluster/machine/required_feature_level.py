@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, get_args, get_type_hints
 from msgspec import NODEFAULT, Struct
 from msgspec.structs import fields
 
-from cluster.machine.levels import COMMAND_LEVELS, FIELDS
+from cluster.machine.feature_level_support import COMMAND_LEVELS, FIELDS
 
 
 class _FieldsToCheck(NamedTuple):

@@ -14,11 +14,11 @@ from msgspec import Meta, Struct
 
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import TENANTS_MAX
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.command_results import Rejected
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -6,13 +6,20 @@ from collections.abc import Callable, Iterable, Sequence
 
 from cluster.machine.command_results import Result, Submitted
 from cluster.machine.effects import Effects, Finished
+from cluster.machine.feature_level_support import (
+    BASE_LEVEL,
+    BILLS,
+    CORRECTIONS,
+    HOLDS,
+    ISOLATION,
+    REPAIRS,
+)
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.cost_accounting import with_spent
 from cluster.machine.jobs.dead_letters.table import DeadJob
 from cluster.machine.jobs.ending.side_data_for_history import with_needs
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
-from cluster.machine.levels import BASE_LEVEL, BILLS, CORRECTIONS, HOLDS, ISOLATION, REPAIRS
 from cluster.machine.limits.circuit_breakers import end_probe
 from cluster.machine.tables import Job, Tables, Totals, new_row
 from cluster.machine.time.forward_jumps import Leap
@@ -80,7 +87,7 @@ class State:
 
     @property
     def level(self) -> int:
-        """The feature level, which all members understand: see `levels`."""
+        """The feature level, which all members understand: see `feature_level_support`."""
         return self._level
 
     @level.setter
@@ -103,7 +110,8 @@ class State:
 
     @property
     def has_holds(self) -> bool:
-        """Whether the feature level is at least HOLDS. For modules that cannot import `levels`."""
+        """Whether the feature level is at least HOLDS. For modules that cannot import
+        `feature_level_support`."""
         return self._level >= HOLDS
 
     @property

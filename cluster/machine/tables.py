@@ -35,7 +35,6 @@ from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.event_backlogs import Backlogs
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import Functions, PastEvents
-from cluster.machine.events import Events
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoints
 from cluster.machine.jobs.cost_accounting import Spending
@@ -55,8 +54,9 @@ from cluster.machine.limits.table import Limits
 from cluster.machine.locks import Locks
 from cluster.machine.mailboxes.table import Mailboxes
 from cluster.machine.nouns import NOUNS
-from cluster.machine.queues import Controls
-from cluster.machine.schedules.run_options_and_workflow import (
+from cluster.machine.published_events import Events
+from cluster.machine.queue_and_task_controls import Controls
+from cluster.machine.schedules.run_option_and_workflow_tables import (
     ScheduleLinkTable,
     ScheduleWorkflowTable,
 )
@@ -66,7 +66,7 @@ from cluster.machine.splits import Splits
 from cluster.machine.undo.log import UndoLog
 from cluster.machine.workers.table import Workers
 from cluster.machine.workflows.table import WorkflowTable
-from cluster.schedule_plan import Plan
+from cluster.schedule_timing_types import Plan
 from cluster.timerwheel import Timer
 
 __all__ = [  # re-exported, so that other modules need not know the storage package

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.access.tenant_task_names import named
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
 from cluster.machine.base.sorted_dict import Ordered
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

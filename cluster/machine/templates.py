@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedSet
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.feature_levels import RELAYS
 from cluster.machine.base.named_resources import (
     Delete,
     Name,
@@ -27,7 +27,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

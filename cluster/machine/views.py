@@ -29,7 +29,7 @@ from cluster.machine.jobs.storage.listing import (
 )
 from cluster.machine.limits.circuit_breakers import Breaker, breaker_of
 from cluster.machine.limits.table import Limit, Subject
-from cluster.machine.queues import Control, Kind, SomeQueues
+from cluster.machine.queue_and_task_controls import Control, Kind, SomeQueues
 from cluster.machine.schedules.views import (
     BackfillView,
     OccurrenceOutcome,

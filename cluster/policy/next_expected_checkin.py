@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.policy.timing import Calendars, next_occurrence
-from cluster.schedule_plan import Plan
+from cluster.schedule_timing_types import Plan
 
 NEVER_MS = 253_076_140_800_000  # 9989-08-31: the last day that every response can represent
 

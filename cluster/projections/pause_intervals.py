@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 from cluster.machine.effects import Effects, EffectsListener
 from cluster.machine.limits.table import Limit, Subject
-from cluster.machine.queues import Control
+from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.state import State
 
 CLOSURES_MAX = 1_000  # the newest intervals are kept

@@ -86,9 +86,9 @@ Runs in one rerun of a range of dates | | api.workflows.rerun_and_mark_steps.RUN
 Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
 Jobs of one step at a time | | machine.workflows.advancing.OPEN_MAX
 Result that is passed to a later step | bytes | api.jobs.output_limits.PASSED_ON_BYTES_MAX
-Name of an event | characters | machine.events.NAME_CHARACTERS_MAX
+Name of an event | characters | machine.published_events.NAME_CHARACTERS_MAX
 Time to live of an event | seconds | wire.events.TTL_SECONDS_MAX
-Event names that are stored at a time | | machine.events.EVENTS_MAX
+Event names that are stored at a time | | machine.published_events.EVENTS_MAX
 
 ## Schedules and calendars
 Cron expression | characters | wire.parsing.cron.fields.EXPRESSION_CHARACTERS_MAX

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from ..errors import RetryLater
     from ..wire.schedule_logical_time import DataInterval, LogicalTime
     from .attempts.checkpoints import Step, WorkDone
-    from .durable.blocking_calls import Threads
+    from .durable.calls_from_sync_functions import Threads
     from .durable.function_attempt import Function
     from .durable.step_store_interface import Store
     from .durable.stream_chunks import ChunkBuffer

@@ -21,7 +21,7 @@ from ..clients import payloads
 from ..clients.job_request_builder import SubmitOptions
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import header_of
-from ..wire.parsing.payload_whitespace_flags import ALONE, NAMED, marked
+from ..wire.parsing.flags_encoded_as_whitespace import ALONE, NAMED, marked
 from .context import Context
 from .payload_binding import Bind, bind, is_ended_job, members_of
 

@@ -188,7 +188,7 @@ def check_timing(schedule_id: str, fields: Mapping[str, Any]) -> None:
     """Validates cron expressions, time zone, windows, `start_at` and `end_at`. Raises
     ValueError."""
     from ..wire.parsing.cron.parse import parse
-    from ..wire.parsing.cron.window_times_of_day import time_of_day_s
+    from ..wire.parsing.cron.schedule_window_times import time_of_day_s
     from ..wire.parsing.cron.zones import zone
     from ..wire.parsing.timestamps import parse_moment
 

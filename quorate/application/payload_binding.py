@@ -4,7 +4,7 @@ A function with one parameter receives the payload itself. A function with sever
 fields of an object. So the payload changes its form when a function gains or loses its second
 parameter, and jobs of both forms exist during the deploy. A worker therefore reads both forms.
 
-The submitter marks which form an object has (see `parsing.payload_whitespace_flags`). For an
+The submitter marks which form an object has (see `parsing.flags_encoded_as_whitespace`). For an
 unmarked object, the worker tries the form of its own function first.
 """
 
@@ -23,7 +23,7 @@ import msgspec
 from ..clients import payloads
 from ..clients.response_types import EndedJob
 from ..errors import PayloadInvalid, RetryLater
-from ..wire.parsing.payload_whitespace_flags import ABSENT, ALONE, MARK_BYTES, MARKS, NAMED, NULL
+from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, ALONE, MARK_BYTES, MARKS, NAMED, NULL
 from ..wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 from .context import CURRENT, Context
 

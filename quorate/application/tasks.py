@@ -32,10 +32,10 @@ from ..clients.sync import SyncHandle
 from ..errors import PayloadInvalid, QuorateError
 from ..utils.lazy_annotations import header_of
 from ..wire.parsing.fast_byte_search import any_has
-from ..wire.parsing.payload_whitespace_flags import ABSENT, given
+from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, given
 from .compensation import Undoable
 from .computed_keys import COMPUTED, computed, is_computed
-from .durable.blocking_calls import called_directly
+from .durable.calls_from_sync_functions import called_directly
 from .durable.sync_context import SyncContext
 from .function_signatures import Signature, read_batch_signature, read_signature
 from .outbox_option import submit_to_outbox, submit_to_outbox_sync

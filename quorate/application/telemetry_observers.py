@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal
 
-from ..clients.submission_watchers import WATCHERS as WATCHERS  # noqa: PLC0414
-from ..clients.submission_watchers import SubmissionWatcher, harmless, within_all
+from ..clients.submission_telemetry_hooks import WATCHERS as WATCHERS  # noqa: PLC0414
+from ..clients.submission_telemetry_hooks import SubmissionWatcher, harmless, within_all
 from ..errors import NonRetryable, RetryLater
 from .context import Context, current
 

@@ -6,9 +6,9 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from .command_helpers import Shown, ask, done
-from .offline_commands import offline
 from .options import Commands, leaf, option
 from .output import counted, print_table
+from .server_code_subprocess import offline
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -70,7 +70,7 @@ def taking(parser: argparse.ArgumentParser) -> None:
 
 async def run_take(client: Client, args: argparse.Namespace) -> Shown:
     """Runs `quorate backup take` and `quorate cluster backup`."""
-    from ..clients.uploads import is_address, without_credentials
+    from ..clients.upload_file_to_url import is_address, without_credentials
 
     take = client.backups.put if is_address(args.to) else client.backups.save
     level = getattr(args, "consistency", None)

@@ -10,12 +10,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..wire.parsing.past_time_of_day import MomentError, past_moment
+from ..wire.parsing.timestamp_or_time_of_day import MomentError, past_moment
 from ..wire.self_cleaning_temp_folders import OwnFolder
-from .offline_commands import answer, offline
 from .options import Commands, UsageError, command, leaf, option, with_client
 from .output import print_json, wants_json
 from .progress import doing
+from .server_code_subprocess import answer, offline
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -87,7 +87,9 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
     "jobs": Noun("inspect, change, cancel and retry jobs", "jobs.commands"),
     "why": Command("explain what a job is waiting for", "jobs.commands", "add_why"),
     "workflows": Noun("inspect, pause, cancel and retry workflows (DAGs of jobs)", "workflows"),
-    "events": Noun("send events, and manage the rules that start jobs on events", "events"),
+    "events": Noun(
+        "send events, and manage the rules that start jobs on events", "events_and_rules"
+    ),
     "messages": Noun(
         "mailboxes of jobs: send messages, read replies and state", "mailbox_messages"
     ),
@@ -98,8 +100,8 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
     "calendars": Noun("manage calendars of holidays and other dates for schedules", "calendars"),
     "checkins": Noun("monitor work that runs outside Quorate, such as cron jobs", "checkins"),
     "hooks": Noun("manage incoming webhooks that start jobs", "hooks"),
-    "queues": Noun("inspect, pause, limit and purge queues", "queues"),
-    "tasks": Noun("inspect, pause and limit tasks", "queues", "add_tasks"),
+    "queues": Noun("inspect, pause, limit and purge queues", "queues_and_tasks"),
+    "tasks": Noun("inspect, pause and limit tasks", "queues_and_tasks", "add_tasks"),
     "locks": Noun("inspect, release and resize distributed locks", "locks"),
     "limits": Noun("set concurrency and rate limits per key, such as per customer", "limits"),
     "dlq": Noun(
@@ -138,10 +140,12 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
         "upgrade_rehearsal",
     ),
     "drill": Extension(extend.BUNDLED_COMMANDS["drill"]),
-    "access": Noun("manage API keys, roles, tenants and single sign-on", "access.commands"),
+    "access": Noun("manage API keys, roles, tenants and single sign-on", "access.keys_and_tenants"),
     "secrets": Noun("manage passwords and API keys that only workers can read", "access.secrets"),
-    "alerts": Noun("manage alerts on failed, delayed or missing jobs", "alerts"),
-    "channels": Noun("manage the notification channels of alerts", "alerts", "add_channels"),
+    "alerts": Noun("manage alerts on failed, delayed or missing jobs", "alerts_and_channels"),
+    "channels": Noun(
+        "manage the notification channels of alerts", "alerts_and_channels", "add_channels"
+    ),
     "audit": Noun("list, export and verify the audit trail of changes", "access.audit"),
     "mcp": Extension(extend.BUNDLED_COMMANDS["mcp"]),
     "templates": Noun(

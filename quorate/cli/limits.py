@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from .command_helpers import Shown, ask, done
 from .generated_crud_commands import add_list
 from .options import Commands, UsageError, option
-from .queues import (
+from .queues_and_tasks import (
     breaker_options,
     breaker_text,
     limit_options,

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any
 
 from ..wire.self_cleaning_temp_folders import OwnFolder
 from .bisect_and_incident import HEEDED, PAST
-from .offline_commands import CLEANUP_SECONDS, answer, offline
 from .options import UsageError, command, option, seconds, with_client
 from .output import print_json, wants_json
 from .progress import doing
+from .server_code_subprocess import CLEANUP_SECONDS, answer, offline
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -25,7 +25,7 @@ from .large_payloads import LargePayloads
 from .resources.jobs import DeadLetters, Jobs
 from .resources.workers import Workers
 from .resources.workflows import Workflows
-from .submission_watchers import submitting
+from .submission_telemetry_hooks import submitting
 from .transport import Consistency, Transport
 from .wait_for_many import BlockingWaiter, Waiter
 

@@ -21,7 +21,7 @@ from .app_release import meant_release
 from .current_job import CURRENT, comes_first, inherited_time
 from .custom_codecs import to_plain
 from .durations import Duration, to_rfc3339, to_seconds
-from .submission_watchers import WATCHERS, trace_here
+from .submission_telemetry_hooks import WATCHERS, trace_here
 
 Priority = int | Literal["critical", "high", "normal", "low"]
 FIRST = 1  # the most urgent

@@ -29,7 +29,7 @@ from ..wire.parsing.env_value_cleanup import bare
 from .connection.sync_async_bridge import call_blocking
 from .large_value_file_names import FILE, output_name, payload_name, used_name
 from .payloads import decode_large
-from .uploads import is_address, without_credentials
+from .upload_file_to_url import is_address, without_credentials
 
 T = TypeVar("T")
 

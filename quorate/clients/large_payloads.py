@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from ..errors import NotFound, PayloadTooLarge
 from ..wire.large_value_store import StoreView
-from ..wire.parsing.payload_whitespace_flags import mark_of, marked
+from ..wire.parsing.flags_encoded_as_whitespace import mark_of, marked
 from ..wire.parsing.stored_secret_references import named_in
 from . import payloads, secret
 from .connection.sync_async_bridge import call_blocking, on_loop

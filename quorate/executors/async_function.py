@@ -13,7 +13,7 @@ from ..application.context import GetContext
 from ..application.payload_binding import OPEN
 from ..application.tasks import Task
 from ..clients.payloads import LARGE_BYTES
-from ..wire.parsing.payload_whitespace_flags import ALONE, MARK_BYTES
+from ..wire.parsing.flags_encoded_as_whitespace import ALONE, MARK_BYTES
 from .base import Executor, Tools
 from .cpu_and_memory_metering import LoopMeter
 

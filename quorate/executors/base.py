@@ -25,7 +25,7 @@ from .process_pool import ProcessPool, RecycleLimits
 if TYPE_CHECKING:
     from ..wire.outgoing import AddressRules, Outgoing
     from .fork_server import ForkServer
-    from .sandbox_setup import SandboxSetup
+    from .sandbox_folders_and_cgroups import SandboxSetup
 
 
 KILLED_SOONER = 300  # added to the `oom_score_adj` of a job's process

@@ -27,7 +27,7 @@ from .process_group import ProcessGroup, signal_group
 
 if TYPE_CHECKING:
     from .sandbox import Policy
-    from .sandbox_setup import SandboxSetup
+    from .sandbox_folders_and_cgroups import SandboxSetup
 
 TAIL_BYTES_MAX = 8 * 1024  # per stream, in the output
 SHELL = "/bin/sh"
@@ -229,7 +229,7 @@ def require_limits(
     wanted. Raises ValueError if this system cannot apply them."""
     setup = None
     if sandbox:
-        from .sandbox_setup import SandboxSetup
+        from .sandbox_folders_and_cgroups import SandboxSetup
 
         options = sandbox if isinstance(sandbox, Sandbox) else Sandbox()
         setup = SandboxSetup(options, limits.memory_bytes, key_file)

@@ -43,6 +43,6 @@ class DelegatedFunction(Executor):
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Starts the program. The payload is passed as unchanged text, because its whitespace
-        carries flags (see `wire.parsing.payload_whitespace_flags`)."""
+        carries flags (see `wire.parsing.flags_encoded_as_whitespace`)."""
         asked = {**self._asked, "payload": bytes(payload).decode()}
         return self._job.start(msgspec.json.encode(asked), get_context)

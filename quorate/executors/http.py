@@ -23,7 +23,7 @@ from ..wire.outgoing import Answer, NotAllowed, NotAnswered, NotReadable
 from ..wire.parsing import stored_secret_references as references
 from ..wire.parsing.nesting_depth import is_too_deep
 from ..wire.parsing.retry_after import retry_after_seconds
-from ..wire.parsing.secrets_in_urls import filled_url
+from ..wire.parsing.substitute_secrets_in_urls import filled_url
 from .base import Executor, Tools, read_payload
 
 BODY_BYTES_MAX = 60 * 1024  # Of the response body in the output, as JSON. The cluster takes 64 KiB.

@@ -19,7 +19,7 @@ from .fork_server import ForkedProcess
 
 if TYPE_CHECKING:
     from .base import Tools
-    from .sandbox_setup import SandboxResources
+    from .sandbox_folders_and_cgroups import SandboxResources
 
 START_SECONDS = 60.0
 KILL_HINTS = {
@@ -95,7 +95,7 @@ class PoolProcess:
         env = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         env |= dict([self._tools.mark.split("=")] if self._tools.mark else ())
         if self._enclosure is not None:
-            from .sandbox_setup import CREDENTIALS
+            from .sandbox_folders_and_cgroups import CREDENTIALS
 
             env = {name: value for name, value in env.items() if name not in CREDENTIALS}
             env["TMPDIR"] = self._enclosure.folder

@@ -32,7 +32,7 @@ from ..application.attempts.exception_reports import (
 from ..application.attempts.forked_child_exit import end_child
 from ..application.attempts.log_and_print_capture import close_line, keep_prints, keep_records
 from ..application.context import CURRENT, Context
-from ..application.durable.blocking_calls import finish_from_thread
+from ..application.durable.calls_from_sync_functions import finish_from_thread
 from ..application.durable.interruptible_thread_call import ThreadStopped
 from ..application.durable.step_store_interface import Store
 from ..application.durable.stream_chunks import DONE
@@ -163,7 +163,7 @@ class Process:
         around_job: Callable[[], AbstractContextManager[None]] = nullcontext
         try:
             if begin.sandbox is not None:
-                from .sandbox_setup import job_folder
+                from .sandbox_folders_and_cgroups import job_folder
 
                 around_job = partial(job_folder, begin.sandbox["folder"])
                 isolate(begin.sandbox)  # This comes first, as it does not cover existing threads.

@@ -2,8 +2,8 @@
 
 The sandbox has four layers. Namespaces take away the network. Landlock restricts files, signals and
 Unix sockets. A seccomp filter covers what the other two cannot on this kernel. Finally the process
-gives up its capabilities, so that root cannot undo any of this. `sandbox_setup.py` chooses the
-`Policy` in the worker.
+gives up its capabilities, so that root cannot undo any of this. `sandbox_folders_and_cgroups.py`
+chooses the `Policy` in the worker.
 
 For a command, this file runs as a script that confines itself and then executes the command. So it
 may import only the standard library.

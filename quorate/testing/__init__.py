@@ -23,8 +23,8 @@ from msgspec import UNSET
 
 from ..application.tasks import Task
 from ..clients import payloads
-from ..wire.parsing.payload_whitespace_flags import ABSENT, given
-from .fake_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
+from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, given
+from .eager_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
 from .incident_replay import check_incident
 from .mocked_steps import Script
 from .run_single_attempt import run_attempt
@@ -37,7 +37,7 @@ from .stub_context import ContextStub, NotDurable
 if TYPE_CHECKING:
     from ..application.app import Scheduler
     from ..clients.durations import Duration
-    from .simulation.world import World
+    from .simulation.time_and_fault_control import World
 
 # These names are exported in addition to the functions below.
 __all__ = ["ContextStub", "NotDurable", "Stuck", "SubmittedJob", "SubmittedJobs", "check_incident"]
@@ -251,7 +251,7 @@ async def simulated(
     Raises:
         Stuck: The test would wait forever, or the jobs exceed `jobs_max` or are predicted to.
     """
-    from .simulation.world import simulate
+    from .simulation.time_and_fault_control import simulate
 
     if min(nodes, workers, slots) < 1:
         raise ValueError("a simulation needs at least one node, one worker and one slot")

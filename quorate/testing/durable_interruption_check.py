@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from ..application.attempts.exception_reports import text_of, type_name
 from ..application.durable import step_names as names
-from ..application.durable.recorded_decisions import decision_of
+from ..application.durable.recorded_cancels_and_timeouts import decision_of
 from ..application.durable.step_names import StepNameError
 from ..application.durable.step_result_encoding import StepRefused
 from ..application.durable.step_store_interface import StepMove

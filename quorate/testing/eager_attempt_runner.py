@@ -23,7 +23,7 @@ from ..application.durable.step_threads import STEP
 from ..clients import payloads
 from ..clients.deadlock_detection import LOCK_OWNERS
 from ..errors import BeginAgain, NonRetryable, RetryLater
-from ..wire.parsing.payload_whitespace_flags import given
+from ..wire.parsing.flags_encoded_as_whitespace import given
 from .memory_step_store import MemoryStore
 from .run_single_attempt import run_alone
 from .stub_context import ContextStub, HasLeft

@@ -9,7 +9,7 @@ import subprocess
 from contextlib import redirect_stdout
 
 from ..cli.bisect_and_incident import show_replay
-from ..launch import command_of
+from ..run_installed_module import command_of
 
 
 def check_incident(file: str | os.PathLike[str]) -> None:

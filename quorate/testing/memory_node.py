@@ -23,7 +23,7 @@ from urllib.parse import urlencode
 from aiohttp import web, web_app
 from multidict import CIMultiDict
 
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
@@ -31,7 +31,7 @@ from cluster.actors.services_for_api import AttemptError
 from cluster.actors.supervisor import Supervisor
 from cluster.api.app import build_app
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.lookup import find_job
+from cluster.api.jobs.lookup_and_listing import find_job
 from cluster.api.jobs.output_limits import Outputs
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalCallback, ProposalOutcome, Role
@@ -39,8 +39,8 @@ from cluster.consensus.members.member_list import MemberList, first_members
 from cluster.consensus.public_types import ReplicatedMachine, RoleCallback
 from cluster.history import History
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, Support
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import HIGHEST_LEVEL, Support
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.replicated_timers import DUE
@@ -50,7 +50,7 @@ from cluster.machine.workflows import views as workflow_views
 from cluster.machine.workflows.table import AWAITED, RUNNING, await_key
 from cluster.node import Node
 from cluster.raft_state import RaftState
-from cluster.schedule_plan import KEY_BUCKET_MS
+from cluster.schedule_timing_types import KEY_BUCKET_MS
 from cluster.settings import Settings
 
 from ..clients.transport import Response

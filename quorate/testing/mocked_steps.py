@@ -11,7 +11,7 @@ from msgspec import Raw
 
 from ..application.durable import step_names as names
 from ..application.durable.function_attempt import Function
-from ..application.durable.recorded_decisions import decision_of
+from ..application.durable.recorded_cancels_and_timeouts import decision_of
 from ..application.durable.replay_order import ReplayQueue
 from ..application.durable.step_names import Name
 from ..application.durable.step_retries import NO_OPTIONS, Options

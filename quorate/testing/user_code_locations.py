@@ -15,7 +15,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from ..application.context import CURRENT
-from ..application.durable.blocking_calls import waiting_thread
+from ..application.durable.calls_from_sync_functions import waiting_thread
 from ..application.durable.idle_detection import LIBRARIES, PACKAGE
 from ..application.durable.step_threads import STEP
 

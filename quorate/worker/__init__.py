@@ -44,9 +44,18 @@ from ..wire.cluster import OWN_CELL_HEADER
 from ..wire.outgoing.allowed_ip_rules import AddressRules
 from ..wire.parsing.app_release_label import RELEASE
 from ..wire.parsing.prices import PRICE
-from . import resource_labels
+from . import worker_labels
+from .actual_cost_reporting import CostReporter
 from .bounded_shutdown_wait import within
-from .built_in_task_queues import (
+from .descriptor_leaks import Descriptors
+from .large_output_store import OutputStore, require_store
+from .link_interface import Identity, Link, LinkParts
+from .long_poll_link import PollLink
+from .report_queue import ReportQueue
+from .runner import Runner
+from .running_attempt import RunningAttempt
+from .secrets import SecretReader
+from .served_tasks_and_queues import (
     application_of,
     end_leftovers,
     left_out,
@@ -56,15 +65,6 @@ from .built_in_task_queues import (
     require_valid_built_in_queues,
     run_companions,
 )
-from .descriptor_leaks import Descriptors
-from .large_output_store import OutputStore, require_store
-from .link_interface import Identity, Link, LinkParts
-from .long_poll_link import PollLink
-from .rate_limit_costs import CostReporter
-from .report_queue import ReportQueue
-from .runner import Runner
-from .running_attempt import RunningAttempt
-from .secrets import SecretReader
 from .shutdown_errors import ResultsUndelivered, WorkerAborted
 from .step_store import StepLink
 from .watchdog import Watchdog
@@ -210,11 +210,11 @@ class Worker:
         self.recycling = RecycleLimits(process_jobs_max, process_memory_max)
         self.queues = list(queues) if queues else queues_of(app)
         self.name = name or f"{socket.gethostname()}-{os.getpid()}"
-        priced = resource_labels.price_labels(
+        priced = worker_labels.price_labels(
             price, regular_price, preemptible, off_peak, 1 + len(bound), protocol
         )
-        labels = {**resource_labels.release_labels(release), **(labels or {}), **priced}
-        self.labels = {**labels, **resource_labels.resource_labels(resources or {})}
+        labels = {**worker_labels.release_labels(release), **(labels or {}), **priced}
+        self.labels = {**labels, **worker_labels.resource_labels(resources or {})}
         self.protocol = protocol
         self.grace_seconds = to_seconds(grace)
         self.registered = asyncio.Event()

@@ -24,7 +24,7 @@ from ..clients import payloads
 from ..executors.async_function import AsyncFunction
 from ..wire.parsing.trace_context_in_payload import split_origin
 from .attempt_outcomes import OutcomeReporter
-from .durable_job_services import FunctionPort
+from .durable_context_backend import FunctionPort
 from .frame_decoding import Key
 from .large_output_store import ASKED_BYTES_MIN, bounded
 from .report_queue import ReportQueue

@@ -29,7 +29,7 @@ from ..errors import (
     WorkerRefused,
 )
 from ..wire.frames.from_node import Assignment
-from ..wire.parsing.payload_whitespace_flags import given
+from ..wire.parsing.flags_encoded_as_whitespace import given
 from ..wire.parsing.trace_context_in_payload import with_origin
 from ..wire.schedule_logical_time import LogicalTime
 from ..wire.workers import (

@@ -23,7 +23,7 @@ from .frame_decoding import SPOKEN, decode
 from .function_wakeups import wake
 from .leader_finder import CONNECT_SECONDS, LeaderFinder, Way
 from .link_interface import KeyRefused, LinkLost, LinkParts
-from .resource_labels import labels_now
+from .worker_labels import labels_now
 
 logger = logging.getLogger("quorate.worker")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from cluster.actors.actor import Actor
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -24,7 +24,7 @@ from cluster.actors.workers.registry import WorkerRegistry
 from cluster.consensus import ConsensusConfig, Role
 from cluster.machine.command_results import Result, Submitted
 from cluster.machine.commands import Command, DrainWorker, JobGroup, SubmitJobs
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.raft_state import RaftState
 from quorate.testing.simulation.node_clock import SimClock

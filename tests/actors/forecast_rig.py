@@ -18,7 +18,7 @@ from cluster.machine.commands import (
     RegisterWorker,
     SubmitJobs,
 )
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 

@@ -12,9 +12,9 @@ from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, spre
 from cluster.insight.forecast import run_simulation as telling
 from cluster.insight.forecast.arrival_prediction import HOUR
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast
+from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.key_and_lock_grouping import KEYS_MAX
 from cluster.insight.forecast.run_simulation import ForecastResult
-from cluster.insight.forecast.run_statistics import RunStatistics
 from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.commands import (
     JobGroup,
@@ -26,7 +26,7 @@ from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJob
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import SetLimit, rate_of
-from cluster.machine.queues import SetControl
+from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, stored
 
-from cluster.history.finished_job_conversion import FinishedBatch
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, spread_of
+from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.sqlite_store import Store
 from cluster.insight.forecast import child_job_discovery as offspring
 from cluster.insight.forecast.child_job_discovery import live_runs, maker_of
@@ -31,9 +31,9 @@ from cluster.machine.commands import (
     SubmitJobs,
     TriggerSchedule,
 )
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.queues import SomeQueues
+from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow

@@ -11,7 +11,7 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.leader_metrics import Leading
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.projections.metrics import Metrics

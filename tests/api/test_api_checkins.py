@@ -10,7 +10,7 @@ from api_fakes import Api
 from cluster.actors.alerts.evaluator import expect_unheard
 from cluster.machine.checkins import Checkin, Checkins
 from cluster.machine.time.timestamp_shift import Shift
-from cluster.schedule_plan import Plan
+from cluster.schedule_timing_types import Plan
 
 HOUR_MS = 3_600_000
 HOURLY = {"schedule": "30 * * * *", "grace_seconds": 600, "longest_seconds": 1200}

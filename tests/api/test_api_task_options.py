@@ -14,7 +14,7 @@ from acceptor_rig import Served, post
 from api_fakes import Api, serving
 from tenants_rig import Tenants
 
-from cluster.machine.levels import BILLS
+from cluster.machine.feature_level_support import BILLS
 from cluster.machine.task_declarations import Declarations, declarations
 
 SIMPLE = {"queue": "mail", "priority": 2, "max_retries": 20, "timeout_seconds": 30.0}

@@ -12,7 +12,7 @@ from tenants_rig import Tenants
 
 from cluster.actors.services_for_api import AttemptError
 from cluster.api.templates import job_migration as following
-from cluster.api.templates import resource
+from cluster.api.templates import template_routes
 
 ACTIVATE = "/v1/templates/report/activate"
 PARAMETERS = {"day": {"type": "date"}, "pages": {"type": "integer", "default": 3}}
@@ -231,7 +231,7 @@ async def test_no_tenant_fills_the_memory_for_all(
     encrypted: Tenants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert (await encrypted("red", "PUT", "/v1/templates/report", BAD)).status == 200
-    monkeypatch.setattr(resource, "TENANT_BYTES_MAX", 1_200)
+    monkeypatch.setattr(template_routes, "TENANT_BYTES_MAX", 1_200)
     full = await encrypted("red", "PUT", "/v1/templates/other", BAD)
     assert (full.status, full.json["code"]) == (429, "quota_exceeded"), full.json
     monkeypatch.undo()

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from api_fakes import Api
 
-from cluster.api.jobs import proposal_helpers
-from cluster.api.undo import resource
+from cluster.api.jobs import write_route_helpers
+from cluster.api.undo import undo_routes
 from cluster.machine.commands import SubmitJobs
 
 
@@ -19,10 +19,10 @@ async def test_others_are_served_between_its_parts(
     rests: list[int] = []
 
     async def rest(_: object, seconds: float, began_ms: int) -> None:
-        rests.append(round(seconds * proposal_helpers.IN_BULK_PER_S))
+        rests.append(round(seconds * write_route_helpers.IN_BULK_PER_S))
         await api.submit()
 
-    for module in (proposal_helpers, resource):
+    for module in (write_route_helpers, undo_routes):
         monkeypatch.setattr(module, "throttle_bulk", rest)
     many = [{"name": "t", "queue": "bulk"}] * 2_500
     await api("POST", "/v1/jobs/batch", {"jobs": many})
@@ -44,7 +44,7 @@ async def test_what_begins_meanwhile_goes_on_where_only_pending_jobs_are_meant(
             worker = await api.worker(slots=3)
             begun.extend(str(each.job_id) for each in await worker.take())
 
-    monkeypatch.setattr(proposal_helpers, "throttle_bulk", rest)
+    monkeypatch.setattr(write_route_helpers, "throttle_bulk", rest)
     await api("POST", "/v1/jobs/batch", {"jobs": [{"name": "t"}] * 1_500})
     if by == "queue":
         told = (await api("POST", "/v1/queues/default/purge", {})).json
@@ -60,20 +60,20 @@ async def test_what_begins_meanwhile_goes_on_where_only_pending_jobs_are_meant(
 async def test_it_rests_only_while_others_are_at_work(api: Api) -> None:
     proposer = api.node.services.proposer
     never: Any = None  # such a rest would raise
-    await proposal_helpers.throttle_bulk(api.node.services, never, 0)
+    await write_route_helpers.throttle_bulk(api.node.services, never, 0)
     waiting = asyncio.ensure_future(proposer.propose(SubmitJobs([])))
     await asyncio.sleep(0)
     with pytest.raises(TypeError):
-        await proposal_helpers.throttle_bulk(api.node.services, never, 0)
+        await write_route_helpers.throttle_bulk(api.node.services, never, 0)
     await waiting
 
 
 @pytest.mark.parametrize(
     ("more", "per_s"),
     [
-        ({}, proposal_helpers.IN_BULK_PER_S),
-        ({"keys": {"customer": "c"}}, proposal_helpers.IN_BULK_PER_S / 2),
-        ({"description": "by hand"}, proposal_helpers.ROWS_PER_S),
+        ({}, write_route_helpers.IN_BULK_PER_S),
+        ({"keys": {"customer": "c"}}, write_route_helpers.IN_BULK_PER_S / 2),
+        ({"description": "by hand"}, write_route_helpers.ROWS_PER_S),
     ],
 )
 async def test_it_rests_for_longer_after_jobs_that_cost_more(
@@ -84,8 +84,8 @@ async def test_it_rests_for_longer_after_jobs_that_cost_more(
     async def rest(_: object, seconds: float, began_ms: int) -> None:
         rests_s.append(seconds)
 
-    monkeypatch.setattr(proposal_helpers, "throttle_bulk", rest)
-    monkeypatch.setattr(resource, "throttle_bulk", rest)
+    monkeypatch.setattr(write_route_helpers, "throttle_bulk", rest)
+    monkeypatch.setattr(undo_routes, "throttle_bulk", rest)
     job = {"name": "t"} | more
     await api("POST", "/v1/jobs/batch", {"jobs": [job] * 2_000})
     told = (await api("POST", "/v1/queues/default/purge", {})).json

@@ -21,9 +21,9 @@ from cluster.backup.manifest import CHECK, NO_CHECK, STATE, decode_manifest, enc
 from cluster.backup.restore import load_state
 from cluster.backup.restored_state_cleanup import detach
 from cluster.consensus import ConsensusStartError, new_folder
-from cluster.consensus.log.data_folder_lock import DataFolder
+from cluster.consensus.log.data_folder_lock_and_checks import DataFolder
 from cluster.consensus.log.file_system_interface import FILES
-from cluster.history.finished_job_conversion import finished_of, needs_bytes, record_of, spec_bytes
+from cluster.history.job_rows_to_records import finished_of, needs_bytes, record_of, spec_bytes
 from cluster.history.record_types import FinishedJob, PastAttempt
 from cluster.history.sqlite_store import Store
 from cluster.machine.apply import apply

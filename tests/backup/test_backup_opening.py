@@ -217,6 +217,6 @@ def test_a_read_error_is_not_blamed_on_the_contents_of_the_backup(
     def unreadable(data: bytes) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr("cluster.backup.archive_detection.decode_manifest", unreadable)
+    monkeypatch.setattr("cluster.backup.open_compressed_backup.decode_manifest", unreadable)
     with pytest.raises(BackupError, match=r"cannot be read: .*Input/output error"):
         open_bundle(backup)

@@ -23,7 +23,7 @@ from cluster.history.sqlite_store import Store
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.durable.step_journal import AdvanceFunctions, Record, Save
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 

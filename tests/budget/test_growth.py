@@ -18,7 +18,7 @@ from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, 
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.queues import SetControl
+from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
 
 MOST = 1.5

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 
-from cluster.backup.archive_detection import open_bundle
+from cluster.backup.open_compressed_backup import open_bundle
 from cluster.backup.restore import restore
 from cluster.node import Node
 from cluster.settings import Settings

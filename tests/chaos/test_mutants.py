@@ -10,7 +10,7 @@ import pytest
 
 from chaos.live.programs import mutants
 from cluster.actors.dispatch.queues.ready_queues import Lane
-from cluster.actors.proposals.leadership_proof import LeadershipProof
+from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.services_for_api import NotLeader
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
@@ -18,7 +18,7 @@ from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.apply import apply
 from cluster.machine.base.reducer_registry import REDUCERS
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 

@@ -17,7 +17,7 @@ from aiohttp.test_utils import RawTestServer
 
 from cluster.consensus import ConsensusConfig
 from cluster.machine import snapshot
-from cluster.machine.levels import OWN, Support
+from cluster.machine.feature_level_support import OWN, Support
 from cluster.node import Node
 from cluster.settings import Settings
 from quorate.testing import free_port

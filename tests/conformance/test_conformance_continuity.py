@@ -17,7 +17,7 @@ import pytest
 from conformance_examples import FAR, HOOK_SECRET
 from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 
-from cluster.backup.archive_detection import open_bundle
+from cluster.backup.open_compressed_backup import open_bundle
 from cluster.backup.restore import restore
 from cluster.machine.event_rules import Rules
 from cluster.machine.nouns import NOUNS

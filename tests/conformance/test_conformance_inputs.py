@@ -38,7 +38,7 @@ from input_values import DEEP, QUICK, Size
 from cluster.actors.time_slicing import Slices
 from cluster.api import checkins
 from cluster.api.access import auth_middleware, quota_enforcement
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.openapi import build_document
 from cluster.api.route_table import TABLE
 from cluster.machine.checkins import PutCheckin

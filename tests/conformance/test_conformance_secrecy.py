@@ -26,7 +26,7 @@ from conformance_site import ENCRYPTED, Caller, Site
 
 from cluster.actors.payloads import command_encryption
 from cluster.api.access import auth_middleware
-from cluster.machine.events import PublishEvent
+from cluster.machine.published_events import PublishEvent
 
 NAME = "It names something, and the state machine has to compare it."
 NOTE = "Notes are for operators, who may not read payloads."

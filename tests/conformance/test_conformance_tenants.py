@@ -50,7 +50,7 @@ FILLED_BY: dict[str, list[Filling]] = {
         )
     ],  # each tenant has its admin's key
     "controls": [
-        Filling(route, _small("queues", "CONTROLS_MAX", "CONTROLS_SHARE"))
+        Filling(route, _small("queue_and_task_controls", "CONTROLS_MAX", "CONTROLS_SHARE"))
         for route in ("POST /v1/queues/{name}/pause", "POST /v1/tasks/{name}/pause")
     ],
     "limits": [
@@ -97,7 +97,9 @@ FILLED_BY: dict[str, list[Filling]] = {
         )
         for route in ("POST /v1/jobs/{job_id}/messages", "POST /v1/messages")
     ],
-    "events": [Filling("POST /v1/events/{name}", _small("events", "EVENTS_MAX", "EVENTS_SHARE"))],
+    "events": [
+        Filling("POST /v1/events/{name}", _small("published_events", "EVENTS_MAX", "EVENTS_SHARE"))
+    ],
     "backlogs": [
         Filling(
             "POST /v1/events/{name}",

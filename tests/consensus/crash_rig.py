@@ -13,7 +13,7 @@ from pathlib import Path
 from consensus_helpers import ListMachine
 
 from chaos.sim.disk import Fate, MemoryStorage, PowerCut
-from cluster.consensus.log.data_folder_lock import DataFolder
+from cluster.consensus.log.data_folder_lock_and_checks import DataFolder
 from cluster.consensus.log.file_system_interface import BufferedWriter
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import read_journal, settle

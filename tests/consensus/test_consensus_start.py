@@ -10,7 +10,7 @@ import pytest
 from consensus_helpers import TestNode, free_addresses, running, until
 
 from cluster.consensus import ConsensusConfig, ConsensusStartError
-from cluster.consensus.log.data_folder_lock import DataFolder
+from cluster.consensus.log.data_folder_lock_and_checks import DataFolder
 from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.pysyncobj_patches import SHA256, check_sources
 

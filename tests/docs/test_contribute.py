@@ -20,7 +20,7 @@ FILE = re.compile(r"\[`(\S+)`\]\(\.\./\.\./tests/docs/noun/\1\)")
 LINE = re.compile(r"^\| `(\S+\.py)` \| `(.+)` \|$", re.MULTILINE)
 # Before which line those of the page go, by their first word.
 PLACES = {
-    '"snippets",': '    "cluster_commands",',
+    '"snippets",': '    "upgrade_restore_clock_commands",',
     "from": "from .resources.workers",
     "snippets:": "    secrets: Secrets",
     '"snippets":': '    "tls": ',

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chaos.live.processes import NODE, ROOT, LocalCluster, NodeChild
-from cluster.machine.levels import BASE_LEVEL, HIGHEST_LEVEL
+from cluster.machine.feature_level_support import BASE_LEVEL, HIGHEST_LEVEL
 from quorate import Client, Conflict
 from tests.e2e.conftest import FLAGS, TASKS, submitting
 

@@ -21,8 +21,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
-from cluster.api.workflows.request_from_plans import request_of
-from cluster.backup.archive_detection import open_bundle
+from cluster.api.workflows.rebuild_submit_request import request_of
+from cluster.backup.open_compressed_backup import open_bundle
 from cluster.backup.restore import restore
 from cluster.consensus import MembershipError
 from cluster.consensus.members.member_list import config_entry, founded
@@ -31,7 +31,7 @@ from cluster.consensus.read_only_views import applied_members, regions_of
 from cluster.consensus.regions import failover, lease, switchover_decisions
 from cluster.consensus.regions.new_generation_election import has_more_than
 from cluster.encryption_at_rest import TenantKeys
-from cluster.lost_jobs import find_losses
+from cluster.jobs_lost_in_failover import find_losses
 from cluster.machine.audit.trail import Entry
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow

@@ -13,9 +13,9 @@ from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, HistoryError, PastAttempt, background_writer
 from cluster.history import pruning_and_merging as upkeep
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.sqlite_store import Store
-from cluster.machine.queues import SomeQueues
+from cluster.machine.queue_and_task_controls import SomeQueues
 
 DAY_MS = 86_400_000
 BAND = 1 << BAND_BITS

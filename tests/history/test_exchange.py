@@ -14,9 +14,9 @@ from history_rig import as_dict, job, lot, tidy
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, HistoryError, PastAttempt, PastEvent
 from cluster.history.chunks.chunk_codec import Chunk
-from cluster.history.transfer import peer_exchange_thread as exchanging
+from cluster.history.transfer import send_and_receive_thread as exchanging
 from cluster.history.transfer.gaps import Gap, LogPlace
-from cluster.history.transfer.peer_exchange_thread import LackingError
+from cluster.history.transfer.send_and_receive_thread import LackingError
 from cluster.history.transfer.transfer_message import ROWS_MAX, Piece, PieceCodec, PieceError
 from cluster.machine.durable.step_journal import Function, Record
 from cluster.machine.effects import UNDONE

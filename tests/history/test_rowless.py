@@ -7,7 +7,7 @@ import random
 import pytest
 
 from cluster.history.chunks import chunk_codec
-from cluster.history.finished_job_conversion import FinishedBatch, PartitionedBatch
+from cluster.history.job_rows_to_records import FinishedBatch, PartitionedBatch
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,

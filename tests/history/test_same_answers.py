@@ -20,7 +20,7 @@ from cluster.history.hourly_and_daily_totals import Totals
 from cluster.history.record_types import Query
 from cluster.history.sqlite_store import Store
 from cluster.machine.jobs.description_and_metadata import Notes, Search
-from cluster.machine.queues import SomeQueues
+from cluster.machine.queue_and_task_controls import SomeQueues
 
 NAMES, QUEUES, TAGS, SCHEDULES = (
     ("send", "resize"),

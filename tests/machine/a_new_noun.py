@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from cluster.machine.base.levels import HOLDS
+from cluster.machine.base.feature_levels import HOLDS
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 
 
 class Snippet(Struct, array_like=True, frozen=True, gc=False):

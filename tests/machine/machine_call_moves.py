@@ -5,7 +5,7 @@ from __future__ import annotations
 from machine_values import Move, later, spec_of
 
 from cluster.machine import commands as c
-from cluster.machine import levels
+from cluster.machine import feature_level_support
 from cluster.machine.durable.step_journal import AdvanceFunctions, Call, Function, Wait
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
@@ -15,8 +15,8 @@ from cluster.machine.state import State
 
 def calling(state: State, m: Move) -> c.Command | None:
     """A running job calls one or two others, some of which have keys, locks, or an undo."""
-    if state.level < levels.RELAYS:
-        return c.RaiseLevel(levels.HIGHEST_LEVEL)
+    if state.level < feature_level_support.RELAYS:
+        return c.RaiseLevel(feature_level_support.HIGHEST_LEVEL)
     running = [job for job in state.tables.jobs.values() if job.state == lifecycle.RUNNING]
     if not running:
         return None

@@ -27,7 +27,7 @@ from machine_values import (
 )
 from machine_workflow_moves import send_event, workflow
 
-from cluster.machine import cells, levels, splits
+from cluster.machine import cells, feature_level_support, splits
 from cluster.machine import commands as c
 from cluster.machine.access import api_keys as access
 from cluster.machine.access.api_keys import Key, Role
@@ -46,11 +46,11 @@ from cluster.machine.alerts.table import (
     SetEscalatingAlert,
 )
 from cluster.machine.audit import trail
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin, Signal
-from cluster.machine.cluster_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
+from cluster.machine.feature_level_support import CORRECTIONS
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.change_commands import CorrectCost
@@ -67,7 +67,6 @@ from cluster.machine.jobs.keys.limit_key_table import (
 )
 from cluster.machine.jobs.keys.outbox_deduplication import counted_key
 from cluster.machine.jobs.links.commands import AssignNext, Callback, Dependency, LinkedGroup
-from cluster.machine.levels import CORRECTIONS
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import NO_RATE, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
@@ -78,8 +77,9 @@ from cluster.machine.task_declarations import (
     PutDeclaration,
     row_name,
 )
+from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.workers.job_requirements import Wants
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.parsing.app_release_label import RELEASE
 
 BASE_MS = 1_000
@@ -286,7 +286,9 @@ def pass_time(state: State, m: Move) -> c.Command | None:
     if m.a == NUMBER_MAX - 1:
         fenced = BeginFencedLife if m.d % 4 else BeginGeneration
         return c.BeginLife(m.b, m.c) if m.d % 2 else fenced(m.b, m.c, m.d, m.b)
-    return c.RaiseLevel(levels.HIGHEST_LEVEL - m.b % 2) if m.a == NUMBER_MAX else None
+    return (
+        c.RaiseLevel(feature_level_support.HIGHEST_LEVEL - m.b % 2) if m.a == NUMBER_MAX else None
+    )
 
 
 def _set_time_back(state: State, m: Move) -> c.Command | None:

@@ -10,7 +10,7 @@ from machine_values import Move
 
 from cluster.history.chunks import chunk_codec
 from cluster.history.chunks.chunk_codec import Chunk
-from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.record_types import FinishedJob
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply

@@ -8,7 +8,7 @@ from machine_values import NUMBER_MAX, QUEUES, Move, later, pick, spec_of
 from msgspec.structs import astuple
 
 from cluster.machine import commands as c
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, DatedGroup, Needs, SubmitDated
 from cluster.machine.schedules.commands import (
@@ -26,7 +26,7 @@ from cluster.machine.shared_value_types import OVERLAPS
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitDatedWorkflow
-from cluster.schedule_plan import Missed, Plan, Trigger
+from cluster.schedule_timing_types import Missed, Plan, Trigger
 from quorate.wire.schedule_logical_time import LogicalTime
 
 CALENDARS = ("de", "us")

@@ -10,7 +10,7 @@ from cluster.machine import views
 from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
-from cluster.schedule_plan import Missed, Plan, Trigger
+from cluster.schedule_timing_types import Missed, Plan, Trigger
 
 
 def _numbers(args: Args, name: str) -> list[int]:

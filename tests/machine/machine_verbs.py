@@ -7,11 +7,11 @@ from machine_story import Args, Story, verb
 
 from cluster.machine import commands as c
 from cluster.machine import snapshot, views
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import NO_RATE, rate_of
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec

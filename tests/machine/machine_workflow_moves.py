@@ -7,10 +7,10 @@ from typing import Any
 from machine_values import Move, pick, spec_of
 
 from cluster.machine import commands as c
-from cluster.machine.base.levels import ISOLATION
-from cluster.machine.events import MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
+from cluster.machine.published_events import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (

@@ -5,10 +5,10 @@ from __future__ import annotations
 from machine_story import Args, Story, verb
 
 from cluster.machine.commands import CompleteJobs, RegisterWorker
-from cluster.machine.events import SendEvent
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import AssignNext, Callback
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
+from cluster.machine.published_events import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workflows.commands import (
     ITEM,

@@ -16,7 +16,7 @@ from cluster.machine.access.tenants import DropTenant
 from cluster.machine.apply import apply
 from cluster.machine.audit.trail import Signed
 from cluster.machine.command_results import DONE, Rejected
-from cluster.machine.levels import HIGHEST_LEVEL, HOLDS
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, HOLDS
 from cluster.machine.snippets import (  # type: ignore[import-not-found]
     DeleteSnippet,
     PutSnippet,

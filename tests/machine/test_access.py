@@ -19,12 +19,12 @@ from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
 from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.command_results import DONE, Rejected
-from cluster.machine.events import SendEvent
-from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION, SHARING
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, ISOLATION, SHARING
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate, SetLimit
 from cluster.machine.locks import AcquireLock, ReleaseLock, SizeLock
-from cluster.machine.queues import SetControl
+from cluster.machine.published_events import SendEvent
+from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import CancelWorkflow, StepPlan, SubmitWorkflow

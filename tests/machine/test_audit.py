@@ -16,7 +16,7 @@ from cluster.machine.audit import trail
 from cluster.machine.audit.tenant_retention import AuditShares, tenant_in
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.command_results import DONE, PerJob, Rejected
-from cluster.machine.levels import BILLS, HOLDS, RELAYS, SHARING
+from cluster.machine.feature_level_support import BILLS, HOLDS, RELAYS, SHARING
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 

@@ -10,10 +10,10 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import Settled
+from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs import checkpoints, lifecycle
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.ending import failed_attempts as unfinished
-from cluster.machine.levels import COMMAND_LEVELS
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 

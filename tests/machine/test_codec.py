@@ -11,7 +11,7 @@ from cluster.machine import invariants
 from cluster.machine.command_results import Rejected
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.schedule_plan import TIME_MS_MAX
+from cluster.schedule_timing_types import TIME_MS_MAX
 
 PACK = msgspec.msgpack.encode
 GOOD = [13, "nobody"]

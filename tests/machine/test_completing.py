@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 from machine_replicas import dump
 
-from cluster.history.finished_job_conversion import record_of
+from cluster.history.job_rows_to_records import record_of
 from cluster.history.record_types import FinishedJob
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Result
 from cluster.machine.effects import Finished
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import assign_and_complete
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 

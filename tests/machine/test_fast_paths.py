@@ -15,8 +15,8 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import AssignedIds
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.jobs.links.commands import AssignNext
-from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo

@@ -28,11 +28,11 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.events import SendEvent
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_suspect
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_IN_STRICT_ORDER
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.published_events import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job

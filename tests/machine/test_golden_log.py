@@ -35,7 +35,6 @@ from cluster.machine.alerts.table import (
 )
 from cluster.machine.audit import trail
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin
-from cluster.machine.cluster_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import Command
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion
@@ -52,7 +51,6 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
-from cluster.machine.events import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.change_commands import CorrectCost, HoldJobs, Remade, RemakeJobs
@@ -74,6 +72,7 @@ from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.mailboxes.noun import SendMessage
+from cluster.machine.published_events import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.schedules.commands import (
     CancelBackfill,
     FireDatedSchedule,
@@ -96,6 +95,7 @@ from cluster.machine.templates import (
     TagTemplate,
 )
 from cluster.machine.undo.log import BeginUndo, Undo
+from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
@@ -109,7 +109,7 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
 )
 from cluster.machine.workflows.output_conditions import Condition
-from cluster.schedule_plan import Missed, Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import Missed, Plan, Span, Trigger, Window
 from quorate.wire.schedule_logical_time import LogicalTime
 
 GOLDEN = Path(__file__).parent / "golden"

@@ -7,10 +7,10 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, HOLDS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from cluster.machine.levels import HIGHEST_LEVEL, HOLDS
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -22,7 +22,7 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitWorkflow,
 )
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 SPEC = JobSpec("write")
 LOCKED = c.SubmitLinked([LinkedGroup(SPEC, [b""], locks=("db",))])

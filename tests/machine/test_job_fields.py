@@ -11,14 +11,14 @@ import msgspec
 from machine_replicas import book, dump
 
 from cluster.backup.restored_state_cleanup import detach
-from cluster.history.finished_job_conversion import finished_of, record_of
+from cluster.history.job_rows_to_records import finished_of, record_of
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
-from cluster.machine.levels import REPAIRS
+from cluster.machine.feature_level_support import REPAIRS
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec, changed_spec
 from cluster.machine.state import State
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 
 def other_than(default: Any, kind: Any) -> Any:

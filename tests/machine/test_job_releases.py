@@ -9,9 +9,9 @@ from cluster.machine import invariants
 from cluster.machine.apply import apply
 from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Record, Save, Wait
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import release_of, with_release

@@ -18,11 +18,11 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import NONE_REFUSED, Settled
 from cluster.machine.commands import encode_batch
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import assign_and_complete, lifecycle
 from cluster.machine.jobs.storage import blocks, bulk_fast_paths, slices
 from cluster.machine.jobs.storage.paged_dict import PAGE_BITS
 from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job

@@ -7,6 +7,7 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import (
     JobKey,
     KeyColumns,
@@ -14,7 +15,6 @@ from cluster.machine.jobs.keys.limit_key_table import (
     KeyJobs,
     KeySet,
 )
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 

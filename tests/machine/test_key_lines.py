@@ -17,6 +17,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Rejected, Submitted
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import ChangeJob
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
@@ -27,7 +28,6 @@ from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_IN_STRICT_ORDER,
     ON_CONFLICT_REPLACE,
 )
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 

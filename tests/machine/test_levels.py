@@ -12,10 +12,16 @@ import pytest
 from machine_replicas import book, dump
 
 from cluster.machine import commands as c
-from cluster.machine import levels, snapshot
+from cluster.machine import feature_level_support, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.command_results import DONE, AssignedIds, Rejected
-from cluster.machine.levels import BASE_LEVEL, COMMAND_LEVELS, HIGHEST_LEVEL, MANY, Support
+from cluster.machine.feature_level_support import (
+    BASE_LEVEL,
+    COMMAND_LEVELS,
+    HIGHEST_LEVEL,
+    MANY,
+    Support,
+)
 from cluster.machine.limits.table import Subject
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -42,9 +48,13 @@ def structs_of(kind: Any, found: dict[str, type[msgspec.Struct]]) -> dict[str, A
 def test_no_command_joins_a_level_that_releases_know() -> None:
     """A new one gets the next level: the one of its noun, or in what came `later`."""
     assert set(COMMAND_LEVELS) == set(get_args(c.Command))
-    assert [*sorted(levels.LEVELS)] == [*range(BASE_LEVEL, HIGHEST_LEVEL + 1)]
+    assert [*sorted(feature_level_support.LEVELS)] == [*range(BASE_LEVEL, HIGHEST_LEVEL + 1)]
     known = json.loads((Path(__file__).parent / "golden" / "levels-9.json").read_text())
-    assert {kind.__name__: at for kind, at in COMMAND_LEVELS.items() if at <= levels.HOLDS} == known
+    assert {
+        kind.__name__: at
+        for kind, at in COMMAND_LEVELS.items()
+        if at <= feature_level_support.HOLDS
+    } == known
 
 
 def test_every_field_has_a_level() -> None:
@@ -54,7 +64,7 @@ def test_every_field_has_a_level() -> None:
     known = {f"{name}.{field}" for name in structs for field in structs[name].__struct_fields__}
     first = {f"{name}.{field}" for name, fields in FIRST_FIELDS.items() for field in fields}
     later = {field for field in known - first if field.partition(".")[0] in FIRST_FIELDS}
-    assert later <= set(levels.FIELDS) <= known - first
+    assert later <= set(feature_level_support.FIELDS) <= known - first
 
 
 def test_every_command_of_the_first_release_is_known_at_its_level() -> None:

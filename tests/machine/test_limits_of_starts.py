@@ -15,8 +15,8 @@ from machine_values import NUMBER_MAX, Move
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
+from cluster.machine.feature_level_support import CORRECTIONS, HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import CORRECTIONS, HIGHEST_LEVEL
 from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, Rate, Subject, rate_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job

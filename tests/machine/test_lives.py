@@ -11,7 +11,6 @@ from machine_replicas import book, dump
 from cluster.backup.restored_state_cleanup import detach
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.cluster_commands import BeginFencedLife
 from cluster.machine.command_results import (
     DONE,
     PerJob,
@@ -32,12 +31,13 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.incarnation.restored_counters import CLOCK_MAX_MS, PLACES, opening
+from cluster.machine.feature_level_support import BILLS, ISOLATION, MANY, RELAYS, REPAIRS
+from cluster.machine.incarnation.counter_values_after_restore import CLOCK_MAX_MS, PLACES, opening
 from cluster.machine.jobs.links.commands import LinkedGroup
-from cluster.machine.levels import BILLS, ISOLATION, MANY, RELAYS, REPAIRS
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife
 
 WORKER = WorkerSpec("w", 9, ("*",), ("work",))
 SPEC = JobSpec("work")

@@ -10,10 +10,10 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.commands import Command
+from cluster.machine.feature_level_support import CORRECTIONS, LINES
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import LinkedGroup
-from cluster.machine.levels import CORRECTIONS, LINES
 from cluster.machine.locks import SizeLock
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State

@@ -8,7 +8,7 @@ from machine_undo import begun, tell
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.command_results import Rejected
-from cluster.machine.levels import ISOLATION
+from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.mailboxes.noun import SendMessage
 from cluster.machine.mailboxes.table import ENDED_KEPT_MS
 from cluster.machine.shared_value_types import JobSpec

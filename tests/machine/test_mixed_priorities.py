@@ -11,7 +11,7 @@ from cluster.machine import invariants
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import MixedGroup, SubmitJobs, SubmitMixed
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 

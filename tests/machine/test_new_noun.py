@@ -12,7 +12,7 @@ from pathlib import Path
 from machine_replicas import book
 
 from cluster.machine import commands as c
-from cluster.machine.levels import HOLDS
+from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.state import State
 
 HERE = Path(__file__).parent

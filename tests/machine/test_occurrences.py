@@ -19,11 +19,11 @@ from cluster.machine.commands import (
     ResumeSchedule,
 )
 from cluster.machine.effects import Effects
-from cluster.machine.levels import BASE_LEVEL, HIGHEST_LEVEL
+from cluster.machine.feature_level_support import BASE_LEVEL, HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
-from cluster.schedule_plan import Missed, Plan, Trigger
+from cluster.schedule_timing_types import Missed, Plan, Trigger
 
 PLAN = Plan((Trigger(every_ms=1_000),))
 OTHER = Plan((Trigger(every_ms=2_000),))

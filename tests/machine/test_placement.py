@@ -12,8 +12,8 @@ from machine_values import NUMBER_MAX, Move
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import Wants, amount_of, has, suits
 

@@ -19,7 +19,7 @@ from machine_replicas import (
 )
 from machine_values import NUMBER_MAX, Move
 
-from cluster.history.finished_job_conversion import record_of
+from cluster.history.job_rows_to_records import record_of
 from cluster.machine import invariants
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.state import State

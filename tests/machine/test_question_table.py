@@ -25,8 +25,8 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
+from cluster.machine.feature_level_support import RELAYS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import RELAYS
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 

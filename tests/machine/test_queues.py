@@ -7,11 +7,11 @@ from typing import Any
 from machine_replicas import book, dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, queues, snapshot
+from cluster.machine import invariants, queue_and_task_controls, snapshot
 from cluster.machine.access.tenant_task_names import named
 from cluster.machine.command_results import DONE, NONE_REFUSED, AssignedIds, Rejected, Settled
-from cluster.machine.levels import HOLDS, REPAIRS
-from cluster.machine.queues import Control
+from cluster.machine.feature_level_support import HOLDS, REPAIRS
+from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
@@ -80,7 +80,7 @@ def test_a_pause_that_began_in_a_wrong_time_began_before() -> None:
 
 
 def test_names_are_bounded(monkeypatch: Any) -> None:
-    monkeypatch.setattr(queues, "CONTROLS_MAX", 1)
+    monkeypatch.setattr(queue_and_task_controls, "CONTROLS_MAX", 1)
     state = raised()
     two = [c.SetControl("task", name, True) for name in ("a", "b")]
     assert tell(state, *two) == [DONE, Rejected.FULL]

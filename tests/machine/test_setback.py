@@ -13,14 +13,14 @@ from test_properties import hunt
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, ScheduleRow
 from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
 from cluster.machine.time.schedule_set_back import split_off_early_runs
-from cluster.schedule_plan import Missed, Plan, Trigger
+from cluster.schedule_timing_types import Missed, Plan, Trigger
 
 numbers = st.integers(0, NUMBER_MAX)
 moves = st.builds(Move, st.integers(0, len(KINDS) - 1), numbers, numbers, numbers, numbers)

@@ -17,14 +17,14 @@ from msgspec.structs import astuple, replace
 
 from cluster.history import hourly_and_daily_totals
 from cluster.history.effects_to_rows import Lot, rows_of_entry
-from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.record_types import Query
 from cluster.history.sqlite_store import Store
 from cluster.machine import commands as c
 from cluster.machine import views
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import AssignNext, LinkedGroup
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo

@@ -9,8 +9,8 @@ from machine_replicas import dump
 from cluster.machine import apply, invariants, snapshot, views
 from cluster.machine import commands as c
 from cluster.machine.effects import Finished
+from cluster.machine.feature_level_support import BILLS, HIGHEST_LEVEL, HOLDS
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
-from cluster.machine.levels import BILLS, HIGHEST_LEVEL, HOLDS
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo

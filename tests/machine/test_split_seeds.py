@@ -25,7 +25,7 @@ from cluster.machine.apply import apply
 from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.effects import KINDS, Effects
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.splits import BeginSplit, CancelSplit, DropMoved, EndSplit, SplitOff, splits
 from cluster.machine.splitting.cross_tenant_references import find_crossings

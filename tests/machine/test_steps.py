@@ -14,13 +14,13 @@ from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import PerJob, Rejected, Result, Submitted
 from cluster.machine.effects import TOLD_AT_ONCE, Effects, Listeners
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import LETTERS_AT_ONCE
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
 from cluster.machine.jobs.lock_handover import LINED_UP_AT_ONCE
 from cluster.machine.jobs.submit_and_cancel import CANCELLED_AT_ONCE, CREATED_AT_ONCE
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.locks import EXTENDED_AT_ONCE, AcquireLock
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State

@@ -14,7 +14,7 @@ from machine_replicas import live
 from machine_undo import begun, opened, tell, undo_all
 from machine_values import NUMBER_MAX, Move
 
-from cluster.history.finished_job_conversion import record_of
+from cluster.history.job_rows_to_records import record_of
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
@@ -27,7 +27,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.undo.log import BYTES_MAX, KEPT_MS, Undo
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 FOLLOWING = ("callbacks", "workflows")
 SPEC = JobSpec("write", priority=3)

@@ -9,8 +9,8 @@ from machine_undo import begun, opened, tell, undo_all
 from cluster.machine import commands as c
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.command_results import Rejected
+from cluster.machine.feature_level_support import BILLS
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from cluster.machine.levels import BILLS
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 

@@ -7,9 +7,9 @@ from machine_replicas import book
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.links import dependencies_and_callbacks
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 

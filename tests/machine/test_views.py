@@ -18,7 +18,7 @@ from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import listing as dead_listing
 from cluster.machine.jobs.storage import blocks, listing
-from cluster.machine.queues import SomeQueues
+from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter

@@ -15,9 +15,9 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.effects import Effects
-from cluster.machine.events import SendEvent
+from cluster.machine.feature_level_support import CORRECTIONS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import CORRECTIONS
+from cluster.machine.published_events import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows import advancing, event_delivery

@@ -11,9 +11,9 @@ from test_workflows import raised, tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.feature_level_support import CORRECTIONS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
-from cluster.machine.levels import CORRECTIONS
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows import map_item_payloads as items

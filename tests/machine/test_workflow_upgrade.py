@@ -9,9 +9,9 @@ from test_workflows import tell
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import Submitted
+from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.levels import HOLDS
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, PauseWorkflow, StepPlan, SubmitWorkflow, Wait

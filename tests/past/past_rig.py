@@ -18,7 +18,7 @@ from cluster.machine.commands import (
     SubmitJobs,
     encode_batch,
 )
-from cluster.machine.levels import RELAYS
+from cluster.machine.feature_level_support import RELAYS
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from tests.backup.backup_rig import write_backup

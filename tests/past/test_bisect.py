@@ -16,13 +16,13 @@ from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.commands import CancelJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.limits.table import NO_RATE, SetLimit, rate_of
-from cluster.machine.queues import SetControl
+from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.schedules.commands import PutSchedule, TriggerSchedule
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.templates import StoreTemplate
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 from quorate.cli import main as command_line
 from quorate.cli.bisect_and_incident import show_bisect
 from quorate.clients.client import Client

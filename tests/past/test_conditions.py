@@ -8,8 +8,8 @@ from past_rig import START_MS, submitted
 from cluster.insight.replay.condition_language import ConditionError, parse_condition
 from cluster.machine.apply import apply
 from cluster.machine.commands import AssignJobs, Batch, FailJobs, JobFailure, RegisterWorker
-from cluster.machine.levels import RELAYS
-from cluster.machine.queues import EVERY, SetControl
+from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.queue_and_task_controls import EVERY, SetControl
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 

@@ -35,8 +35,8 @@ from quorate.testing.simulation import cluster as simulated_cluster
 from quorate.testing.simulation.network import Line
 from quorate.testing.simulation.node import SimulatedNode, settings_of
 from quorate.testing.simulation.process_task_tracking import Process
+from quorate.testing.simulation.time_and_fault_control import World, simulate
 from quorate.testing.simulation.worker import SimulatedWorker
-from quorate.testing.simulation.world import World, simulate
 from tests.scripted_node import ScriptedNode
 
 START = datetime(2026, 1, 1, tzinfo=UTC)

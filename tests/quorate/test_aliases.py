@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.aliases import MERGED, MOVED, current_name, stored_name
+from quorate.aliases import MERGED, MOVED, SHORT_NAMES, current_name, stored_name
 
 ROOT = Path(__file__).parents[2]
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
@@ -80,9 +80,9 @@ def test_a_pickle_with_an_old_name_loads() -> None:
 
 
 def test_stored_names_are_the_released_ones() -> None:
+    from quorate.application.durable.exception_field_encoding import class_at, place_of
     from quorate.celery.exceptions import Ignore
-    from quorate.celery.records import error_fields, error_from
-    from quorate.durable.error_values import class_at, place_of
+    from quorate.contrib.celery.custom_state_storage import error_fields, error_from
 
     assert place_of(Ignore) == "quorate.celery.exceptions:Ignore"
     assert class_at("quorate.celery.exceptions:Ignore") is Ignore
@@ -96,6 +96,13 @@ def test_no_alias_hides_a_file() -> None:
     """A branch that was begun before a move may add a file under the old name."""
     paths = [ROOT / old.replace(".", "/") for old in MOVED | MERGED]
     assert [p for p in paths if p.with_suffix(".py").exists() or any(p.rglob("*.py"))] == []
+
+
+def test_every_alias_leads_straight_to_a_module() -> None:
+    """When a module moves again, its entry must be updated instead of chained to a new one."""
+    paths = [ROOT / new.replace(".", "/") for new in (MOVED | SHORT_NAMES | MERGED).values()]
+    files = [path / "__init__.py" if path.is_dir() else path.with_suffix(".py") for path in paths]
+    assert [file for file in files if not file.exists()] == []
 
 
 def test_every_stub_names_the_module_of_its_path() -> None:

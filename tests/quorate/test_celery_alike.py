@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import pytest
 
 from cluster.policy import timing
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 Show = Callable[[Any], None]
 

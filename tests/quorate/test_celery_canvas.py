@@ -27,7 +27,7 @@ from quorate.clients.sync import LoopThread
 from quorate.contrib.celery import canvas_submission as graph
 from quorate.contrib.celery.app import current_application
 from quorate.contrib.celery.exceptions import TimeLimitExceeded
-from quorate.contrib.celery.worker import equip
+from quorate.contrib.celery.worker_setup import equip
 from quorate.errors import AccessDenied, QueueFull
 from quorate.testing import SubmittedJobs, eager, local_node
 

@@ -19,7 +19,7 @@ from quorate.contrib.celery.kombu.serialization import REGISTERED
 from quorate.contrib.celery.routes import priority_of
 from quorate.contrib.celery.serialization import decode, encode
 from quorate.contrib.celery.utils.time import remaining
-from quorate.contrib.celery.worker import equip
+from quorate.contrib.celery.worker_setup import equip
 from quorate.testing import SubmittedJobs, eager
 
 

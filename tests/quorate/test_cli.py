@@ -18,7 +18,7 @@ from observed_nodes import ObservedNode, Request
 
 from cluster.actors.history.member_removal_check import Risk
 from cluster.consensus import MembershipError
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from quorate import Client, JobRequest
 from quorate.cli import main
 from quorate.cli.cluster import upgrade

@@ -13,7 +13,7 @@ import pytest
 
 from quorate import QuorateError
 from quorate.cli import command_line, main
-from quorate.cli.access.commands import print_key
+from quorate.cli.access.keys_and_tenants import print_key
 from quorate.cli.options import COMMON, LateParser, UsageError
 from quorate.clients.transport import Transport
 

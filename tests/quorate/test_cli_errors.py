@@ -114,7 +114,7 @@ async def test_an_interrupt_while_the_command_is_loaded_is_quiet() -> None:
 
 
 async def test_what_verifies_and_restores_ends_quietly() -> None:
-    run = "runpy.run_module('quorate.cli.processes.module_runner', run_name='__main__')"
+    run = "runpy.run_module('quorate.cli.processes.run_server_module', run_name='__main__')"
     call = f"sys.argv.append('cluster.backup'); {run}"
     assert await interrupted("cluster.backup.tar_format", call) == (b"", b"", 130)
 
@@ -125,6 +125,6 @@ def test_who_waits_for_it_lets_it_clean_up(monkeypatch: pytest.MonkeyPatch) -> N
     process.__enter__.return_value = process
     process.wait.side_effect = [KeyboardInterrupt, 130]
     monkeypatch.setenv("QUORATE_JSON", "1")  # whatever standard output is
-    monkeypatch.setattr("quorate.cli.offline_commands.subprocess.Popen", lambda _: process)
+    monkeypatch.setattr("quorate.cli.server_code_subprocess.subprocess.Popen", lambda _: process)
     assert main(["backup", "verify", "x.tar"]) == 130
     assert process.wait.call_count == 2

@@ -168,7 +168,7 @@ async def test_a_job_that_calls_itself_too_often(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert standstill.LENT_MAX == context.WAITING_MAX
-    monkeypatch.setattr("quorate.worker.job_reporting.WAITING_MAX", 8)
+    monkeypatch.setattr("quorate.worker.job_context_backend.WAITING_MAX", 8)
     monkeypatch.setattr(standstill, "LENT_MAX", 8)
     depths = list[int]()
 
@@ -193,7 +193,7 @@ async def test_a_job_that_calls_itself_too_often(
 async def test_a_time_limit_where_too_many_wait(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.worker.job_reporting.WAITING_MAX", 8)
+    monkeypatch.setattr("quorate.worker.job_context_backend.WAITING_MAX", 8)
     monkeypatch.setattr(standstill, "LENT_MAX", 8)
 
     @app.task()

@@ -10,7 +10,7 @@ from quorate import Scheduler
 from quorate.application import declaration_sync as declared
 from quorate.testing import local_node
 from quorate.utils.source_change_detection import Sources
-from quorate.worker.built_in_task_queues import queues_of
+from quorate.worker.served_tasks_and_queues import queues_of
 
 
 def release(url: str, *names: str, name: str = "shop:app") -> Scheduler:

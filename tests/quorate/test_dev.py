@@ -16,7 +16,7 @@ from unittest.mock import patch
 import pytest
 
 from chaos.live.processes import free_range
-from cluster.consensus.log.data_folder_lock import IDENTITY_FILE
+from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE
 from cluster.consensus.members.identity import encode_identity, new_identity
 from quorate import Client
 from quorate.cli.options import UsageError

@@ -17,7 +17,7 @@ import quorate
 from quorate import Client, Context, Scheduler, extend
 from quorate.aliases import current_name
 from quorate.cli import main
-from quorate.clients.submission_watchers import WATCHERS
+from quorate.clients.submission_telemetry_hooks import WATCHERS
 from quorate.executors import Tools, executors_for
 from quorate.testing import eager, local_node
 from quorate.worker import Worker

@@ -13,7 +13,7 @@ from fake_cluster import FakeCluster, StartWorker, finished
 from quorate import Worker
 from quorate.executors import JobLimits
 from quorate.executors.command import require_limits
-from quorate.worker.built_in_task_queues import built_in_task_warnings
+from quorate.worker.served_tasks_and_queues import built_in_task_warnings
 
 LIMITS = JobLimits(memory_bytes=2 << 30, cpu_seconds=1, open_files=64, file_bytes=1_000_000)
 HERE = Path(__file__).parent  # a sandbox lets nobody write here

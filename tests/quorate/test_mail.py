@@ -11,7 +11,7 @@ import pytest
 
 from quorate.wire.outgoing import AddressRules, mail
 from quorate.wire.outgoing.mail import Delivery, MailNotSent, message
-from quorate.wire.parsing.secrets_in_urls import MailAddress
+from quorate.wire.parsing.substitute_secrets_in_urls import MailAddress
 from tests.outside.mail_server import CLOSE, SILENCE, mail_server
 
 ANN, BOB = "ann@d.example", "bob@d.example"

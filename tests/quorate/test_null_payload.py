@@ -17,7 +17,7 @@ from quorate.cli.command_line import build_parser
 from quorate.cli.jobs import submit
 from quorate.cli.schedules import flags
 from quorate.testing import local_node, run_task
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL, given
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL, given
 
 MODULE = """
 from quorate import Scheduler

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cli.processes.module_runner import NICE
+from quorate.cli.processes.run_server_module import NICE
 
 LOWEST = 19
 
@@ -18,7 +18,7 @@ LOWEST = 19
 @pytest.mark.skipif(not hasattr(os, "nice"), reason="no priorities like these")
 def test_commands_about_the_past_have_a_low_priority(tmp_path: Path) -> None:
     tmp_path.joinpath("telling.py").write_text("import os\nprint(os.nice(0))\n")
-    argv = [sys.executable, "-m", "quorate.cli.processes.module_runner", "telling"]
+    argv = [sys.executable, "-m", "quorate.cli.processes.run_server_module", "telling"]
     paths = os.pathsep.join([str(tmp_path), *sys.path])
     told = subprocess.check_output(argv, env={**os.environ, "PYTHONPATH": paths})
     assert int(told) == min(os.nice(0) + NICE, LOWEST)
@@ -36,7 +36,14 @@ ASKING = "import subprocess, sys; subprocess.run([sys.executable, *sys.argv[1:]]
 @pytest.mark.skipif(not hasattr(signal, "pause"), reason="no signals like these")
 def test_what_a_killed_command_had_asked_for_ends_and_tidies_up(tmp_path: Path) -> None:
     tmp_path.joinpath("waiting.py").write_text("import signal" + WAITING)
-    argv = [sys.executable, "-c", ASKING, "-m", "quorate.cli.processes.module_runner", "waiting"]
+    argv = [
+        sys.executable,
+        "-c",
+        ASKING,
+        "-m",
+        "quorate.cli.processes.run_server_module",
+        "waiting",
+    ]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
     with subprocess.Popen(argv, env=environment, stdout=subprocess.PIPE, text=True) as asking:
         assert asking.stdout is not None

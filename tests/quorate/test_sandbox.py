@@ -26,7 +26,7 @@ from fake_cluster import FakeCluster, StartWorker, finished
 from quorate import Worker
 from quorate.executors import JobLimits, Sandbox, sandbox
 from quorate.executors.command import require_limits
-from quorate.executors.sandbox_setup import SandboxSetup, remove_folder
+from quorate.executors.sandbox_folders_and_cgroups import SandboxSetup, remove_folder
 
 NOBODY = 65534
 # Tries each access, and returns the names of those that succeed.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from yarl import URL
 
-from quorate.wire.parsing.secrets_in_urls import MailAddress, filled_url
+from quorate.wire.parsing.substitute_secrets_in_urls import MailAddress, filled_url
 
 HARD = "a/b#c?d@e:f+g h&i=j"
 SECRETS = {

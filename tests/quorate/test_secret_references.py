@@ -22,8 +22,8 @@ from hypothesis import strategies as st
 from msgspec import Raw
 
 from cluster.actors.payloads.encryption_envelopes import TEXT, Envelopes
-from cluster.machine.jobs.ending.outcome_encoding import as_data
-from cluster.machine.levels import ISOLATION
+from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.jobs.ending.outcome_json_for_dependents import as_data
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker
 from quorate.cli.options import UsageError
 from quorate.cli.secret_option import with_secrets

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from quorate import Context, Scheduler, SyncContext
 from quorate.testing import Stuck, simulated
-from quorate.testing.simulation.world import World
+from quorate.testing.simulation.time_and_fault_control import World
 
 FAULTS = {"kill_worker": "1d", "kill_leader": "2d", "cut_leader": "2d"}
 

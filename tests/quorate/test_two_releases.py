@@ -12,7 +12,7 @@ import pytest
 from quorate import Context, EndedJob, PayloadInvalid, RetryLater, Scheduler, Task
 from quorate.application.context import CURRENT
 from quorate.testing import ContextStub
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT, given
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, given
 
 
 class Order(msgspec.Struct):

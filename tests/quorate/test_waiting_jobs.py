@@ -68,8 +68,8 @@ async def test_more_parents_than_may_wait_come_to_their_end(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What each submits would begin after all of them, and they would hold every slot by then."""
-    monkeypatch.setattr("quorate.worker.job_reporting.CROWD", 2)
-    monkeypatch.setattr("quorate.worker.job_reporting.WAITING_MAX", 4)
+    monkeypatch.setattr("quorate.worker.job_context_backend.CROWD", 2)
+    monkeypatch.setattr("quorate.worker.job_context_backend.WAITING_MAX", 4)
     inner = app.workflow("inner")
 
     @app.task()
@@ -100,7 +100,7 @@ async def test_more_parents_than_may_wait_come_to_their_end(
 async def test_beyond_a_bound_they_keep_their_slots(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("quorate.worker.job_reporting.WAITING_MAX", 2)
+    monkeypatch.setattr("quorate.worker.job_context_backend.WAITING_MAX", 2)
 
     @app.task()
     async def child() -> None: ...

@@ -12,7 +12,7 @@ import pytest
 from cluster.history import pruning_and_merging as upkeep
 from quorate import Scheduler, Worker
 from quorate.testing import local_node
-from quorate.worker import resource_labels as resources
+from quorate.worker import worker_labels as resources
 
 CHEAP = {"price": "3600/h", "regular_price": "7200/h"}
 NIGHT = {**CHEAP, "off_peak": "22:00-06:00"}

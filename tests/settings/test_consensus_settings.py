@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.consensus_settings import consensus_config
-from cluster.machine.levels import Support
+from cluster.machine.feature_level_support import Support
 from cluster.settings import Settings
 from cluster.vitals.memory import Bound
 

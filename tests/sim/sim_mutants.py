@@ -12,12 +12,12 @@ import msgspec
 import pytest
 
 from cluster.actors.dispatch.assignment_delivery import Delivery
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready_queues import Lane, ReadyQueues
 from cluster.actors.schedules import launch_fast_path, scheduler
-from cluster.actors.schedules.occurrence_queries import Planner
+from cluster.actors.schedules.fire_time_calculator import Planner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.registry import WorkerRegistry

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from cluster.vitals import cpu_thread_throttling as pace
 from cluster.vitals import event_loop_watchdog
+from cluster.vitals import throttle_background_threads as pace
 from cluster.vitals.event_loop_watchdog import CHORES_S, LoopWatch
 
 WARN_MS = 500

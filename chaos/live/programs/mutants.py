@@ -10,7 +10,7 @@ from collections.abc import Callable
 import msgspec
 
 from cluster.actors.dispatch.queues.ready_queues import Lane
-from cluster.actors.proposals.leadership_proof import LeadershipProof
+from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine.base.reducer_registry import REDUCERS, Reducer
 from cluster.machine.command_results import Result

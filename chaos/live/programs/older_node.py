@@ -11,7 +11,7 @@ import sys
 
 from chaos.sim.rollout import OlderState
 from cluster import main as command_line
-from cluster.machine.levels import BASE_LEVEL
+from cluster.machine.feature_level_support import BASE_LEVEL
 from cluster.node import Node
 
 EXIT_MET = 3

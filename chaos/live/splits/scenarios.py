@@ -15,9 +15,9 @@ import aiohttp
 from chaos.live.processes import NodeChild
 from chaos.live.splits.world import Tenant, World, until
 from chaos.live.templates import cpu_seconds
-from quorate.clients.requests import job_request
+from quorate.clients.job_request_builder import job_request
 from quorate.errors import Conflict
-from quorate.worker.store_garbage_collection import StoreSweeper
+from quorate.worker.large_file_garbage_collection import StoreSweeper
 
 Figures = dict[str, float]
 

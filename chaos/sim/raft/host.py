@@ -15,7 +15,7 @@ from chaos.sim.raft.durable_log import DurableLog
 from chaos.sim.raft.network import End, Fabric
 from cluster.consensus.counters import Counters
 from cluster.consensus.io_interfaces import OnDurable
-from cluster.consensus.log.data_folder_lock import JOURNAL_FOLDER
+from cluster.consensus.log.data_folder_lock_and_checks import JOURNAL_FOLDER
 from cluster.consensus.log.disk_writer_thread import GroupCommit, is_small
 from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.consensus.public_types import ConsensusConfig, SnapshotError

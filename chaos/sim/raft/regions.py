@@ -33,7 +33,7 @@ from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout,
 from cluster.consensus.network.message_format import Message
 from cluster.machine.command_results import Locked
 from cluster.machine.commands import RaiseLevel
-from cluster.machine.levels import ISOLATION
+from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.locks import AcquireLock
 
 REGIONS = {"eu": ("n1:1", "n2:1", "n3:1"), "us": ("n4:1", "n5:1", "n6:1")}

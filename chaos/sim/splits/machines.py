@@ -41,7 +41,7 @@ from cluster.consensus.pysyncobj_patches import surround
 from cluster.history import History
 from cluster.history.background_writer import GATHER_SECONDS
 from cluster.history.pruning_and_merging import Maintenance
-from cluster.machine.levels import OWN, Support
+from cluster.machine.feature_level_support import OWN, Support
 from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings

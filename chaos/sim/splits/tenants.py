@@ -9,7 +9,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from quorate import Context, Scheduler
-from quorate.clients.requests import job_request
+from quorate.clients.job_request_builder import job_request
 from quorate.errors import Conflict
 from quorate.testing.simulation.process_task_tracking import Process
 from quorate.testing.simulation.worker import SimulatedWorker

@@ -30,7 +30,7 @@ from aiohttp import web_app
 from chaos.sim.chronicle import Chronicle, live_through
 from chaos.sim.splits.machines import Machine, patch_nodes
 from chaos.sim.splits.tenants import PATIENCE_S, Tenant
-from cluster.cells.runtime import departed_tenants
+from cluster.cells.node_integration import departed_tenants
 from cluster.machine import cells as tables
 from cluster.machine import invariants
 from cluster.machine.base.yielding_generators import at_once

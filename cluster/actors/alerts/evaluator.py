@@ -14,8 +14,7 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING, Any
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.incident_commands import PlannedTransition, escalation_of, moves
-from cluster.actors.alerts.incident_rules import (
+from cluster.actors.alerts.conditions_and_transitions import (
     EACH,
     WATCHES,
     is_about,
@@ -23,6 +22,7 @@ from cluster.actors.alerts.incident_rules import (
     is_reached,
     next_move,
 )
+from cluster.actors.alerts.incident_commands import PlannedTransition, escalation_of, moves
 from cluster.actors.alerts.watched_values import Measures, note_step_ms
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
@@ -33,8 +33,8 @@ from cluster.machine import views
 from cluster.machine.alerts.table import Alert, Incident, NoteSuccess, escalations, responses
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.checkins import HearCheckin, checkins
-from cluster.machine.levels import ISOLATION
-from cluster.machine.queues import MESSAGES
+from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.queue_and_task_controls import MESSAGES
 from cluster.policy.next_expected_checkin import expected_ms
 from cluster.projections.outcome_counts_for_alerts import Outcomes
 from cluster.raft_state import RaftState

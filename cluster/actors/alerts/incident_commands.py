@@ -22,8 +22,8 @@ from cluster.machine.alerts.table import (
     Move,
     MoveIncident,
 )
+from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.levels import HOLDS
 from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec, RetrySpec
 from cluster.machine.state import State
 

@@ -19,10 +19,10 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.incident_rules import describe_scope
+from cluster.actors.alerts.conditions_and_transitions import describe_scope
 from cluster.actors.alerts.notification_formats import Message, Sendable
+from cluster.actors.alerts.notification_sender import NotSent, Sender
 from cluster.actors.alerts.question_messages import EVENT, message_of
-from cluster.actors.alerts.send_attempt import NotSent, Sender
 from cluster.actors.alerts.watched_values import NOTIFY, QUEUE
 from cluster.actors.payloads.tenant_key_cache import KeyMissing
 from cluster.actors.proposals.proposer import Proposer
@@ -33,8 +33,8 @@ from cluster.machine.alerts.channels import Channel, NoteDelivery
 from cluster.machine.alerts.table import Alert, responses
 from cluster.machine.durable.questions import questions
 from cluster.machine.effects import Effects
-from cluster.machine.levels import HOLDS
-from cluster.machine.queues import MESSAGES
+from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.queue_and_task_controls import MESSAGES
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.raft_state import RaftState
 from quorate.wire.frames.from_node import Assignment

@@ -19,7 +19,7 @@ from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloade
 from cluster.clock import Clock
 from cluster.machine.durable.questions import Question, TellQuestion, questions
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.queues import MESSAGES
+from cluster.machine.queue_and_task_controls import MESSAGES
 from cluster.raft_state import RaftState
 
 LOOK_S = 1.0

@@ -7,14 +7,14 @@ from collections.abc import Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from cluster.actors.alerts.incident_rules import Reading
+from cluster.actors.alerts.conditions_and_transitions import Reading
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
 from cluster.machine.alerts.table import Alert
 from cluster.machine.checkins import WRONG, Checkin, checkins
 from cluster.machine.jobs import lifecycle
-from cluster.machine.queues import MESSAGES
+from cluster.machine.queue_and_task_controls import MESSAGES
 from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow

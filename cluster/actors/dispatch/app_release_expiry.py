@@ -19,9 +19,9 @@ from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloade
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine.command_results import PerJob
+from cluster.machine.feature_level_support import is_known
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ExpireOfRelease
-from cluster.machine.levels import is_known
 from cluster.machine.workers.job_requirements import release_of, with_release
 from cluster.machine.workers.requirement_checks import Places
 from cluster.raft_state import RaftState

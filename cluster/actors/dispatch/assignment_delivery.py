@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
-from cluster.actors.dispatch.assignment_encoding import Assigned, AssignedTogether
+from cluster.actors.dispatch.assignment_wire_format import Assigned, AssignedTogether
 from cluster.actors.payloads.command_encryption import AWAITS_KEY
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer

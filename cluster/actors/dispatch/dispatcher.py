@@ -14,7 +14,7 @@ from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.dispatch.assignment_delivery import RETRY_S, Delivery
-from cluster.actors.dispatch.job_distribution import LIMITED_AT_ONCE, share_out
+from cluster.actors.dispatch.divide_jobs_among_workers import LIMITED_AT_ONCE, share_out
 from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.poison_job_quarantine import Quarantine
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
@@ -28,9 +28,9 @@ from cluster.actors.workers.session import Session
 from cluster.machine.command_results import Result, Settled
 from cluster.machine.commands import AssignJobs, AssignMany, Command
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.waiting_job_ranges import ids_of, rows_of
-from cluster.machine.levels import COMMAND_LEVELS
 from cluster.machine.tables import Job, JobEntry
 from cluster.policy.load_shedding import HELD_FROM
 from cluster.raft_state import RaftState

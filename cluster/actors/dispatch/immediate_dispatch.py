@@ -21,9 +21,9 @@ from cluster.actors.workers.session import Session
 from cluster.actors.workers.stopping_attempts import cancelled_since
 from cluster.machine.command_results import AssignedIds, Result
 from cluster.machine.commands import AssignNew, AssignRun, AssignSubmitted, JobGroup, MixedGroup
+from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.links.commands import AssignNext
 from cluster.machine.jobs.storage.waiting_job_ranges import TOGETHER_MIN
-from cluster.machine.levels import COMMAND_LEVELS
 from cluster.machine.shared_value_types import JobSpec
 from cluster.raft_state import RaftState
 

@@ -45,7 +45,7 @@ from cluster.machine.workers.job_requirements import (
 )
 from cluster.policy.dispatch.hash_ring import WHOLE, Ring
 from cluster.raft_state import RaftState
-from cluster.schedule_plan import COUNT_MAX
+from cluster.schedule_timing_types import COUNT_MAX
 
 LANES_AT_ONCE = 2_000  # Lanes that one pass sorts by their first jobs.
 LOOKS_AT_ONCE = 5_000  # The work budget of one pass, in worker checks.

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from cluster.actors.history.gap_fetcher import AskError, Fetcher, MemberHistory
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
-from cluster.history.transfer.durable_range import holding
+from cluster.history.transfer.fsynced_history_range import holding
 from cluster.history.transfer.gaps import between, without
 from cluster.raft_state import RaftState
 

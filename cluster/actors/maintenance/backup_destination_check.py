@@ -9,7 +9,7 @@ from cluster.actors.daemon_threads import apart
 from cluster.backup import BackupError
 from cluster.backup.known_destinations_file import Places, noted, require_place
 from cluster.backup.writable_check import require_folder
-from cluster.consensus.log.data_folder_lock import IDENTITY_FILE
+from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE
 from cluster.settings import Settings
 
 log = logging.getLogger("quorate.keeper")

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, Self
 
 from cluster.actors.actor import Actor
 from cluster.actors.daemon_threads import apart
-from cluster.actors.ongoing_problems import OngoingProblems
+from cluster.actors.ongoing_problem_warnings import OngoingProblems
 from cluster.backup import BackupError
 from cluster.backup.folder_ownership import (
     FolderOwner,

@@ -15,7 +15,7 @@ from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.commands import RaiseLevel
-from cluster.machine.levels import LEVELS, Common, MemberLevels
+from cluster.machine.feature_level_support import LEVELS, Common, MemberLevels
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.upgrader")

@@ -24,7 +24,7 @@ from cluster.actors.payloads.tenant_key_cache import DataKeys, TenantsMixed, ten
 from cluster.encryption_at_rest import TenantKeys
 from cluster.machine import commands as c
 from cluster.machine import views
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.step_journal import (
     AdvanceFunctions,

@@ -11,7 +11,7 @@ import msgspec
 from cluster.machine.audit.apply_and_audit import AUDITED
 from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import Command
-from cluster.machine.levels import HOLDS
+from cluster.machine.feature_level_support import HOLDS
 
 # The caller of the current API request. Empty if authentication is off.
 SIGNER: ContextVar[str] = ContextVar("signer", default="")

@@ -19,7 +19,7 @@ import msgspec
 from cluster.actors.payloads.command_encryption import Sealer
 from cluster.actors.proposals.audit_context import SIGNER, signed
 from cluster.actors.proposals.commit_delay import DELAY_S, CommitDelay
-from cluster.actors.proposals.idempotency_key_marker import REQUEST_MARK
+from cluster.actors.proposals.record_idempotency_key import REQUEST_MARK
 from cluster.actors.services_for_api import (
     DiskFull,
     LevelTooLow,
@@ -30,7 +30,7 @@ from cluster.actors.services_for_api import (
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Command
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.required_feature_level import level_needed
 from cluster.policy.load_shedding import STAGES, Overload
 from cluster.raft_state import RaftState

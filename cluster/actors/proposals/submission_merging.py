@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
-from cluster.actors.proposals.idempotency_key_marker import REQUEST_MARK
 from cluster.actors.proposals.proposer import FutureCaller, LateCommands, Part, Proposer
+from cluster.actors.proposals.record_idempotency_key import REQUEST_MARK
 from cluster.actors.services_for_api import NotLeader, Overloaded
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed

@@ -26,7 +26,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.command_results import Result
 from cluster.machine.commands import FireSchedule
 from cluster.machine.effects import Effects
@@ -36,7 +36,7 @@ from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import interval_start
 from cluster.policy.timing.catchup import COUNTED_MAX, Decision, decide
 from cluster.raft_state import RaftState
-from cluster.schedule_plan import Missed
+from cluster.schedule_timing_types import Missed
 
 log = logging.getLogger("quorate.scheduler")
 

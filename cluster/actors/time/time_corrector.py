@@ -18,7 +18,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine.command_results import DONE
 from cluster.machine.commands import SetTimeBack
-from cluster.machine.levels import REPAIRS
+from cluster.machine.feature_level_support import REPAIRS
 from cluster.machine.time.forward_jumps import across
 from cluster.machine.time.state_timestamp_correction import judge
 from cluster.machine.time.timestamp_shift import Shift

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 from cluster.actors.services_for_api import Overloaded
 from cluster.machine.command_results import PerJob, Rejected, Result, Settled
 from cluster.machine.commands import Command, CompleteJobs, CompleteMany
-from cluster.machine.levels import COMMAND_LEVELS
+from cluster.machine.feature_level_support import COMMAND_LEVELS
 
 if TYPE_CHECKING:
     from cluster.actors.proposals.proposer import Part, Proposer

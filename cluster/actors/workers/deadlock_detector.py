@@ -24,7 +24,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.table import Workflow
 from cluster.policy.dispatch import Taken, taken
-from cluster.projections.job_gate_facts import facts_of
+from cluster.projections.gate_facts_from_job_view import facts_of
 
 LENT_MAX = 1_000  # The most slots of waiting jobs that a worker lends to other jobs.
 LOOKED_AT_MAX = 20_000  # The search gives up on a larger wait-for graph.

@@ -16,7 +16,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.worker_capacity import Capacity
-from cluster.actors.proposals.leadership_proof import LeadershipProof
+from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.proposals.proposer import FutureCaller, Proposer
 from cluster.actors.services_for_api import (
     AttemptError,

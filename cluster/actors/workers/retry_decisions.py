@@ -23,9 +23,9 @@ from cluster.machine.commands import (
     RemoveWorker,
 )
 from cluster.machine.durable.cleanup_on_cancel import has_clean_up
+from cluster.machine.feature_level_support import COMMAND_LEVELS, CORRECTIONS, HOLDS
 from cluster.machine.jobs.ending.failed_attempts import DEADLINE_TEXT
 from cluster.machine.jobs.ending.worker_gone import could_explain, loss, was_lost_before
-from cluster.machine.levels import COMMAND_LEVELS, CORRECTIONS, HOLDS
 from cluster.machine.tables import Job
 from cluster.policy.outage_error_detection import means_outage
 from cluster.policy.retry_backoff import retry_delay_ms

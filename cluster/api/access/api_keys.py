@@ -22,16 +22,16 @@ from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.name_validation import check_label, refuse
-from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import in_slices
-from cluster.api.workers.resource import is_without_key
+from cluster.api.workers.list_and_drain_routes import is_without_key
 from cluster.api.workers.stream import CONNECTIONS
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import AddKey, EndGrace, Key, OpenAccess, RevokeKey, RotateKey
 from cluster.machine.command_results import Rejected
-from cluster.machine.levels import SHARING
+from cluster.machine.feature_level_support import SHARING
 from quorate.wire.api_keys import (
     AccessView,
     FurtherKey,

@@ -14,7 +14,7 @@ from cluster.api.access.tenant_audit_filter import own_page, signed_page, withou
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup import cursor_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.access import views as access_views

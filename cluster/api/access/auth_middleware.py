@@ -31,7 +31,7 @@ from cluster.api.endpoint_framework import Endpoint, Served
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import confirm
 from cluster.api.http.forwarding import SESSION
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.consensus.read_only_views import is_current
 from cluster.machine import views
 from cluster.machine.access import views as access_views

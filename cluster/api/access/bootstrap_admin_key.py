@@ -15,7 +15,7 @@ from cluster.api.access.principals import KEY_PREFIX, SECRET_BYTES, digest_of
 from cluster.machine import views
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.command_results import Rejected
-from cluster.machine.levels import SHARING
+from cluster.machine.feature_level_support import SHARING
 from cluster.preflight import NodeStartError
 
 log = logging.getLogger("quorate.access")

@@ -17,7 +17,7 @@ from cluster.api.access.role_permissions import ROLES, Need, Right
 from cluster.machine import cells, views
 from cluster.machine.access.api_keys import Key
 from cluster.machine.access.role_types import Role
-from cluster.machine.queues import SomeQueues
+from cluster.machine.queue_and_task_controls import SomeQueues
 
 if TYPE_CHECKING:
     from cluster.clock import Clock

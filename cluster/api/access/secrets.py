@@ -23,9 +23,9 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.cross_site_protection import scheme_of
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup import parse_job_id
+from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import in_slices
 from cluster.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine import views
@@ -38,7 +38,7 @@ from cluster.machine.access.secrets import (
     SetSecret,
     tasks_of,
 )
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec

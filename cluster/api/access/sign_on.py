@@ -29,8 +29,8 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.cross_site_protection import scheme_of
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine.access import views
 from cluster.machine.access.api_keys import AddKey, Key
 from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn, SignOnName

@@ -20,7 +20,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO, prefix_of
 from cluster.api.access.tenant_name_prefixes import shown
-from cluster.api.jobs.lookup import cursor_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import Keys

@@ -16,7 +16,7 @@ from cluster.api.access.quota_enforcement import pending, scheduled
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, require_level
-from cluster.api.jobs.proposal_helpers import propose, propose_in_parts
+from cluster.api.jobs.write_route_helpers import propose, propose_in_parts
 from cluster.api.workers.stream import CONNECTIONS
 from cluster.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine import views
@@ -25,8 +25,8 @@ from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.commands import PurgeDead
-from cluster.machine.levels import SHARING
-from cluster.machine.queues import SomeQueues
+from cluster.machine.feature_level_support import SHARING
+from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.views import JobFilter
 from cluster.machine.workflows import views as workflow_views
 from quorate.wire.tenants import EncryptionAnswer, EncryptionRequest

@@ -11,7 +11,7 @@ from cluster.api.access.role_permissions import ADMIN, OPERATE_TENANT
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import in_slices
 from cluster.machine import views
 from cluster.machine.access import views as access_views

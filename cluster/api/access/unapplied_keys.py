@@ -35,7 +35,7 @@ from cluster.machine.audit.trail import Signed
 from cluster.machine.base.reducer_registry import REDUCERS
 from cluster.machine.commands import decode_command, decode_raw_batch
 from cluster.machine.effects import new_effects
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 

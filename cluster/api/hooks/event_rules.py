@@ -21,14 +21,14 @@ from cluster.api.access.role_permissions import DEFINE_QUEUE, OPERATE_TENANT, RE
 from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.hooks.stored_job_definitions import (
+from cluster.api.hooks.triggered_job_storage_format import (
     Options,
     decrypted,
     read_stored,
     shown_job,
     stored_form,
 )
-from cluster.api.hooks.triggered_jobs import (
+from cluster.api.hooks.triggered_job_submission import (
     definition_of,
     report_missing_key,
     request_of,
@@ -45,13 +45,13 @@ from cluster.api.jobs.declared_task_defaults import (
 )
 from cluster.api.jobs.description_and_metadata import extras_of
 from cluster.api.jobs.name_validation import check_label
-from cluster.api.jobs.proposal_helpers import RequestKey, ids_of, propose
 from cluster.api.jobs.request_to_job_groups import group_alone
+from cluster.api.jobs.write_route_helpers import RequestKey, ids_of, propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine.access import views as access_views
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule, rules
-from cluster.machine.events import Event
+from cluster.machine.published_events import Event
 from cluster.machine.workflows.output_conditions import Condition, unmet
 from quorate.wire.base import Page
 from quorate.wire.event_rules import RuleRequest, RuleView

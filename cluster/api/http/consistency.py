@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from cluster.actors.proposals.leadership_proof import CONFIRM_MS, LeadershipProof
+from cluster.actors.proposals.leader_check_for_reads import CONFIRM_MS, LeadershipProof
 from cluster.actors.services_for_api import Services
 from cluster.api.errors import KINDS, ProblemError, problem_of
 from cluster.consensus import ReadError, ReadFailure

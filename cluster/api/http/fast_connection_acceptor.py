@@ -53,10 +53,10 @@ from cluster.api.jobs.fast_submission import (
     read_fast_submission,
     submit_fast,
 )
-from cluster.api.jobs.lookup import answer_of, plain_answer
+from cluster.api.jobs.lookup_and_listing import answer_of, plain_answer
 from cluster.api.jobs.many.batch_submission import accepted
 from cluster.api.jobs.peer_lookup import NotInLocalHistoryError
-from cluster.api.jobs.proposal_helpers import fingerprint_of
+from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.history import HistoryError
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs

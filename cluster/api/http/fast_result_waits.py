@@ -18,7 +18,7 @@ from cluster.api.access.response_decryption import plain as opened
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.http.minimal_http import Wait, common_headers, json_answer
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.jobs.lookup import answer, find_in_memory
+from cluster.api.jobs.lookup_and_listing import answer, find_in_memory
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.views import JobView
 

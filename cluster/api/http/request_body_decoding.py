@@ -27,7 +27,7 @@ from cluster.api.http.validation_hints import (
     rule,
     similar_field,
 )
-from cluster.api.msgpack_json import PIECE_BYTES, to_json
+from cluster.api.msgpack_to_json import PIECE_BYTES, to_json
 from cluster.clock import Clock
 from cluster.machine.base.yielding_generators import Steps, at_once
 from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep

@@ -30,9 +30,9 @@ from cluster.api.jobs.fast_submission import fill_defaults, read_fast_submission
 from cluster.machine.commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declarations
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
 from quorate.wire.parsing.job_fields import RetryRequest, Traceparent
 from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES, is_too_deep
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL
 from quorate.wire.parsing.stored_secret_references import EXPLICIT
 from quorate.wire.parsing.trace_context_in_payload import with_origin
 

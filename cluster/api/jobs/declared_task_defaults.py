@@ -34,7 +34,7 @@ from cluster.api.jobs.request_to_job_groups import ms, priority_of, retry_of
 from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.levels import ISOLATION
+from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declaration, declarations, row_name
 from cluster.machine.workers.remembered_pools import have_served

@@ -22,14 +22,14 @@ from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs import questions
-from cluster.api.jobs.child_calls import as_job, call_again, call_of, refused
-from cluster.api.jobs.lookup import find_job, parse_job_id, parse_worker_id
+from cluster.api.jobs.child_job_submission import as_job, call_again, call_of, refused
+from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id, parse_worker_id
 from cluster.api.jobs.mailbox_commands import MAILBOX_KINDS, mailbox_move
-from cluster.api.jobs.proposal_helpers import NO_ROOM, propose
 from cluster.api.jobs.request_to_job_groups import ms, payload_of
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.step_journal_queries import function_of, records_before_step
-from cluster.machine.base.levels import ISOLATION
+from cluster.api.jobs.write_route_helpers import NO_ROOM, propose
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable.step_journal import (
@@ -45,8 +45,8 @@ from cluster.machine.durable.step_journal import (
     Says,
     Wait,
 )
+from cluster.machine.feature_level_support import RELAYS
 from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.levels import RELAYS
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import MAILBOX
 from cluster.machine.shared_value_types import RetrySpec
@@ -54,7 +54,7 @@ from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.step_result_spilling import with_values
 from quorate.wire import durable as wire
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
 
 routes = Routes("jobs")
 

@@ -17,17 +17,17 @@ from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import LONE, Head
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.attach_keys_and_metadata import Said, note_jobs, require_notes
 from cluster.api.jobs.declared_task_defaults import (
     given_options,
     has_declarations,
     spec_with_defaults,
 )
 from cluster.api.jobs.description_and_metadata import Noted, extras_of
-from cluster.api.jobs.key_and_metadata_commands import Said, note_jobs, require_notes
 from cluster.api.jobs.keys_and_worker_requirements import needs_something
 from cluster.api.jobs.many.batch_body import decode_batch
-from cluster.api.jobs.proposal_helpers import fingerprint_of
 from cluster.api.jobs.request_to_job_groups import decode_job, group_alone, group_jobs
+from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.machine.base.yielding_generators import at_once, at_once_if_short
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
@@ -69,7 +69,7 @@ def read_fast_submission(
     a unique key or keys."""
     if len(body) > settings.request_max_bytes:
         return None
-    if body.find(EXPLICIT) >= 0 or 0 in body[:4]:  # see `http.explicit_secret_references`
+    if body.find(EXPLICIT) >= 0 or 0 in body[:4]:  # see `http.secret_references_in_body`
         return None
     read = _lone if head.path == LONE else _batch
     groups, requests, extras = read(body, now_ms, settings)

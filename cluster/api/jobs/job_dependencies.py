@@ -14,14 +14,14 @@ from msgspec.structs import astuple, replace
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.errors import PointedError, ProblemError, require_level
-from cluster.api.jobs.key_and_metadata_commands import AttachCommands
-from cluster.api.jobs.lookup import find_job
+from cluster.api.jobs.attach_keys_and_metadata import AttachCommands
+from cluster.api.jobs.lookup_and_listing import find_job
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import JobGroup, SubmitLinked
+from cluster.machine.feature_level_support import ISOLATION, SHARING
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcome_encoding import cause_text
+from cluster.machine.jobs.ending.outcome_json_for_dependents import cause_text
 from cluster.machine.jobs.links.commands import DatedGroup, Dependency, LinkedGroup, SubmitDated
-from cluster.machine.levels import ISOLATION, SHARING
 
 LOOKS_MAX = 5  # A dependency may end between the lookup and the commit, which forces a retry.
 

@@ -24,7 +24,7 @@ from cluster.api.endpoint_framework import Call, Header, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.job_routes import log_texts
-from cluster.api.jobs.lookup import answer, find_job, parse_job_id
+from cluster.api.jobs.lookup_and_listing import answer, find_job, parse_job_id
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
 from quorate.wire.parsing.log_tail_diff import added, added_since, place

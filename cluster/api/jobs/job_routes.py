@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
-from cluster.api.access.creator_tag import with_current_creator
+from cluster.api.access.created_by_tag import with_current_creator
 from cluster.api.access.queue_scope import only_own, require_queue
 from cluster.api.access.response_decryption import plain
 from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
@@ -24,7 +24,7 @@ from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import extras_of, extras_of_clone, search_of
 from cluster.api.jobs.keys_and_worker_requirements import asked_release
-from cluster.api.jobs.lookup import (
+from cluster.api.jobs.lookup_and_listing import (
     answer,
     answer_of,
     cut_to_preview,
@@ -38,18 +38,6 @@ from cluster.api.jobs.lookup import (
 )
 from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.jobs.peer_lookup import AppliedButNotLocalError, NotInLocalHistoryError
-from cluster.api.jobs.proposal_helpers import (
-    IDEMPOTENCY_KEY,
-    KEY_TTL,
-    NO_ROOM,
-    RequestKey,
-    earlier_result,
-    ids_of,
-    propose,
-    request_key,
-    submit,
-    unique_conflict,
-)
 from cluster.api.jobs.request_to_job_groups import (
     check_payload,
     group_alone,
@@ -64,19 +52,31 @@ from cluster.api.jobs.step_journal_queries import (
     steps_for,
 )
 from cluster.api.jobs.unique_key_scoping import holders
-from cluster.api.schedules import resource
+from cluster.api.jobs.write_route_helpers import (
+    IDEMPOTENCY_KEY,
+    KEY_TTL,
+    NO_ROOM,
+    RequestKey,
+    earlier_result,
+    ids_of,
+    propose,
+    request_key,
+    submit,
+    unique_conflict,
+)
+from cluster.api.schedules import schedule_routes
 from cluster.api.shared_query_types import JobsQuery, WaitQuery
-from cluster.api.undo.record_creation import ASKED, UNDO, open_undo_if_requested
+from cluster.api.undo.begin_undoable_operation import ASKED, UNDO, open_undo_if_requested
 from cluster.history import HistoryError
 from cluster.machine import views
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.command_results import PerJob, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobChanges, JobGroup, RetryJobs
 from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
+from cluster.machine.feature_level_support import RELAYS
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
-from cluster.machine.levels import RELAYS
 from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.views import JobFilter, JobView
 from quorate.wire import jobs as wire
@@ -111,7 +111,7 @@ async def submit_job(call: Call[JobRequest, Query]) -> web.StreamResponse:
     request, services = call.body, call.services
     key = request_key(call.request, call.raw, services)
     if request.schedule is not None:
-        return await resource.create_from_job(call, request, key)
+        return await schedule_routes.create_from_job(call, request, key)
     try:
         request = with_defaults(services, request)
         group = group_alone(request, services.clock.now_ms(), services.settings)

@@ -18,12 +18,12 @@ from cluster.machine.durable.step_journal import (
     Says,
     Wait,
 )
-from cluster.machine.levels import ISOLATION
+from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.mailboxes.table import MAILBOX
 from quorate.wire.durable import Move
 from quorate.wire.mailboxes import NAME_PATTERN, NAME_RULE, VALUE_BYTES_MAX
+from quorate.wire.parsing.flags_encoded_as_whitespace import NULL
 from quorate.wire.parsing.nesting_depth import is_too_deep
-from quorate.wire.parsing.payload_whitespace_flags import NULL
 from quorate.wire.parsing.stored_secret_references import quoted
 
 MAILBOX_KINDS = frozenset(("receive", "reply", "reject", "give_back", "publish", "close_mailbox"))

@@ -29,19 +29,25 @@ from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_dependencies import with_known_jobs
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
-from cluster.api.jobs.lookup import cursor_of, find_job, job_id_of, parse_job_id, place_in
+from cluster.api.jobs.lookup_and_listing import (
+    cursor_of,
+    find_job,
+    job_id_of,
+    parse_job_id,
+    place_in,
+)
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
 from cluster.api.jobs.request_to_job_groups import group_alone, payload_of
 from cluster.api.jobs.unique_key_scoping import holders, scope_keys_to_tasks
+from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
 from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.machine import views
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, SubmitJobs
+from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
 from cluster.machine.jobs.links.commands import LinkedGroup
-from cluster.machine.levels import ISOLATION
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.delivery import is_receive, state_signal
 from cluster.machine.mailboxes.noun import SendMessage
@@ -50,7 +56,7 @@ from cluster.machine.mailboxes.table import MAILBOX, Mailbox, Message, Published
 from quorate.wire import mailboxes as wire
 from quorate.wire.base import WAIT_SECONDS_MAX, Page
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
 from quorate.wire.parsing.stored_secret_references import quoted
 
 routes = Routes("mailboxes", places={"name": wire.Name})

@@ -7,8 +7,8 @@ from typing import NamedTuple
 from cluster.api.access.principals import WHO
 from cluster.api.access.role_permissions import FINISH
 from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.jobs.lookup import parse_job_id, unknown_job
-from cluster.api.payload_file_prefixes import marks_of
+from cluster.api.jobs.lookup_and_listing import parse_job_id, unknown_job
+from cluster.api.payload_store_name_prefixes import marks_of
 from cluster.machine import views
 from cluster.machine.workflows.views import is_output_consumed, is_output_inspected
 from cluster.raft_state import RaftState

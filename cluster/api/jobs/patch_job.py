@@ -14,19 +14,19 @@ from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.description_and_metadata import text_of
 from cluster.api.jobs.job_routes import retry_command
 from cluster.api.jobs.keys_and_worker_requirements import asked_release, job_keys_of, wants_of
-from cluster.api.jobs.lookup import answer, find_job, parse_job_id
+from cluster.api.jobs.lookup_and_listing import answer, find_job, parse_job_id
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.request_to_job_groups import due_ms
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.steps_kept_on_retry import has_begun
+from cluster.machine.feature_level_support import RELAYS, SHARING
 from cluster.machine.jobs import wait_reasons
 from cluster.machine.jobs.change_commands import ChangeJob
 from cluster.machine.jobs.description_and_metadata import read_notes
 from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.levels import RELAYS, SHARING
 from cluster.machine.views import JobView
 from cluster.machine.workers.job_requirements import Wants, release_of, with_release
-from cluster.schedule_plan import COUNT_MAX
+from cluster.schedule_timing_types import COUNT_MAX
 from quorate.wire import jobs as wire
 from quorate.wire.jobs import JobPatchRequest, JobRequest
 

@@ -26,7 +26,7 @@ from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.job_rendering import time_field, time_text
-from cluster.api.jobs.lookup import cursor_of, job_id_of, place_in
+from cluster.api.jobs.lookup_and_listing import cursor_of, job_id_of, place_in
 from cluster.api.jobs.request_to_job_groups import ms
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views

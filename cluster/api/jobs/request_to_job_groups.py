@@ -12,7 +12,7 @@ from datetime import datetime
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from cluster.api.access.creator_tag import creator_tag
+from cluster.api.access.created_by_tag import creator_tag
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.errors import ProblemError, require_rules
@@ -25,7 +25,7 @@ from cluster.api.jobs.keys_and_worker_requirements import (
     without_keys,
 )
 from cluster.api.jobs.lock_and_key_parsing import locks_of, needs_of
-from cluster.api.jobs.lookup import parse_job_id
+from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.api.jobs.many.homogeneous_batch import (
     CompactBatch,
     Grouped,
@@ -50,6 +50,7 @@ from cluster.machine.shared_value_types import JobSpec, RetrySpec
 from cluster.machine.time.timestamp_shift import unnamed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL, given
 from quorate.wire.parsing.job_fields import (
     BUILT_IN_OPTIONS,
     TAGS_MAX,
@@ -59,7 +60,6 @@ from quorate.wire.parsing.job_fields import (
     RetryRequest,
 )
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, SHALLOW_BYTES, is_too_deep
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL, given
 from quorate.wire.parsing.stored_secret_references import respelled
 from quorate.wire.parsing.trace_context_in_payload import with_origin
 from quorate.wire.schedule_logical_time import LogicalTime

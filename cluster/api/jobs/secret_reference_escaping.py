@@ -21,7 +21,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.response_decryption import plain
 from cluster.api.access.secrets import granted_names
-from cluster.api.jobs.lookup import parse_job_id
+from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.durable.step_journal import Record
 from cluster.machine.shared_value_types import JobSpec

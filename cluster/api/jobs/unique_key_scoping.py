@@ -15,17 +15,17 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import queue_scoped_key, unique_key_of
 from cluster.api.errors import require_level
-from cluster.api.jobs.lookup import finished_view
+from cluster.api.jobs.lookup_and_listing import finished_view
 from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
 from cluster.machine.commands import FOLLOWING, JobGroup
+from cluster.machine.feature_level_support import ISOLATION, RELAYS, SHARING
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import CACHED
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_CACHE,
     ON_CONFLICT_REPLACE,
     ON_CONFLICT_RETURN,
 )
-from cluster.machine.levels import ISOLATION, RELAYS, SHARING
 
 
 async def scope_keys_to_tasks(services: Services, groups: list[JobGroup]) -> None:

@@ -17,7 +17,7 @@ from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import shown, shown_task
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.job_rendering import time_field, time_text, worker_text
-from cluster.api.jobs.lookup import find_job, parse_job_id
+from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
 from cluster.api.jobs.step_journal_queries import NO_ROOM, has_left_for_room, waits_of
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import own_task
@@ -26,14 +26,14 @@ from cluster.machine.jobs.assignment_limit_checks import Demand
 from cluster.machine.limits.circuit_breakers import breaker_of
 from cluster.machine.limits.table import Subject, rate_text
 from cluster.machine.locks import Lock
-from cluster.machine.queues import EVERY
+from cluster.machine.queue_and_task_controls import EVERY
 from cluster.machine.views import JobView
 from cluster.machine.workers import table
 from cluster.machine.workers.job_requirements import PARTS, Wants, amount_text, release_of
 from cluster.machine.workers.requirement_checks import NO_RELEASE
 from cluster.policy.dispatch import shut
 from cluster.policy.load_shedding import HELD_FROM
-from cluster.projections.job_gate_facts import facts_of
+from cluster.projections.gate_facts_from_job_view import facts_of
 from quorate.wire.jobs import Obstacle, StartEstimate, Why
 from quorate.wire.parsing.app_release_label import RELEASE
 from quorate.wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN

@@ -25,9 +25,9 @@ from cluster.api.job_rendering import time_field, time_text
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, uncounted_ms
 from cluster.machine.access import views
-from cluster.machine.jobs.creator_tag import MARK_START
+from cluster.machine.jobs.created_by_tag import MARK_START
 from cluster.machine.workers.attempt_cost import PER_MICRO, Spent, micros
-from cluster.vitals.cpu_thread_throttling import Pace
+from cluster.vitals.throttle_background_threads import Pace
 from quorate.wire.finished_job_report import By, Order, ReportAnswer, ReportRow, Span
 
 routes = Routes("stats")

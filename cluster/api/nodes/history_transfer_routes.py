@@ -13,9 +13,9 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, PIECE_PATH
-from cluster.history.transfer.durable_range import holding
+from cluster.history.transfer.fsynced_history_range import holding
 from cluster.history.transfer.gaps import LogPlace
-from cluster.history.transfer.peer_exchange_thread import BusyError, LackingError
+from cluster.history.transfer.send_and_receive_thread import BusyError, LackingError
 from quorate.wire.base import Time
 
 routes = Routes("cluster")

@@ -14,7 +14,7 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.nodes.members import CHANGE_MS, failover_view, regions_view
 from cluster.consensus import MembershipError
 from cluster.consensus.members.change_request import RETRY_S

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from cluster.actors.payloads.encryption_envelopes import literal
 from cluster.actors.proposals.audit_context import replacing
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Services
-from cluster.api.access.creator_tag import with_creator_of
+from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.quota_enforcement import room_for_schedule
 from cluster.api.access.tenant_name_prefixes import own, shown
@@ -36,7 +36,6 @@ from cluster.api.jobs.declared_task_defaults import (
     with_defaults,
 )
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.jobs.request_to_job_groups import (
     BY_ADDRESS,
     definition_payload,
@@ -44,7 +43,8 @@ from cluster.api.jobs.request_to_job_groups import (
     ms,
     spec_of,
 )
-from cluster.api.schedules.follow_ups_and_requirements import (
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.api.schedules.callback_and_lock_conversion import (
     keep_runs_of,
     linked,
     links_of,
@@ -70,7 +70,7 @@ from cluster.api.schedules.request_to_plan import (
 from cluster.machine import views
 from cluster.machine.command_results import Rejected, Result, Scheduled, Versioned
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
-from cluster.machine.levels import ISOLATION, REPAIRS
+from cluster.machine.feature_level_support import ISOLATION, REPAIRS
 from cluster.machine.schedules.commands import (
     NoteOmissions,
     Omissions,
@@ -81,9 +81,9 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import templates
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing import Occurrence, TimingError, is_recent
-from cluster.schedule_plan import COUNT_MAX, Missed, Plan
+from cluster.schedule_timing_types import COUNT_MAX, Missed, Plan
 from quorate.wire import schedules as wire
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
 from quorate.wire.parsing.schedule_fields import KEEP_RUNS_DEFAULT
 from quorate.wire.parsing.stored_secret_references import respelled
 from quorate.wire.schedule_logical_time import PLACEHOLDER

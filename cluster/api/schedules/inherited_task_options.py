@@ -24,7 +24,7 @@ from cluster.actors.payloads.tenant_key_cache import KeyMissing
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.creator_tag import with_creator_of
+from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import ANYBODY, WHO, prefix_of
 from cluster.api.access.queue_scope import ANY, require_queue
 from cluster.api.errors import ProblemError
@@ -38,7 +38,7 @@ from cluster.api.jobs.declared_task_defaults import (
     with_defaults,
 )
 from cluster.api.jobs.request_to_job_groups import ms, spec_of
-from cluster.api.schedules.follow_ups_and_requirements import (
+from cluster.api.schedules.callback_and_lock_conversion import (
     keep_runs_of,
     linked,
     links_of,
@@ -49,9 +49,9 @@ from cluster.api.schedules.render import definition_of
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import PutSchedule
-from cluster.machine.jobs.creator_tag import split_tags
+from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.levels import ISOLATION
 from cluster.machine.schedules.commands import (
     Omissions,
     PutOpenSchedule,

@@ -24,7 +24,7 @@ from cluster.api.schedules.request_to_plan import plan_of, timing_problem
 from cluster.machine.commands import PutSchedule
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing import RELEASES, Occurrence, Omitted, TimingError, local_text
-from cluster.schedule_plan import Plan
+from cluster.schedule_timing_types import Plan
 from cluster.settings import Settings
 from quorate.wire import schedules as wire
 

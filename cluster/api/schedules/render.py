@@ -14,7 +14,7 @@ from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.http.large_json_numbers import decode_any_numbers
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import NULL, retry_answer, seconds_or_none, time_field, time_text
-from cluster.api.schedules.follow_ups_and_requirements import (
+from cluster.api.schedules.callback_and_lock_conversion import (
     NEEDS_NOTHING,
     callback_answer,
     keep_runs_of,
@@ -25,11 +25,11 @@ from cluster.api.schedules.follow_ups_and_requirements import (
 from cluster.api.schedules.request_to_plan import WEEKDAYS, is_drawn
 from cluster.clock import Clock
 from cluster.machine.commands import PutSchedule
-from cluster.machine.jobs.creator_tag import split_tags
+from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing.plan_in_english import explain
-from cluster.schedule_plan import Missed, Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import Missed, Plan, Span, Trigger, Window
 from quorate.wire import schedules as wire
 
 RUNNING_SHOWN_MAX = 100

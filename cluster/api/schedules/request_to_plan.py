@@ -16,10 +16,10 @@ from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END, instant_ms, ms
 from cluster.policy.timing import TimingError
-from cluster.schedule_plan import Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 from quorate.wire import schedules as wire
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.cron.window_times_of_day import DAY_S, is_time_of_day, time_of_day_s
+from quorate.wire.parsing.cron.schedule_window_times import DAY_S, is_time_of_day, time_of_day_s
 from quorate.wire.parsing.schedule_fields import (
     BlackoutRequest,
     DstRequest,

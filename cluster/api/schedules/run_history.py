@@ -15,7 +15,13 @@ from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup import answer, decode_cursor, encode_cursor, finished_view, fitting
+from cluster.api.jobs.lookup_and_listing import (
+    answer,
+    decode_cursor,
+    encode_cursor,
+    finished_view,
+    fitting,
+)
 from cluster.api.jobs.request_to_job_groups import instant_ms
 from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.query_parameters import RunsQuery, TimelineQuery
@@ -24,7 +30,7 @@ from cluster.machine import views
 from cluster.machine.schedules.recent_history import LAUNCHES, OMISSIONS
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.views import JobView
-from cluster.schedule_plan import TIME_MS_MAX
+from cluster.schedule_timing_types import TIME_MS_MAX
 from quorate.wire import schedules as wire
 
 routes = Routes("schedules")

@@ -20,7 +20,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.endpoint_framework import Call, ReadQuery, Routes
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup import finished_view
+from cluster.api.jobs.lookup_and_listing import finished_view
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.date_conversion import number_of
@@ -32,7 +32,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.runs_by_occurrence import RunRecord
 from cluster.machine.schedules.views import ScheduleView, unstarted_runs
 from cluster.machine.workflows.views import step_statuses
-from cluster.schedule_plan import TIME_MS_MAX
+from cluster.schedule_timing_types import TIME_MS_MAX
 from quorate.wire import schedules as wire
 from quorate.wire.parsing.cron.zones import zone
 from quorate.wire.parsing.timestamps import parse_moment

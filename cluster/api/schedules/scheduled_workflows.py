@@ -32,9 +32,9 @@ from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.request_to_job_groups import check_payload, ms, spec_of
 from cluster.api.templates import validation_and_filling as template_content
 from cluster.api.templates.lookup import find, version_of
-from cluster.api.workflows.resource import require_supported_features
 from cluster.api.workflows.validate_and_plan_steps import plans_of
-from cluster.machine.jobs.creator_tag import split_tags
+from cluster.api.workflows.workflow_routes import require_supported_features
+from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.schedules.commands import ScheduledWorkflow
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.views import ScheduleView

@@ -18,8 +18,8 @@ from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.name_validation import check_label, refuse
-from cluster.api.jobs.proposal_helpers import propose
 from cluster.api.jobs.request_to_job_groups import ms, payload_of, priority_of
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.create_and_update import IF_MATCH, find, unknown_schedule, version_asked
 from cluster.api.schedules.render import moment, waiting
 from cluster.api.schedules.run_history import REASONS
@@ -33,8 +33,8 @@ from cluster.api.schedules.runs_by_date import (
 from cluster.machine import views
 from cluster.machine.command_results import BackfillStarted, Fired
 from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, TriggerSchedule
+from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import ISOLATION
 from cluster.machine.schedules.commands import (
     CancelBackfill,
     StartDatedBackfill,

@@ -20,7 +20,7 @@ from cluster.api.templates.lookup import (
     shared_template_error,
     version_of,
 )
-from cluster.api.templates.resource import NAMES, ONE, change, view_of
+from cluster.api.templates.template_routes import NAMES, ONE, change, view_of
 from cluster.api.templates.validation_and_filling import check, content_in
 from cluster.machine.templates import ActivateTemplate, ShareTemplate, Template, TemplateVersion
 from quorate.wire import templates as wire

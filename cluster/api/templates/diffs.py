@@ -18,7 +18,7 @@ from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.http.request_body_decoding import escape
 from cluster.api.templates.lookup import find_own, version_of
-from cluster.api.templates.resource import NAMES, ONE
+from cluster.api.templates.template_routes import NAMES, ONE
 from cluster.api.templates.validation_and_filling import check, kept, off_loop, read_content
 from cluster.machine.access import views as access_views
 from cluster.machine.templates import Template, templates

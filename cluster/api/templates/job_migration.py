@@ -12,7 +12,7 @@ from cluster.actors.payloads.tenant_key_cache import TenantsMixed, tenant_of
 from cluster.actors.proposals.audit_context import one_entry
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.creator_tag import with_creator_of
+from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import only_own, queue_problem, queue_scoped_key, unique_key_of
 from cluster.api.access.response_decryption import plain
@@ -20,15 +20,15 @@ from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.admission import room_for_jobs
-from cluster.api.jobs.lookup import kinds_of, live_ids
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.lookup_and_listing import kinds_of, live_ids
 from cluster.api.jobs.unique_key_format import shown_key, stored_key
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.api.schedules.callback_and_lock_conversion import opened
 from cluster.api.schedules.create_and_update import Condition, partly, update
-from cluster.api.schedules.follow_ups_and_requirements import opened
 from cluster.api.schedules.inherited_task_options import changed_options
 from cluster.api.schedules.render import definition_of
+from cluster.api.templates.convert_job_between_versions import Remaking, Versions, decode_value
 from cluster.api.templates.validation_and_filling import content_in, tag_of
-from cluster.api.templates.version_conversion import Remaking, Versions, decode_value
 from cluster.machine import views
 from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.jobs.change_commands import HoldJobs, Remade, RemakeJobs
@@ -36,7 +36,7 @@ from cluster.machine.jobs.replace_job_definition import Made, made, spec_of
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import Template, TemplateVersion
 from cluster.machine.views import JobFilter, ScheduleView
-from quorate.wire.parsing.payload_whitespace_flags import mark_of, marked
+from quorate.wire.parsing.flags_encoded_as_whitespace import mark_of, marked
 from quorate.wire.parsing.trace_context_in_payload import split_origin
 from quorate.wire.template_parameters import Unfit
 from quorate.wire.templates import LeftAlone, kind_of

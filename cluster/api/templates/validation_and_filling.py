@@ -22,8 +22,8 @@ from cluster.api.jobs.description_and_metadata import extras_of
 from cluster.api.jobs.request_to_job_groups import group_alone
 from cluster.api.schedules.create_and_update import draft
 from cluster.api.schedules.request_to_plan import schedule_request
-from cluster.api.workflows.resource import require_supported_features
 from cluster.api.workflows.validate_and_plan_steps import plans_of
+from cluster.api.workflows.workflow_routes import require_supported_features
 from cluster.machine.templates import Template, TemplateVersion
 from cluster.settings import Settings
 from quorate.wire.parsing import secret_references_in_requests as markers

@@ -10,7 +10,7 @@ from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.machine.workers import table
 from cluster.machine.workers.job_requirements import release_of
-from cluster.schedule_plan import COUNT_MAX
+from cluster.schedule_timing_types import COUNT_MAX
 from quorate.wire.parsing.app_release_label import RELEASE
 from quorate.wire.workers import ReleasesAnswer, ReleaseView
 

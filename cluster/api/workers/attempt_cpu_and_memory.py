@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 
 from cluster.actors.proposals.proposer import Part
 from cluster.actors.services_for_api import NotLeader, Overloaded, Services
+from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.attempt_cpu_and_memory import AMOUNT_MAX, MeasureJobs
-from cluster.machine.levels import COMMAND_LEVELS
 from cluster.raft_state import RaftState
 from quorate.wire.frames.from_worker import MeasuredItem
 from quorate.wire.workers import EndRequest

@@ -13,8 +13,8 @@ from cluster.api.jobs.durable_step_routes import AFTER_ALL, has_holds, last_own
 from cluster.machine import views
 from cluster.machine.command_results import PerJob, Result
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
-from cluster.machine.jobs.ending.outcome_encoding import as_json
-from cluster.machine.levels import RELAYS
+from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.jobs.ending.outcome_json_for_dependents import as_json
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Begun, Saved
 from quorate.wire.frames.from_worker import Begin, Held, Steps

@@ -26,7 +26,7 @@ from quorate.wire.frames.from_worker import (
     Released,
 )
 from quorate.wire.parsing.fast_byte_search import any_has
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
 from quorate.wire.parsing.trace_context_in_payload import MARK, split_origin
 
 # The most payload bytes in one frame. Workers accept 64 MiB, but each frame is a copy in memory.

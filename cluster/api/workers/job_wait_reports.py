@@ -13,9 +13,9 @@ from cluster.api.access.role_permissions import REPORT
 from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.lookup import parse_job_id, require_seen
+from cluster.api.jobs.lookup_and_listing import parse_job_id, require_seen
 from cluster.api.workers.polling import report_of, require_accepted
-from cluster.api.workflows.resource import find_workflow
+from cluster.api.workflows.workflow_routes import find_workflow
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.state import State
 from cluster.policy.dispatch import Taken

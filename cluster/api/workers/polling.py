@@ -23,19 +23,19 @@ from cluster.api.endpoint_framework import Call, Query, Routes, respond
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import when_left
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup import parse_job_id, parse_worker_id, unknown_job
+from cluster.api.jobs.lookup_and_listing import parse_job_id, parse_worker_id, unknown_job
 from cluster.api.jobs.output_limits import TOO_LARGE, Outputs
 from cluster.api.jobs.request_to_job_groups import ms
 from cluster.api.workers.attempt_cpu_and_memory import measure_end
 from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, cut_log
-from cluster.api.workers.resource import parse_own, unknown_worker
+from cluster.api.workers.list_and_drain_routes import parse_own, unknown_worker
 from cluster.machine import views
-from cluster.machine.durable.graceful_child_stop import may_finish
+from cluster.machine.durable.stop_child_with_compensation import may_finish
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
 from quorate.wire.frames.from_worker import LABEL_CHARACTERS_MAX, STEP_BYTES_MAX, PiecesItem
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
 from quorate.wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
 from quorate.wire.parsing.trace_context_in_payload import split_origin
 from quorate.wire.workers import (

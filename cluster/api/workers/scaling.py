@@ -15,7 +15,7 @@ from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
-from cluster.insight.scaling.scaling import Scaling, names_of
+from cluster.insight.scaling.recommendation_service import Scaling, names_of
 from cluster.insight.scaling.slot_demand import SlotDemand
 from cluster.machine.workers.remembered_pools import PoolKey
 from quorate.wire import scaling as wire

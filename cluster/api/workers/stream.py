@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from aiohttp import WSMsgType, web
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.workers.registry import SEND_AWAY_S
 from cluster.api.access.principals import WHO, Keyring, credential_in
@@ -25,7 +25,7 @@ from cluster.api.access.queue_scope import offered, require_this_cell, sees_work
 from cluster.api.access.role_permissions import WORK
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.lookup import parse_worker_id
+from cluster.api.jobs.lookup_and_listing import parse_worker_id
 from cluster.api.jobs.output_limits import Outputs
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.api.workers import frame_codec
@@ -33,9 +33,9 @@ from cluster.api.workers.attempt_cpu_and_memory import StreamMeasures
 from cluster.api.workers.frame_codec import BadFrame, Results
 from cluster.api.workers.frame_queue import FrameQueue
 from cluster.api.workers.result_commits import ReportIntake
-from cluster.machine.durable.graceful_child_stop import may_finish
+from cluster.machine.durable.stop_child_with_compensation import may_finish
+from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.levels import COMMAND_LEVELS
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire import frames as wire
 from quorate.wire.frames import Attempt, encode, from_node, from_worker

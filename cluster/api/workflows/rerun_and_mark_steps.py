@@ -28,10 +28,10 @@ from cluster.api.schedules.runs_by_date import (
     period_of,
     runs_by_occurrence,
 )
-from cluster.api.workflows.resource import find_workflow, workflow_answer
+from cluster.api.workflows.workflow_routes import find_workflow, workflow_answer
 from cluster.machine.command_results import Rejected
+from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import ISOLATION
 from cluster.machine.views import ScheduleView
 from cluster.machine.workflows import rerun_and_mark_steps
 from cluster.machine.workflows.commands import MarkStep, RerunSteps

@@ -18,25 +18,25 @@ from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.name_validation import check_label
-from cluster.api.jobs.proposal_helpers import (
+from cluster.api.jobs.request_to_job_groups import ms, payload_of
+from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
     KEY_TTL,
     RequestKey,
     request_key,
 )
-from cluster.api.jobs.request_to_job_groups import ms, payload_of
-from cluster.machine import events
+from cluster.machine import published_events
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.event_backlogs import Backlogs
-from cluster.machine.events import Event, MakeRoomForEvent, PublishEvent, SendEvent
-from cluster.machine.levels import ISOLATION
+from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.published_events import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.workflows.event_delivery import answered_before, has_room
 from quorate.wire import events as wire
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
 from quorate.wire.parsing.job_fields import Label
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT, NULL
 from quorate.wire.parsing.stored_secret_references import quoted
 
 routes = Routes("workflows")
@@ -134,9 +134,13 @@ def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
     if rejected is Rejected.FULL and state.level < ISOLATION:
         return refusal(rejected, about=SendEvent(name, b"", 0))
     if rejected is Rejected.FULL and not state.tables.events.has_room_for_name(state, name):
-        text = full_text("event names", events.EVENTS_MAX, events.EVENTS_SHARE, SHORTER_TTL)
+        text = full_text(
+            "event names", published_events.EVENTS_MAX, published_events.EVENTS_SHARE, SHORTER_TTL
+        )
     elif rejected is Rejected.FULL:
-        text = full_text("bytes of events", events.BYTES_MAX, events.BYTES_SHARE, SHORTER_TTL)
+        text = full_text(
+            "bytes of events", published_events.BYTES_MAX, published_events.BYTES_SHARE, SHORTER_TTL
+        )
     elif rejected is Rejected.BACKLOGS_FULL:
         things = "bytes of events that durable functions have yet to receive"
         advice = f"Let the functions catch up, or cancel them. {SHORTER_TTL}"

@@ -29,7 +29,7 @@ from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, Wait, outcome_of
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.settings import Settings
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
 from quorate.wire.parsing.trace_context_in_payload import with_origin
 from quorate.wire.workflows import (
     STEP_ID,

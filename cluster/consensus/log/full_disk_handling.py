@@ -11,10 +11,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.network.message_format import NoSpace
 from cluster.consensus.public_types import DISK_FULL
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.shared_dependencies import Shared, Side
 
 logger = logging.getLogger("quorate.consensus.space")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.replicator import Replicator
-from cluster.consensus.shared_dependencies import Shared, Side
 
 logger = logging.getLogger("quorate.consensus.core")
 

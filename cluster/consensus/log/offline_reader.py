@@ -18,7 +18,7 @@ from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from . import records
 from .compacted_log_archive import FIRST_INDEX, FOLDER, ArchivedSegment, Kept, kept_in
-from .data_folder_lock import IDENTITY_FILE, JOURNAL_FOLDER, SNAPSHOT_FOLDER
+from .data_folder_lock_and_checks import IDENTITY_FILE, JOURNAL_FOLDER, SNAPSHOT_FOLDER
 from .file_system_interface import FILES
 from .recovery import NAME, Entry, Recovered, read_journal, read_segment
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.public_types import (
     FatalError,
     MembershipError,
@@ -20,7 +21,6 @@ from cluster.consensus.public_types import (
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.proposals import Proposals
 from cluster.consensus.replication.replicator import Replicator
-from cluster.consensus.shared_dependencies import Shared, Side
 
 from .incarnation import UNNAMED, is_named, new_incarnation_id
 from .member_list import (

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.network.mesh import Refused
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.shared_dependencies import Shared, Side
 
 from .incarnation import OTHER_LIFE
 from .refused_connection_messages import ENDS, IN_DOUBT, LEFT_OVER, report, report_known_otherwise

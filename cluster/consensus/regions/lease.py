@@ -14,11 +14,11 @@ from __future__ import annotations
 import logging
 import math
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.election import Election
 from cluster.consensus.safety_guards import majority
-from cluster.consensus.shared_dependencies import Shared, Side
 
 logger = logging.getLogger("quorate.consensus.lease")
 

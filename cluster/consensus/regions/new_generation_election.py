@@ -14,12 +14,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.members.member_list import MemberList, config_entry, founded
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Founding, generation_of
 from cluster.consensus.network.message_format import FoundingAsk, FoundingVote, FoundNow
 from cluster.consensus.safety_guards import majority
-from cluster.consensus.shared_dependencies import Shared, Side
 
 logger = logging.getLogger("quorate.consensus.founding")
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.members.regions_and_generations import (
     NO_LAYOUT,
     Founding,
@@ -25,7 +26,6 @@ from cluster.consensus.members.regions_and_generations import (
     rivals_in,
 )
 from cluster.consensus.network.message_format import Founded
-from cluster.consensus.shared_dependencies import Shared, Side
 
 from .new_generation_election import has_more_than, later_than
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.members.change_safety_rules import Membership
 from cluster.consensus.members.member_list import with_layout
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout, generation_of
@@ -27,7 +28,6 @@ from cluster.consensus.public_types import MembershipError, ProposalCallback
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.election import Election
 from cluster.consensus.replication.replicator import Replicator
-from cluster.consensus.shared_dependencies import Shared, Side
 
 from .lag import Lag
 from .lease import Lease

@@ -13,13 +13,13 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.members.change_safety_rules import HEARD_WITHIN_S, Membership
 from cluster.consensus.members.member_list import MemberList, demoting, promoting, with_layout
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
 from cluster.consensus.public_types import MembershipError
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.replicator import Replicator
-from cluster.consensus.shared_dependencies import Shared, Side
 
 logger = logging.getLogger("quorate.consensus.placement")
 

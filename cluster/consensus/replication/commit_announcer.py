@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.shared_dependencies import Shared, Side
 
 from .proposals import Proposals
 from .replicator import Replicator

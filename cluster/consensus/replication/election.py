@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.log.full_disk_handling import Space
 from cluster.consensus.members.incarnation import is_named
 from cluster.consensus.members.regions_and_generations import generation_of
@@ -24,7 +25,6 @@ from cluster.consensus.network.message_format import (
 from cluster.consensus.public_types import Role
 from cluster.consensus.pysyncobj_patches import now, uniform
 from cluster.consensus.safety_guards import log_is_current
-from cluster.consensus.shared_dependencies import Shared, Side
 
 STALL_RESETS_MAX = 3
 

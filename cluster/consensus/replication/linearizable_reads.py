@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.network.message_format import (
     HigherTerm,
     ReadAnswer,
@@ -23,7 +24,6 @@ from cluster.consensus.network.message_format import (
 )
 from cluster.consensus.public_types import ReadCallback, ReadError, ReadFailure
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.shared_dependencies import Shared, Side
 
 from .replicator import Replicator
 

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from cluster.consensus.component_dependencies import Shared, Side
 from cluster.consensus.log.full_disk_handling import Space
 from cluster.consensus.network.message_format import (
     EMPTY,
@@ -20,7 +21,6 @@ from cluster.consensus.network.message_format import (
     SnapshotReply,
     encode_entries,
 )
-from cluster.consensus.shared_dependencies import Shared, Side
 from cluster.consensus.snapshots.send import SnapshotSender
 from cluster.consensus.snapshots.store import SnapshotStore
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from cluster.consensus.log.compacted_log_archive import FOLDER as ARCHIVE_FOLDER
-from cluster.consensus.log.data_folder_lock import (
+from cluster.consensus.log.data_folder_lock_and_checks import (
     IDENTITY_FILE,
     JOURNAL_FOLDER,
     LOCK_FILE,

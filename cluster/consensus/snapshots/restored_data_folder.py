@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster.consensus.log.data_folder_lock import UNFINISHED_FILE, DataFolder
+from cluster.consensus.log.data_folder_lock_and_checks import UNFINISHED_FILE, DataFolder
 from cluster.consensus.log.file_system_interface import FILES, BufferedWriter
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import read_journal, settle

@@ -16,7 +16,7 @@ from cluster.history.chunks import (
     search_skip_hashes,
 )
 from cluster.history.chunks.chunk_codec import Chunk, Values
-from cluster.history.finished_job_conversion import FinishedBatch
+from cluster.history.job_rows_to_records import FinishedBatch
 
 BAND_BITS = 12
 CHUNK_BYTES_MAX = 4 << 20  # encoded; larger ones are halved, so that a reader's memory is bounded

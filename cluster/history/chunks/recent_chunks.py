@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cluster.history.chunks.chunk_codec import FIELDS, Chunk
-from cluster.history.chunks.collapsed_rows_for_totals import RARE, SUMMED
 from cluster.history.chunks.column_encodings import Column
+from cluster.history.chunks.weighted_rows_for_aggregation import RARE, SUMMED
 
 CHUNKS_MAX = 2_048
 STRETCHES_MAX = 64

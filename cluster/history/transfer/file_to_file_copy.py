@@ -16,7 +16,7 @@ from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import Inserts
 from cluster.history.schema import transaction
 from cluster.history.sqlite_store import Store
-from cluster.history.transfer.peer_exchange_thread import insert_new
+from cluster.history.transfer.send_and_receive_thread import insert_new
 
 BYTES_MAX = 4 << 20  # per batch; a single chunk may be larger
 

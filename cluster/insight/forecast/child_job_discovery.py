@@ -22,7 +22,7 @@ from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.record_types import FinishedJob
 from cluster.history.sqlite_store import Store
 from cluster.insight.forecast.arrival_prediction import Lane
-from cluster.machine.jobs.creator_tag import MARK
+from cluster.machine.jobs.created_by_tag import MARK
 from cluster.machine.state import State
 
 READ_S = 0.3  # CPU time for all schedules together; this thread competes with the event loop

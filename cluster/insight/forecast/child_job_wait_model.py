@@ -13,7 +13,7 @@ from functools import cached_property
 
 from cluster.insight.forecast.arrival_prediction import STEP_MS, Lane
 from cluster.insight.forecast.child_job_discovery import RunTraces, maker_of
-from cluster.insight.forecast.child_job_stages import (
+from cluster.insight.forecast.child_job_order_inference import (
     RunPattern,
     Source,
     Stage,

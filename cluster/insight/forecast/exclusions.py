@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Set as AbstractSet
 
 from cluster.insight.forecast.arrival_prediction import Lane
-from cluster.insight.forecast.run_statistics import RunStatistics
+from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.worker_pools import Viewer
 from cluster.machine.access.tenant_task_names import own_task, told
 from cluster.machine.state import State

@@ -24,7 +24,6 @@ from msgspec.structs import replace
 
 from cluster.consensus.snapshots.forked_child import ERROR_BYTES, run_child
 from cluster.history import worker_counts
-from cluster.history.finished_job_conversion import finished_of
 from cluster.history.hourly_and_daily_totals import (
     DAY_MS,
     HOUR_MS,
@@ -32,13 +31,14 @@ from cluster.history.hourly_and_daily_totals import (
     EncodedTotals,
     stored,
 )
+from cluster.history.job_rows_to_records import finished_of
 from cluster.history.record_types import Query
 from cluster.history.worker_counts import WorkerCount
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.insight.forecast.child_job_discovery import RunTraces, live_runs, read_traces
 from cluster.insight.forecast.exclusions import UnknownNameError, require_known
+from cluster.insight.forecast.historical_job_statistics import DAYS, RunStatistics
 from cluster.insight.forecast.run_simulation import ForecastResult, QueueResult, run_forecast
-from cluster.insight.forecast.run_statistics import DAYS, RunStatistics
 from cluster.insight.forecast.simulation_input import build_input
 from cluster.insight.forecast.worker_count_prediction import PoolSizePredictor
 from cluster.insight.forecast.worker_pools import (

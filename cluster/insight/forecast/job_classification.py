@@ -10,8 +10,12 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.insight.forecast.historical_job_statistics import (
+    SAMPLES,
+    RunStatistics,
+    TaskStatistics,
+)
 from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart, KeyGroups, lock
-from cluster.insight.forecast.run_statistics import SAMPLES, RunStatistics, TaskStatistics
 from cluster.insight.forecast.worker_pools import Workforce
 from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
 from cluster.machine.jobs.keys.limit_key_table import Asks

@@ -9,8 +9,8 @@ from typing import NamedTuple
 from cluster.history.worker_counts import Queues
 from cluster.insight.forecast.worker_count_prediction import PoolSizePredictor
 from cluster.insight.scaling.pools_across_releases import LabelledPools
-from cluster.insight.scaling.scaling import names_of
-from cluster.machine.queues import SomeQueues
+from cluster.insight.scaling.recommendation_service import names_of
+from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import Wants, has, suits

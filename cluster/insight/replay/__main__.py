@@ -18,8 +18,8 @@ import msgspec
 from cluster.backup import BackupError
 from cluster.backup.log_archive import utc
 from cluster.backup.writable_check import require_writable
-from cluster.machine.levels import HIGHEST_LEVEL
-from quorate.wire.parsing.past_time_of_day import MomentError, past_moment
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from quorate.wire.parsing.timestamp_or_time_of_day import MomentError, past_moment
 from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from .anonymize_log import Masks
@@ -27,10 +27,10 @@ from .bisect import Found, Range, find
 from .condition_language import ConditionError, parse_condition
 from .default_incident_condition import guess
 from .extract_operator_actions import OperatorAction
+from .idle_time_after_last_entry import IdlePeriod, with_quiet_end
 from .incident_file import export, unpack
 from .operator_action_text import words_of
 from .recorded_log import RecordedLog, leading_to, open_record
-from .trailing_idle_time import IdlePeriod, with_quiet_end
 from .upgrade_rehearsal import DigestMark, rehearse
 
 

@@ -15,8 +15,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine import views
-from cluster.machine.incarnation.restored_counters import IDS_APART
-from cluster.machine.jobs.creator_tag import split_tags
+from cluster.machine.incarnation.counter_values_after_restore import IDS_APART
+from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 

@@ -14,7 +14,7 @@ from typing import NamedTuple, Protocol, get_args
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.limits.table import Subject
-from cluster.machine.queues import Kind
+from cluster.machine.queue_and_task_controls import Kind
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job

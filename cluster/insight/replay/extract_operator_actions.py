@@ -18,7 +18,7 @@ from cluster.machine.access.tenant_task_names import own_task, told
 from cluster.machine.audit.apply_and_audit import AUDITED
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.commands import decode_command
-from cluster.machine.queues import EVERY
+from cluster.machine.queue_and_task_controls import EVERY
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.deleted_schedules import schedule_of

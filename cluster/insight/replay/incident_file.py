@@ -26,8 +26,8 @@ from cluster.machine import snapshot
 from cluster.machine.access.views import tenants
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch, encode_batch
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.job_changes import version_of
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 

@@ -16,11 +16,11 @@ from typing import NamedTuple, TypeVar
 from msgspec import Struct
 
 from cluster.backup import BackupError
-from cluster.backup.archive_detection import open_bundle
 from cluster.backup.archived_log_coverage import digest_of
 from cluster.backup.listing import Listed, folder_of, has_log, listed
 from cluster.backup.log_archive import kept_entries, stamp_ms, utc
 from cluster.backup.object_store import fetched, fetched_log, is_address
+from cluster.backup.open_compressed_backup import open_bundle
 from cluster.backup.raft_log_download import BACKUPS, is_log, unpack_log
 from cluster.backup.restore import load_state
 from cluster.consensus import ConsensusStartError, SnapshotFile, SnapshotFileError

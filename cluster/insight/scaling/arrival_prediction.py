@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, EncodedTotals, stored
 from cluster.history.record_types import HistoryError
 from cluster.history.retry_and_arrival_totals import DUE_STEP_MS as STEP_MS
-from cluster.machine.queues import MESSAGES
+from cluster.machine.queue_and_task_controls import MESSAGES
 
 if TYPE_CHECKING:
     from cluster.history.background_writer import History

@@ -13,12 +13,12 @@ from msgspec.structs import replace
 
 from cluster.machine.access.role_types import Role
 from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
-from cluster.machine.base.levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.tenant_table_shares import Usage, full_text
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Ms
+from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

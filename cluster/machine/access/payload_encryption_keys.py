@@ -14,11 +14,11 @@ from msgspec import Meta, Struct
 
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
-from cluster.machine.base.levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Ms
+from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import ISOLATION, SHARING
 from cluster.machine.base.named_resources import NamedRows, forget_named
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Ms
+from cluster.schedule_timing_types import Ms
 from quorate.wire.parsing.stored_secret_references import BOUND_TASKS_MAX
 
 if TYPE_CHECKING:

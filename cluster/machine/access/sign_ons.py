@@ -13,11 +13,11 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.access.role_types import Role
-from cluster.machine.base.levels import SHARING
+from cluster.machine.base.feature_levels import SHARING
 from cluster.machine.base.noun import Noun, all_but_name
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Ms
+from cluster.schedule_timing_types import Ms
 from quorate.wire.sign_on import GRANTS_MAX
 
 if TYPE_CHECKING:

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from cluster.machine.access.role_types import TenantName
-from cluster.machine.base.levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun, all_but_name
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Count
+from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -8,13 +8,13 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.alerts.table import escalations
-from cluster.machine.base.levels import HOLDS, ISOLATION, SHARING
+from cluster.machine.base.feature_levels import HOLDS, ISOLATION, SHARING
 from cluster.machine.base.named_resources import Name, NamedRows, forget_named
 from cluster.machine.base.noun import SEALED_GROWTH, Noun
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Ms
+from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

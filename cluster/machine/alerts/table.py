@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import HOLDS, ISOLATION, SHARING
+from cluster.machine.base.feature_levels import HOLDS, ISOLATION, SHARING
 from cluster.machine.base.named_resources import Name, NamedRows
 from cluster.machine.base.noun import Noun, all_but_name
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -17,8 +17,8 @@ from cluster.machine.base.reducer_registry import REDUCERS, reduces
 from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.command_results import DONE, PerJob, Rejected, Result, Scheduled
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import HOLDS, is_known
 from cluster.machine.jobs.noun import jobs_named
-from cluster.machine.levels import HOLDS, is_known
 from cluster.machine.nouns import NOUNS
 from cluster.machine.state import State
 

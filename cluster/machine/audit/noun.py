@@ -3,7 +3,7 @@
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.tenant_retention import AuditShares
 from cluster.machine.audit.trail import Audit, NoteAct, Signed
-from cluster.machine.base.levels import HOLDS, SHARING
+from cluster.machine.base.feature_levels import HOLDS, SHARING
 from cluster.machine.base.noun import Noun
 
 NOUN = Noun(

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.schedule_plan import Count
+from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.time.timestamp_shift import Shift

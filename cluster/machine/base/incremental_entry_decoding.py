@@ -26,7 +26,7 @@ from cluster.machine.commands import (
     decode_raw_batch,
 )
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup, SubmitDated, SubmitLinked
-from cluster.schedule_plan import Ms
+from cluster.schedule_timing_types import Ms
 
 LARGE_BYTES = 256 << 10
 GROUPS_AT_ONCE = 500

@@ -17,7 +17,7 @@ from cluster.machine.base.noun import Forget, Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import Count
+from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -16,14 +16,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.yielding_generators import Steps, at_once, in_steps
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
-from cluster.machine.durable.graceful_child_stop import ask_to_stop
 from cluster.machine.durable.step_journal import BROKEN, ENDED, Call, Function, Wait
 from cluster.machine.durable.steps_kept_on_retry import REPAIRED, followed, mark_undone, repeat
+from cluster.machine.durable.stop_child_with_compensation import ask_to_stop
 from cluster.machine.durable.wakeups import end_wait, functions
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
@@ -32,7 +32,7 @@ from cluster.machine.jobs.create_cancel_expire import (
     cancel_one,
     logical_time_of,
 )
-from cluster.machine.jobs.ending.outcome_encoding import outcome_json
+from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
 from cluster.machine.jobs.links.commands import LinkedGroup, SubmitLinked
 from cluster.machine.jobs.links.compensation_queue_choice import with_queue
 from cluster.machine.jobs.links.dependencies_and_callbacks import (

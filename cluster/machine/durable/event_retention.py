@@ -35,7 +35,7 @@ from cluster.machine.durable.step_journal import ROW_BYTES, Function, Wait
 from cluster.machine.durable.table import PastEvent, PastEvents
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
-from cluster.schedule_plan import key_bucket
+from cluster.schedule_timing_types import key_bucket
 
 BYTES_MAX = 128 << 20  # all backlogs together; exceeds what the last events of all names need
 BYTES_SHARE = 4 << 20  # guaranteed to each tenant, whatever the others use

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.base.noun import Noun
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.child_call_table import Callers

@@ -16,12 +16,12 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict, SortedList
 
-from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.schedule_plan import Count, Id, Ms
+from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

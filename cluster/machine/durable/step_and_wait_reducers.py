@@ -9,7 +9,7 @@ from collections.abc import Container
 from msgspec import json
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.command_results import DONE, PerJob, Rejected, Result

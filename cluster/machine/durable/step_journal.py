@@ -15,7 +15,7 @@ from cluster.machine.durable.questions import Question
 from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from cluster.schedule_plan import Count, Id, Ms
+from cluster.schedule_timing_types import Count, Id, Ms
 from quorate.wire.durable import CANCELLATION_NAME
 
 # Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. HEARD: `event`

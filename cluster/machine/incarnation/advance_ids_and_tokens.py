@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from cluster.machine.base.named_resources import NamedRows
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.cluster_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.commands import BeginLife
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
+from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife, BeginGeneration
 
 
 @reduces(BeginLife)

@@ -18,8 +18,8 @@ from cluster.machine.jobs import cost_accounting, lifecycle, lock_handover
 from cluster.machine.jobs.assignment_limit_checks import admission
 from cluster.machine.jobs.ending.cancel_while_running import has_stopped
 from cluster.machine.jobs.ending.side_data_for_history import finder, take_notes
+from cluster.machine.jobs.has_side_table_entries import has_any
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
-from cluster.machine.jobs.side_table_checks import has_any
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.bulk_fast_paths import BULK_JOBS_MIN, Runs
 from cluster.machine.limits import circuit_breakers

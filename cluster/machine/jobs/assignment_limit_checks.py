@@ -11,14 +11,14 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from cluster.machine.access.tenant_task_names import own_task
+from cluster.machine.feature_level_support import RELAYS, SHARING
 from cluster.machine.jobs.keys.limit_key_table import Asks, KeyRow, KeyUsage
 from cluster.machine.jobs.storage.rows import SpecRow
-from cluster.machine.levels import RELAYS, SHARING
 from cluster.machine.limits.table import MS_NS, Limit, Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
 from cluster.machine.workers.job_requirements import Wants, suits
-from cluster.schedule_plan import COUNT_MAX
+from cluster.schedule_timing_types import COUNT_MAX
 
 _name_of, _running_of = attrgetter("name"), attrgetter("running")
 

@@ -8,7 +8,7 @@ from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.limits.table import Name
 from cluster.machine.shared_value_types import JobChanges, JobSpec
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 
 
 class ChangeJob(Struct, array_like=True, frozen=True, gc=False, tag=52):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from cluster.machine.base.column_validation import same_length, shared_out
-from cluster.schedule_plan import Count, Id, Ms
+from cluster.schedule_timing_types import Count, Id, Ms
 
 
 class AssignJobs(Struct, array_like=True, frozen=True, gc=False, tag=2):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import BILLS, RELAYS
+from cluster.machine.base.feature_levels import BILLS, RELAYS
 from cluster.machine.workers.attempt_cost import Spent, Use
 
 if TYPE_CHECKING:

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from cluster.machine.commands import JobGroup
 from cluster.machine.effects import Effects, Finished
+from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import cancel_running
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.submit_commands import MixedGroup
-from cluster.machine.levels import HOLDS
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry, JobExtra, SpecRow

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Result
-from cluster.schedule_plan import Count
+from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Steps

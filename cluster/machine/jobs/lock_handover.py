@@ -11,10 +11,10 @@ import msgspec
 
 from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import LINES
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_suspect
 from cluster.machine.jobs.lock_queues import APART, Turn
-from cluster.machine.levels import LINES
 from cluster.machine.locks import give_back, take_for_job
 from cluster.machine.state import State
 from cluster.machine.tables import Job, single_jobs

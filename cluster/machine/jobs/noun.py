@@ -6,7 +6,15 @@ import zlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.levels import BASE_LEVEL, HOLDS, ISOLATION, MANY, PROMPT, RELAYS, SHARING
+from cluster.machine.base.feature_levels import (
+    BASE_LEVEL,
+    HOLDS,
+    ISOLATION,
+    MANY,
+    PROMPT,
+    RELAYS,
+    SHARING,
+)
 from cluster.machine.base.noun import Noun
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
@@ -148,7 +156,7 @@ NOUN = Noun(
         "jobs.ending.failed_attempts",
         "jobs.immediate_dispatch",
         "jobs.ending.app_release_expiry",
-        "jobs.keys.rate_limit_costs",
+        "jobs.keys.rate_limit_cost_correction",
         "jobs.keys.attach_limit_keys",
         "jobs.links.dependencies_and_callbacks",
         "jobs.links.follow_up_immediate_dispatch",

@@ -17,13 +17,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.access.tenant_task_names import all_tasks, audited_name, own_task
-from cluster.machine.base.levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.tenant_table_shares import Usage, full_text
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.limits.table import MS_NS, Limit, Name, Rate, Subject, Value
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.levels import SHARING
+from cluster.machine.base.feature_levels import SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.limits.table import (
     DEBT_MAX_NS,
@@ -27,7 +27,7 @@ from cluster.machine.limits.table import (
     Subject,
     Value,
 )
-from cluster.schedule_plan import Ms
+from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.time.timestamp_shift import Shift

@@ -17,13 +17,13 @@ from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
 from cluster.machine.access.tenant_task_names import OF_TENANT, all_tasks, audited_name, task_owner
-from cluster.machine.base.levels import BILLS, ISOLATION, SHARING
+from cluster.machine.base.feature_levels import BILLS, ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.sorted_dict import Ordered
 from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_plan import COUNT_MAX, Count, Ms
+from cluster.schedule_timing_types import COUNT_MAX, Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

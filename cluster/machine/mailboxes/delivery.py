@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import (

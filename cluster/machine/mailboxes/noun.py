@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.noun import Noun
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import EventName, Text
@@ -15,7 +15,7 @@ from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.mailboxes.table import STATE_NAMES_MAX, Mailboxes
-from cluster.schedule_plan import Id, Ms
+from cluster.schedule_timing_types import Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

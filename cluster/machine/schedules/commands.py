@@ -10,7 +10,7 @@ from cluster.machine.base.column_validation import is_increasing
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.shared_value_types import JobChanges, JobSpec, Overlap
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
-from cluster.schedule_plan import Count, Id, Missed, Ms, Plan
+from cluster.schedule_timing_types import Count, Id, Missed, Ms, Plan
 from quorate.wire.parsing.size_limits import STEPS_MAX
 
 BACKFILL_NOMINALS_MAX = 10_000

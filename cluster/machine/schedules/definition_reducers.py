@@ -5,7 +5,7 @@ The leader computes the fire times. `fire_and_replan.py` applies the launches.
 
 from __future__ import annotations
 
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Fired, Rejected, Result, Scheduled, Versioned
 from cluster.machine.commands import (
@@ -17,8 +17,8 @@ from cluster.machine.commands import (
     TriggerSchedule,
 )
 from cluster.machine.effects import Effects
-from cluster.machine.levels import REPAIRS, SHARING
-from cluster.machine.schedules import run_options_and_workflow as links
+from cluster.machine.feature_level_support import REPAIRS, SHARING
+from cluster.machine.schedules import run_option_and_workflow_tables as links
 from cluster.machine.schedules.commands import (
     NoteOmissions,
     PutOpenSchedule,

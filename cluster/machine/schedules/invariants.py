@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.machine.base.column_validation import is_increasing
-from cluster.machine.levels import SHARING
+from cluster.machine.feature_level_support import SHARING
 from cluster.machine.schedules.backfills import KEPT_MAX, OPEN_MAX
 from cluster.machine.schedules.definition_reducers import MANUAL_MAX
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, is_used_up

@@ -8,7 +8,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_run, extra_of
 from cluster.machine.schedules.recent_history import record
-from cluster.machine.schedules.run_options_and_workflow import follow
+from cluster.machine.schedules.run_option_and_workflow_tables import follow
 from cluster.machine.schedules.runs_by_occurrence import RunRecord
 from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.state import State
@@ -18,7 +18,7 @@ from cluster.machine.workflows.advancing import advance
 from cluster.machine.workflows.commands import SubmitWorkflow
 from cluster.machine.workflows.submit_cancel_retry import add_workflow
 from cluster.machine.workflows.table import Workflow
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.schedule_logical_time import LogicalTime
 
 MAX_EXECUTIONS = "max_executions"

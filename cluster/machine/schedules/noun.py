@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import to_builtins
 
-from cluster.machine.base.levels import BASE_LEVEL, ISOLATION, RELAYS, REPAIRS, SHARING
+from cluster.machine.base.feature_levels import BASE_LEVEL, ISOLATION, RELAYS, REPAIRS, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.command_results import Rejected
 from cluster.machine.schedules.commands import (
@@ -31,7 +31,7 @@ from cluster.machine.schedules.commands import (
     TriggerSchedule,
 )
 from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
-from cluster.machine.schedules.run_options_and_workflow import (
+from cluster.machine.schedules.run_option_and_workflow_tables import (
     ScheduleLinkTable,
     ScheduleWorkflowTable,
 )

@@ -11,13 +11,13 @@ from array import array
 from collections.abc import Iterator, Sequence
 
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import REPAIRS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import REPAIRS
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow, nominals
 from cluster.machine.time.timestamp_shift import Shift
-from cluster.schedule_plan import Missed
+from cluster.schedule_timing_types import Missed
 
 EVENTS_MAX = 20
 OUTCOMES_MAX = 20

@@ -6,10 +6,10 @@ from collections.abc import Collection
 
 import msgspec
 
-from cluster.machine.base.levels import HOLDS
+from cluster.machine.base.feature_levels import HOLDS
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcome_encoding import JobEnd, encode_outcome
+from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
 from cluster.machine.jobs.links.dependencies_and_callbacks import start_callback
 from cluster.machine.schedules.recent_history import note_outcome
 from cluster.machine.schedules.runs_by_occurrence import ScheduleRuns

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from cluster.machine.shared_value_types import JobSpec, ScheduleEvent
 from cluster.machine.tables import BackfillRuns, ManualRun
-from cluster.schedule_plan import Plan
+from cluster.schedule_timing_types import Plan
 
 
 class BackfillEntry(Struct, array_like=True, gc=False):

@@ -11,13 +11,13 @@ from cluster.machine.base.pagination import first_by
 from cluster.machine.base.sorted_dict import Search
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.queues import SomeQueues
+from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.schedules.commands import ScheduledWorkflow
 from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.shared_value_types import JobSpec, ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, BackfillRuns, ScheduleRow
-from cluster.schedule_plan import Plan
+from cluster.schedule_timing_types import Plan
 from quorate.wire.schedule_logical_time import LogicalTime
 
 

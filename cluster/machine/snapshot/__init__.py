@@ -17,8 +17,8 @@ from cluster.machine.base.reducer_registry import RecordTable, Table
 from cluster.machine.base.snapshot_record_splitting import lists, lists_by_weight
 from cluster.machine.durable.step_journal import encode_with_values
 from cluster.machine.durable.table import Functions
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.jobs.storage.snapshot import job_sections
-from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.schedules.snapshot_conversion import schedule_entry
 from cluster.machine.schedules.snapshot_conversion import weight as schedules_weight
 from cluster.machine.snapshot.format import (

@@ -11,8 +11,8 @@ from typing import Any
 from msgspec import Struct
 
 from cluster.machine.base.reducer_registry import RecordTable
+from cluster.machine.feature_level_support import BASE_LEVEL
 from cluster.machine.jobs.storage.snapshot_columns import JOB_SECTIONS
-from cluster.machine.levels import BASE_LEVEL
 from cluster.machine.schedules.snapshot_format import ScheduleEntry
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.tables import Tables, Totals

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from cluster.machine.feature_level_support import REPAIRS, refusal
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     REQUEST,
@@ -17,7 +18,6 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     UniqueRecord,
 )
 from cluster.machine.jobs.storage.snapshot import JobLoader
-from cluster.machine.levels import REPAIRS, refusal
 from cluster.machine.schedules.snapshot_conversion import schedule_row
 from cluster.machine.schedules.snapshot_format import ScheduleEntry
 from cluster.machine.shared_value_types import JobSpec

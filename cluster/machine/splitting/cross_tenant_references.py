@@ -19,7 +19,7 @@ from cluster.machine.event_rules import Rules
 from cluster.machine.hooks import Hooks
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.queues import EVERY
+from cluster.machine.queue_and_task_controls import EVERY
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
 from cluster.machine.workflows.commands import StepPlan

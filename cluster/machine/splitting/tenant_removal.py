@@ -27,11 +27,11 @@ from cluster.machine.effects import new_effects
 from cluster.machine.event_rules import Rules
 from cluster.machine.hooks import Hooks
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.has_side_table_entries import have_side_data
 from cluster.machine.jobs.keys.outbox_deduplication import Relays
-from cluster.machine.jobs.side_table_checks import have_side_data
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.limits.table import Limit, Subject
-from cluster.machine.queues import Control
+from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.schedules.definition_reducers import delete_schedule
 from cluster.machine.splitting.cross_tenant_references import queue_of, queues_of
 from cluster.machine.state import State

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from cluster.machine.base.yielding_generators import Steps
-from cluster.schedule_plan import key_bucket
+from cluster.schedule_timing_types import key_bucket
 from cluster.timerwheel import Timer, TimerWheel
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow, nominals
 from cluster.machine.time.forward_jumps import lived
 from cluster.machine.time.timestamp_shift import Shift, is_named
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 KEPT_MS = 31 * 86_400_000
 SPANS_MAX = 1_000  # the earliest are kept; only waiting backfills produce this many

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.feature_levels import RELAYS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.tables import JobEntry

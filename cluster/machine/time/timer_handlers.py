@@ -14,7 +14,6 @@ from cluster.machine.durable.event_backlogs import PREFIX as BACKLOG
 from cluster.machine.durable.table import PREFIX as PAST_EVENT
 from cluster.machine.durable.wakeups import forget_event
 from cluster.machine.effects import Effects
-from cluster.machine.events import PREFIX as EVENT
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import end_waiting
 from cluster.machine.jobs.ending.failed_attempts import (
@@ -27,6 +26,7 @@ from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.locks import PREFIX as LOCK
 from cluster.machine.mailboxes import mailbox_retention as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX
+from cluster.machine.published_events import PREFIX as EVENT
 from cluster.machine.schedules.overlap import stop_overdue, ticks_due
 from cluster.machine.state import State
 from cluster.machine.time.replicated_timers import (

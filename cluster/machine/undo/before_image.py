@@ -13,7 +13,7 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from cluster.machine.base.levels import BILLS
+from cluster.machine.base.feature_levels import BILLS
 from cluster.machine.durable.child_call_table import CALLS, Caller
 from cluster.machine.durable.step_journal import Function, encode_with_values
 from cluster.machine.jobs.checkpoints import Checkpoint
@@ -24,9 +24,9 @@ from cluster.machine.jobs.dead_letters.table import (
     columns_of,
     letters_in,
 )
+from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.links.tables import CALLBACKS, Callbacks, Dependents
-from cluster.machine.jobs.side_table_checks import has_any, have_side_data
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.table import WORKFLOWS
 

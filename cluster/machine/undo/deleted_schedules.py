@@ -12,7 +12,7 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.schedules.commands import Omissions, ScheduledWorkflow
 from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
 from cluster.machine.schedules.recent_history import record
-from cluster.machine.schedules.run_options_and_workflow import ScheduleLinks
+from cluster.machine.schedules.run_option_and_workflow_tables import ScheduleLinks
 from cluster.machine.schedules.run_outcome_tracking import catch_up_after_deletion
 from cluster.machine.schedules.runs_by_occurrence import ScheduleRuns
 from cluster.machine.schedules.snapshot_conversion import schedule_entry, schedule_row

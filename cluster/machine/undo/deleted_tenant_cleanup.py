@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.command_results import Rejected
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.before_image import queues_in

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import BILLS
+from cluster.machine.base.feature_levels import BILLS
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import Numbered, Rejected, Result, Undone
 from cluster.machine.durable.step_journal import BROKEN
@@ -19,7 +19,7 @@ from cluster.machine.effects import UNDONE, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.cost_accounting import with_spent
 from cluster.machine.jobs.create_cancel_expire import cancel_one
-from cluster.machine.jobs.ending.outcome_encoding import status_in
+from cluster.machine.jobs.ending.outcome_json_for_dependents import status_in
 from cluster.machine.jobs.ending.side_data_for_history import with_needs
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique, release_unique
 from cluster.machine.jobs.links.tables import CALLBACKS

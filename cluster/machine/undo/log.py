@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.audit.trail import Label
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.jobs import lifecycle
@@ -29,7 +29,7 @@ from cluster.machine.undo.before_image import (
     letters_of,
     mark,
 )
-from cluster.schedule_plan import Count, Id
+from cluster.schedule_timing_types import Count, Id
 
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Steps

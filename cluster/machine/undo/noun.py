@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.feature_levels import RELAYS
 from cluster.machine.base.noun import Noun
 from cluster.machine.command_results import Rejected
 from cluster.machine.undo.deleted_tenant_cleanup import forget_tenant

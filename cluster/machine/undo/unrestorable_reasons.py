@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from cluster.machine.base.levels import BILLS
+from cluster.machine.base.feature_levels import BILLS
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.previous_job_with_same_key import live_before
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import can_hold_again
-from cluster.machine.jobs.keys.unique_key_predecessors import live_before
 from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.mailboxes.table import WATCHER as MAILBOXES

@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.limits.table import Name, Value
-from cluster.schedule_plan import COUNT_MAX, Count
+from cluster.schedule_timing_types import COUNT_MAX, Count
 from quorate.wire.parsing import size_limits as limits
 from quorate.wire.parsing.app_release_label import RELEASE
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.shared_value_types import WorkerSpec
-from cluster.schedule_plan import Ms
+from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from cluster.machine.base.levels import BASE_LEVEL, CORRECTIONS, RELAYS
+from cluster.machine.base.feature_levels import BASE_LEVEL, CORRECTIONS, RELAYS
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Registered, Rejected, Result
 from cluster.machine.jobs.storage.running_jobs import RunningJobs
-from cluster.machine.queues import SomeQueues
+from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workers.attempt_cost import Rate, rate_of
 from cluster.machine.workers.remembered_pools import PastPools

@@ -6,9 +6,14 @@ from heapq import heappop, heappush
 
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.effects import Effects, Finished
+from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, ISOLATION
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import forget_dead
-from cluster.machine.jobs.ending.outcome_encoding import JobEnd, encode_outcome, outcome_json
+from cluster.machine.jobs.ending.outcome_json_for_dependents import (
+    JobEnd,
+    encode_outcome,
+    outcome_json,
+)
 from cluster.machine.jobs.links.dependencies_and_callbacks import create_later, follow
 from cluster.machine.jobs.links.job_end_watchers import (
     RETRY_VETOES,
@@ -18,7 +23,6 @@ from cluster.machine.jobs.links.job_end_watchers import (
     on_revival,
 )
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION
 from cluster.machine.schedules.run_outcome_tracking import workflow_ended, workflow_reopened
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
@@ -37,6 +41,7 @@ from cluster.machine.workflows.failure_handling import (
     is_idle,
 )
 from cluster.machine.workflows.map_item_payloads import copy_unread_items, lay_out, take_payloads
+from cluster.machine.workflows.map_output_and_interim_outcome import items_output
 from cluster.machine.workflows.step_ending import (
     REASON_CHARACTERS_MAX,
     TOO_LATE,
@@ -44,7 +49,6 @@ from cluster.machine.workflows.step_ending import (
     end_step,
     is_told,
 )
-from cluster.machine.workflows.step_outputs import items_output
 from cluster.machine.workflows.step_readiness import (
     StepError,
     Verdict,

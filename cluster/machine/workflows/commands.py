@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.output_conditions import Condition
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 from quorate.wire.parsing.size_limits import STEPS_MAX
 from quorate.wire.schedule_logical_time import LogicalTime
 

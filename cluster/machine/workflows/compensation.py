@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcome_encoding import outcome_json
+from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
 from cluster.machine.jobs.links.compensation_queue_choice import with_queue
 from cluster.machine.jobs.links.dependencies_and_callbacks import create_callbacks
 from cluster.machine.jobs.links.job_end_watchers import Watcher

@@ -10,17 +10,17 @@ from cluster.machine.command_results import DONE, Delivered, DeliveredBefore, Re
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.wakeups import deliver_event
 from cluster.machine.effects import Effects
-from cluster.machine.events import PREFIX as EVENT
-from cluster.machine.events import Event, MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.feature_level_support import HOLDS, ISOLATION, RELAYS
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, KeyRecord
-from cluster.machine.levels import HOLDS, ISOLATION, RELAYS
+from cluster.machine.published_events import PREFIX as EVENT
+from cluster.machine.published_events import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import advance
 from cluster.machine.workflows.pausing import end_pause
 from cluster.machine.workflows.step_ending import complete
 from cluster.machine.workflows.table import AWAITED, PAUSE, RUNNING
 from cluster.machine.workflows.wait_steps import end_timed_out_wait
-from cluster.schedule_plan import key_bucket
+from cluster.schedule_timing_types import key_bucket
 
 DELIVERED_AT_ONCE = 500
 LATE_MS = 3_000  # A timer this late indicates an outage, during which no event could be sent.

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Container
 
+from cluster.machine.feature_level_support import HOLDS, ISOLATION
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import HOLDS, ISOLATION
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import outcome_of
 from cluster.machine.workflows.graph import NOBODY, Graph

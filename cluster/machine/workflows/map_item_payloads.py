@@ -14,8 +14,8 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.jobs.ending.outcome_encoding import as_data
-from cluster.machine.levels import CORRECTIONS
+from cluster.machine.feature_level_support import CORRECTIONS
+from cluster.machine.jobs.ending.outcome_json_for_dependents import as_data
 from cluster.machine.workflows.commands import ITEM, StepPlan
 from cluster.machine.workflows.step_readiness import (
     StepError,

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.levels import CORRECTIONS, ISOLATION, SHARING
+from cluster.machine.base.feature_levels import CORRECTIONS, ISOLATION, SHARING
 from cluster.machine.base.noun import Noun
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import Rejected

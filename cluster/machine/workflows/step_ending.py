@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcome_encoding import JobEnd, encode_outcome
-from cluster.machine.levels import HOLDS
+from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
 from cluster.machine.state import State
 from cluster.machine.workflows.failure_handling import BAD, unhandled
 from cluster.machine.workflows.output_conditions import unmet

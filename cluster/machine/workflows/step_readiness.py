@@ -9,13 +9,13 @@ import msgspec
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
+from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, ISOLATION
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcome_encoding import as_data
-from cluster.machine.levels import CORRECTIONS, HOLDS, ISOLATION
+from cluster.machine.jobs.ending.outcome_json_for_dependents import as_data
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan
 from cluster.machine.workflows.graph import Graph
+from cluster.machine.workflows.map_output_and_interim_outcome import outcome_so_far
 from cluster.machine.workflows.output_conditions import STORED, UNSEEN
-from cluster.machine.workflows.step_outputs import outcome_so_far
 from cluster.machine.workflows.table import Step, Workflow
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 

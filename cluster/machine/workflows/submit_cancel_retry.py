@@ -10,13 +10,13 @@ from cluster.machine.command_results import DONE, Rejected, Result, Submitted
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.steps_kept_on_retry import why_not_retryable
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
 from cluster.machine.jobs.dead_letters.table import forget_dead, go_on
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, remember_request
 from cluster.machine.jobs.links.job_end_watchers import Watcher
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs
-from cluster.machine.levels import HOLDS
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import (
     advance,

@@ -3,13 +3,13 @@ after its end, even if its row has been evicted by then."""
 
 from __future__ import annotations
 
+from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     UniqueRecord,
     expire_unique,
     hold_unique,
 )
-from cluster.machine.levels import HOLDS
 from cluster.machine.state import State
 from cluster.machine.workflows.table import RUNNING, Workflow
 

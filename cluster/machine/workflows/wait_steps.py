@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import HOLDS
 from cluster.machine.state import State
 from cluster.machine.workflows.step_ending import NULL, TOO_LATE, complete, end_step
 from cluster.machine.workflows.table import AWAITED, PAUSE, Workflow, await_key

@@ -8,7 +8,7 @@ The functions are pure and take the time as an argument. The leader commits thei
 log, so the nodes' versions of tzdata and croniter never have to agree.
 """
 
-from cluster.policy.timing.candidate_times import Note
+from cluster.policy.timing.candidate_fire_times import Note
 from cluster.policy.timing.holiday_rules import Calendars
 from cluster.policy.timing.occurrence_iterator import (
     Occurrence,

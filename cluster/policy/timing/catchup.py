@@ -22,7 +22,7 @@ from cluster.policy.timing.occurrence_iterator import (
     walk,
     walk_in_steps,
 )
-from cluster.schedule_plan import Missed, Plan
+from cluster.schedule_timing_types import Missed, Plan
 
 RECORDS_MAX = 100  # Beyond this number, occurrences merge into the last record of their reason.
 

@@ -14,12 +14,12 @@ from zlib import crc32
 
 from msgspec import Struct, structs
 
-from cluster.policy.timing.candidate_times import Hit, Note
+from cluster.policy.timing.candidate_fire_times import Hit, Note
 from cluster.policy.timing.holiday_rules import Calendars, named_days, observed
 from cluster.policy.timing.schedule_blackouts import blackout_end_ms, outside_blackouts
 from cluster.policy.timing.schedule_time_windows import closes_at_s, opens_at_s, within
 from cluster.policy.timing.trigger_times import Hits, named, next_every_ms
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.parsing.cron.days import DAY_S, YEARS_MAX, next_day
 from quorate.wire.parsing.cron.errors import GaveUp
 from quorate.wire.parsing.cron.parse import Expression, depends_on_id, parse

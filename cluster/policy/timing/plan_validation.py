@@ -8,7 +8,7 @@ from cluster.policy.timing.dst import GAPS, REPEATS
 from cluster.policy.timing.holiday_rules import ON_HOLIDAY, Calendars
 from cluster.policy.timing.occurrence_iterator import next_occurrence
 from cluster.policy.timing.schedule_time_windows import OUTSIDE
-from cluster.schedule_plan import Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 from quorate.wire.parsing.cron.days import DAY_S
 from quorate.wire.parsing.cron.errors import GaveUp, TimingError
 from quorate.wire.parsing.cron.fields import tidy

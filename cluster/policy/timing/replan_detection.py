@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
-from cluster.schedule_plan import Plan
+from cluster.schedule_timing_types import Plan
 
 CALENDARS = "; calendars "
 

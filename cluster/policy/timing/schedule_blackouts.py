@@ -5,10 +5,10 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator
 
-from cluster.policy.timing.candidate_times import Hit, clock_text
+from cluster.policy.timing.candidate_fire_times import Hit, clock_text
 from cluster.policy.timing.schedule_time_windows import is_open
 from cluster.policy.timing.trigger_times import Hits
-from cluster.schedule_plan import Plan
+from cluster.schedule_timing_types import Plan
 from quorate.wire.parsing.cron.zones import Zone, local_text
 
 

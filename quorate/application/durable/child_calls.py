@@ -17,7 +17,7 @@ from ...clients.job_request_builder import JobRequest, job_request, texts_of
 from ...clients.large_outputs import MARK, LargeOutputs
 from ...errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
 from . import step_names as names
-from .blocking_calls import in_thread
+from .calls_from_sync_functions import in_thread
 from .function_attempt import Function
 from .step_names import Name
 from .step_result_encoding import read_as

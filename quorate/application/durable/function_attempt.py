@@ -24,13 +24,13 @@ from ...clients import payloads, secret
 from ...clients.durations import Duration, signed_seconds, to_seconds
 from ...errors import BeginAgain, NonRetryable
 from ...wire.durable import CLEAN_UP_NAME, STEPS_MAX, MoveAnswer, StepView
-from ...wire.parsing.payload_whitespace_flags import given
+from ...wire.parsing.flags_encoded_as_whitespace import given
 from . import asyncio_timeouts, cancel_handler_detection, saved_errors, stream_chunks
 from . import step_names as names
 from .asyncio_timeouts import Timer
-from .blocking_calls import STOP_SECONDS, waiting_call
+from .calls_from_sync_functions import STOP_SECONDS, waiting_call
 from .idle_detection import steps_of
-from .recorded_decisions import (
+from .recorded_cancels_and_timeouts import (
     CUT_OFF,
     ERROR_OUTSIDE_STEPS,
     JOB_CANCELLED,

@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 from ...clients.durations import Duration, to_seconds
 from ...errors import NonRetryable
 from . import step_names as names
-from .blocking_calls import ThreadWait, WrongCall, blocks_in_threads, in_thread
+from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads, in_thread
 from .step_names import Name
 if TYPE_CHECKING:
     from uuid import UUID

@@ -18,7 +18,7 @@ from contextvars import Context
 from heapq import heapify, heappop, heappush
 
 from ...wire.durable import StepView
-from .recorded_decisions import Decision
+from .recorded_cancels_and_timeouts import Decision
 
 TURNS = 3  # loop iterations that code needs to act on one result
 TURNS_MAX = 30  # for code that has changed, or does other things first

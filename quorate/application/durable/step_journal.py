@@ -14,7 +14,13 @@ from msgspec.structs import replace
 
 from ...wire.durable import UNCLAIMED_EVENT, StepView
 from . import step_names as names
-from .recorded_decisions import ERROR_OUTSIDE_STEPS, TOOK_OVER, UNPROMPTED, Decision, decision_of
+from .recorded_cancels_and_timeouts import (
+    ERROR_OUTSIDE_STEPS,
+    TOOK_OVER,
+    UNPROMPTED,
+    Decision,
+    decision_of,
+)
 from .step_names import Name
 from .step_store_interface import Store
 

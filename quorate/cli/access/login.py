@@ -71,7 +71,7 @@ def add(verbs: Commands) -> None:
 
 def run_login(args: argparse.Namespace) -> int:
     """Runs `quorate access login`."""
-    from .commands import print_key
+    from .keys_and_tenants import print_key
 
     if args.token:
         token = os.environ.get(TOKEN_VARIABLE, "").strip() or sys.stdin.read().strip()

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...errors import AccessDenied, QuorateError, Unavailable
-from ...launch import command_of
+from ...run_installed_module import command_of
 from ..command_helpers import Shown, ask, done
 from ..options import Commands, UsageError, leaf, option, seconds, with_client
 from ..output import complain, print_done, print_records, wants_json
@@ -170,7 +170,7 @@ def run_lost(args: Namespace) -> int:
         flows = Path(args.export_workflows or scratch / "workflows.ndjson")
         arguments += ["--export", str(export), "--export-workflows", str(flows)]
         # Unlike the analyses of the log, a recovery does not run at a low priority.
-        command = command_of("cluster.lost_jobs", *arguments)
+        command = command_of("cluster.jobs_lost_in_failover", *arguments)
         ended = subprocess.run(command, stdout=subprocess.PIPE, check=False)
         if ended.returncode:
             return ended.returncode

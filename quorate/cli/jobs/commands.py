@@ -12,7 +12,7 @@ from ...clients.connection.own_retry_conflicts import or_done
 from ...clients.connection.url_paths import path_of
 from ..abort_countdown import goes_on, is_watched, yes_option
 from ..command_helpers import Shown, ask, item, rows
-from ..for_each_item import do_each
+from ..continue_on_item_error import do_each
 from ..options import Commands, UsageError, command, json_value, leaf, option, seconds, with_client
 from ..output import (
     complain,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...wire.durable import ONLY_DEAD_FROM_STEP, SavedStep, name_text
 from ..command_helpers import Shown, ask, plain
-from ..for_each_item import do_each
+from ..continue_on_item_error import do_each
 from ..options import Commands, UsageError, with_client
 from ..output import complain, print_done, print_rows, wants_json
 from .job_options import release_of

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 from ...clients.client import Client
 from ...clients.transport import DEFAULT_NODES
 from ...errors import QuorateError
-from ...launch import command_of
+from ...run_installed_module import command_of
 from ...utils.child_processes import end_all
 from ...utils.source_change_detection import Sources
 from ..options import json_value, variable

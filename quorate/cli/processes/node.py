@@ -9,7 +9,7 @@ import argparse
 import os
 import sys
 
-from ...launch import command_of
+from ...run_installed_module import command_of
 from .worker_supervisor import fork_under_supervisor
 
 

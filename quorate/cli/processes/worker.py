@@ -264,7 +264,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     from ...errors import QuorateError
     from ...executors import JobLimits
     from ...worker import DEFAULT_GRACE_SECONDS, Worker, WorkerAborted
-    from ...worker.built_in_task_queues import RISKS, built_in_task_warnings, unconfined
+    from ...worker.served_tasks_and_queues import RISKS, built_in_task_warnings, unconfined
 
     nodes = getattr(args, "nodes", None) or bare(os.environ.get("QUORATE_NODES", "")) or None
     app = _application(args, nodes)

@@ -6,7 +6,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..for_each_item import do_each
+from ..continue_on_item_error import do_each
 from ..options import Commands, UsageError, leaf, option, with_client
 from ..output import complain, print_done, print_json, wants_json
 from . import apply_plan, file_format

@@ -19,7 +19,7 @@ from ...wire.archived_log_format import Reached
 from ...wire.self_cleaning_temp_folders import OwnFolder
 from ..connection.sync_async_bridge import on_loop
 from ..transport import CONNECT_TIMEOUT_SECONDS, Consistency, Response, Transport, refuse
-from ..uploads import require_known, upload
+from ..upload_file_to_url import require_known, upload
 
 if TYPE_CHECKING:
     import tarfile

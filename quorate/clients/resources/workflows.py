@@ -49,7 +49,7 @@ from ..large_outputs import LargeOutputs
 from ..large_payloads import LargePayloads
 from ..pagination import walk
 from ..response_types import read
-from ..submission_watchers import submitting, trace_here
+from ..submission_telemetry_hooks import submitting, trace_here
 from ..transport import Consistency, Response, Transport
 from .base import Resource
 

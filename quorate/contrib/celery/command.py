@@ -163,7 +163,7 @@ def find(name: str | None) -> tuple[str, Celery]:
 
 def _place_of(app: Celery) -> tuple[str, Celery]:
     """Finds the module of an application that starts its own worker, which has to import it."""
-    from .worker import place_of
+    from .worker_setup import place_of
 
     name, attribute = place_of(app)
     if not name:
@@ -177,7 +177,7 @@ def _place_of(app: Celery) -> tuple[str, Celery]:
 
 def _worker(args: Any, spec: str, app: Celery) -> int:
     from ...cli import main as run_command
-    from .worker import CeleryScheduler, queues_of
+    from .worker_setup import CeleryScheduler, queues_of
     from .worker_signals import SETTINGS_VARIABLE
 
     if args.autoscale and not args.concurrency:
@@ -219,7 +219,7 @@ def _beat(args: Any, spec: str, app: Celery) -> int:
     """Runs beat until a signal arrives. If it exited when idle, a supervisor would restart it."""
     from ...extend import configure_logging
     from .beat import Beat
-    from .worker import equip
+    from .worker_setup import equip
     from .worker_signals import set_up_logging
 
     configure_logging(args.loglevel.upper(), is_json=False)

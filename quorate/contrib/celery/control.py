@@ -123,7 +123,7 @@ class Control:
 
     def purge(self) -> int:
         """Cancels the waiting jobs in this application's queues, and returns their number."""
-        from .worker import queues_of
+        from .worker_setup import queues_of
 
         client, thread = self._app.scheduler.sync_parts()
         return sum(thread.call(client.queues.purge(name)) for name in queues_of(self._app))

@@ -198,7 +198,7 @@ class Store:
 
     async def _celery_queues(self) -> set[str]:
         """The queues that the application names, and those that Celery workers serve now."""
-        from .worker import queues_of
+        from .worker_setup import queues_of
 
         app = self.app
         queues = {app.conf.task_default_queue, *queues_of(app)}

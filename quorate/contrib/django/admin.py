@@ -24,7 +24,7 @@ from ...errors import AccessDenied, NotFound, QuorateError
 from ...wire.jobs import Status
 from .models import Job
 from .shared_client import clusters
-from .task_payloads import loaded
+from .task_payloads_and_discovery import loaded
 
 PAGE_JOBS = 50
 FILTERS = ("status", "queue", "name")

@@ -28,7 +28,7 @@ from .options import FOR_WORKERS, options_of, read_options
 from .outbox import written_result
 from .results import result, result_of
 from .shared_client import scheduler_for
-from .task_payloads import Call, find_task, job_priority, name_in, new_id
+from .task_payloads_and_discovery import Call, find_task, job_priority, name_in, new_id
 
 JOB_ID_DIGITS_MAX = 18
 

@@ -14,7 +14,7 @@ from ..outbox.database_urls import CONNECT_SECONDS
 from ..outbox.table import MYSQL, POSTGRESQL, REFUSED, SQLITE, TABLE
 from .django_tasks_imports import TaskError, TaskResultStatus
 from .results import result
-from .task_payloads import Call, as_called, find_task
+from .task_payloads_and_discovery import Call, as_called, find_task
 
 KINDS = {
     "postgresql": (POSTGRESQL, of_postgresql),

@@ -13,7 +13,7 @@ from ...clients.client import Client
 from ...clients.response_types import JobView, TimelineEvent
 from ...errors import AccessDenied
 from .django_tasks_imports import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
-from .task_payloads import Call, as_called
+from .task_payloads_and_discovery import Call, as_called
 
 STATUSES = {
     "pending": TaskResultStatus.READY,

@@ -26,7 +26,7 @@ from .django_tasks_imports import (
     task_backends,
 )
 from .results import result
-from .task_payloads import Call, as_called
+from .task_payloads_and_discovery import Call, as_called
 
 logger = logging.getLogger("quorate.worker")
 

@@ -24,7 +24,7 @@ from .backend import TaskBackend
 from .django_tasks_imports import task_backends
 from .options import BACKEND_VARIABLE, FOR_WORKERS, options_of
 from .task_execution import function_for
-from .task_payloads import tasks
+from .task_payloads_and_discovery import tasks
 
 
 class _Hooks(Hooks):

@@ -19,7 +19,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from ...launch import command_of
+from ...run_installed_module import command_of
 from ...utils.child_processes import Child, stop_all
 from .step import DrillError
 from .worker_pool import environment

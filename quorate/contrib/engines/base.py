@@ -31,8 +31,8 @@ import msgspec
 from ...application.context import Context
 from ...errors import NonRetryable, RetryLater
 from ...extend import StepRecords
+from .external_run_tracking import Incarnation, Outcome, StartRecord
 from .program_output_parser import Transcript, place_of
-from .run_records import Incarnation, Outcome, StartRecord
 from .stdout_protocol import INPUT_BYTES_MAX, variables_of
 
 logger = logging.getLogger("quorate.worker")

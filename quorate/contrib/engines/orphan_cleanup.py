@@ -23,7 +23,7 @@ from ...wire.durable import StepsAnswer
 from ...wire.jobs import FINISHED
 from .base import EngineAway
 from .executors.base import Delegated
-from .run_records import Name, StartRecord, job_mark
+from .external_run_tracking import Name, StartRecord, job_mark
 
 logger = logging.getLogger("quorate.worker")
 

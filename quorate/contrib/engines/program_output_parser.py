@@ -16,7 +16,7 @@ import msgspec
 
 from ... import CheckpointTooLarge
 from ...application.context import Context
-from .run_records import Outcome
+from .external_run_tracking import Outcome
 from .stdout_protocol import MessageParser
 
 TAIL_CHARS = 8 * 1024  # How much of each stream the job's output contains.

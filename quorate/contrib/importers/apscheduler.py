@@ -24,7 +24,7 @@ from .import_plan import (
     in_zone,
     interval,
 )
-from .python_object_access import (
+from .read_scheduler_object_fields import (
     fields,
     has_dates,
     kind,

@@ -29,7 +29,7 @@ from .import_plan import (
     in_zone,
     interval,
 )
-from .python_object_access import has_dates, kind, moment, moment_span, plain, zone_name
+from .read_scheduler_object_fields import has_dates, kind, moment, moment_span, plain, zone_name
 from .yaml_documents import line_of
 
 SECONDS = {

@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
-from ...application.durable import blocking_calls
+from ...application.durable import calls_from_sync_functions
 from ...application.telemetry_observers import WATCHERS
 from ...clients.transport import Transport
 from ...errors import NonRetryable
@@ -62,7 +62,7 @@ def surroundings(clock: WorldClock, turns: Turns, seed: int) -> Iterator[None]:
         _seed_randomness(stack, turns, seed)
         stepped_threads(stack, turns)
         replace(
-            stack, blocking_calls, "SimpleQueue",
+            stack, calls_from_sync_functions, "SimpleQueue",
             lambda: SteppedQueue(turns) if turns.is_here() else SimpleQueue(),
         )  # fmt: skip
         clients_apart(stack, turns.loop)

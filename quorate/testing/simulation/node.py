@@ -13,7 +13,7 @@ from cluster.clock import Clock, GuardedClock
 from cluster.consensus import Consensus, ConsensusConfig
 from cluster.history import History
 from cluster.machine.effects import Finished
-from cluster.machine.levels import HIGHEST_LEVEL, Support
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, Support
 from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings

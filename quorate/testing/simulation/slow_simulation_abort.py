@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from .patch_running_loop import SimulatedLoop
-    from .world import PastJob
+    from .time_and_fault_control import PastJob
 
 DAY_S = 86_400.0
 SEEN_MAX = 10_000  # Extrapolate after this many scheduled jobs, even before a day has passed.

@@ -24,7 +24,7 @@ from collections.abc import Container
 import msgspec
 from msgspec import Raw
 
-from .payload_whitespace_flags import mark_of
+from .flags_encoded_as_whitespace import mark_of
 
 MARK = b"secret:"  # in every payload that has a reference: searching for it is almost free
 SECRET_CHARACTERS_MIN, SECRET_BYTES_MAX = 8, 16 << 10

@@ -1,7 +1,7 @@
 """Encodes a job's trace context as whitespace after the JSON of its payload.
 
 JSON decoders ignore it, and it passes through the logs and snapshots of every release to the
-worker. `payload_whitespace_flags` uses whitespace in a similar way.
+worker. `flags_encoded_as_whitespace` uses whitespace in a similar way.
 """
 
 from __future__ import annotations

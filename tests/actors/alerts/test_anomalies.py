@@ -19,7 +19,7 @@ from cluster.history.totals_writer import write_totals
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command, RegisterWorker, RemoveWorker
-from cluster.machine.levels import HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK, Outcomes

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from cluster.actors.alerts import evaluator as watch
 from cluster.actors.alerts import incident_commands as telling
 from cluster.actors.alerts import notification_worker as lanes
+from cluster.actors.alerts.notification_sender import NotSent
 from cluster.actors.alerts.notification_worker import Lanes
-from cluster.actors.alerts.send_attempt import NotSent
 from cluster.machine.shared_value_types import RetrySpec
 from quorate import Client
 from quorate.testing import local_node

@@ -14,8 +14,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from cluster.actors.alerts import evaluator as watch
+from cluster.actors.alerts.conditions_and_transitions import REMINDER_MS
 from cluster.actors.alerts.incident_commands import acknowledgement, escalation_of
-from cluster.actors.alerts.incident_rules import REMINDER_MS
 from cluster.actors.alerts.notification_formats import Message, request_of
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import ManualClock
@@ -34,7 +34,7 @@ from cluster.machine.apply import apply
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.effects import new_effects
-from cluster.machine.levels import HIGHEST_LEVEL, ISOLATION
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, ISOLATION
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.projections.outcome_counts_for_alerts import Outcomes

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from cluster.actors.alerts.incident_rules import REMINDER_MS, Reading, is_reached, next_move
+from cluster.actors.alerts.conditions_and_transitions import (
+    REMINDER_MS,
+    Reading,
+    is_reached,
+    next_move,
+)
 from cluster.machine.alerts.table import Alert, Incident, Move, MoveIncident, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import Batch, Command
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 

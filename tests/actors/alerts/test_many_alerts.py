@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
+from cluster.actors.alerts.conditions_and_transitions import Reading
 from cluster.actors.alerts.evaluator import FULL_FOR_ALL, OF_TENANT_MAX, AlertWatch
-from cluster.actors.alerts.incident_rules import Reading
 from cluster.actors.alerts.watched_values import Measures
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import SystemClock
 from cluster.machine.alerts.table import OPEN_MAX, Alert, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command, SubmitJobs
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.projections.outcome_counts_for_alerts import Outcomes

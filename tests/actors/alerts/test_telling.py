@@ -10,7 +10,7 @@ from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, Move, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command
-from cluster.machine.levels import HIGHEST_LEVEL, LINES
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LINES
 from cluster.machine.state import State
 
 ALERT = Alert("full", "waiting", 1, "queue", "*", notify=("ops", "pager"))

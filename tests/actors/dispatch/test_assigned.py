@@ -1,6 +1,6 @@
 """Which jobs of an assignment fit into columns, and that both forms say the same."""
 
-from cluster.actors.dispatch.assignment_encoding import HOMOGENEOUS_MIN, Assigned
+from cluster.actors.dispatch.assignment_wire_format import HOMOGENEOUS_MIN, Assigned
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow

@@ -14,10 +14,10 @@ from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.command_results import DONE, PerJob
 from cluster.machine.commands import CancelJobs, ChangeJob, JobGroup, SetLimit, SubmitJobs
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Wait
-from cluster.machine.events import SendEvent
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.table import rate_of
+from cluster.machine.published_events import SendEvent
 from cluster.machine.shared_value_types import JobChanges, JobSpec
 
 WORKER = replace(SPEC, queues=("*",))

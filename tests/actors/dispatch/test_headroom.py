@@ -9,8 +9,8 @@ import pytest
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import Asks, JobKey, KeyJobs, KeySet
-from cluster.machine.levels import HIGHEST_LEVEL
 from cluster.machine.limits.table import SetLimit, Subject, rate_of
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State

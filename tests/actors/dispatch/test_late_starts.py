@@ -8,7 +8,7 @@ import pytest
 from test_dispatched_limits import WORKER, Rig, submit, virtual
 
 from cluster.machine.limits.table import SetLimit, rate_of
-from cluster.machine.queues import SetControl
+from cluster.machine.queue_and_task_controls import SetControl
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command, JobGroup, RaiseLevel, SubmitJobs
-from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.queues import SetControl
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 

@@ -9,7 +9,7 @@ import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, RemoveWorker, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet

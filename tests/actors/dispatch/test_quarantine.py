@@ -12,7 +12,7 @@ import pytest
 from actor_rig import FakeSink, Rig, virtual
 
 from cluster.actors.dispatch import poison_job_quarantine
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.tables import Job
 

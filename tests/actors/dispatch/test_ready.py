@@ -20,12 +20,12 @@ from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Settled
 from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyJobs, KeySet, KeyUsage
 from cluster.machine.jobs.storage import blocks
 from cluster.machine.jobs.storage.waiting_job_ranges import Span
-from cluster.machine.levels import HIGHEST_LEVEL
-from cluster.machine.queues import SetControl
+from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job

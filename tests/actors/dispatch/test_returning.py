@@ -12,9 +12,9 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, RELAYS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
-from cluster.machine.levels import HIGHEST_LEVEL, RELAYS
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.timestamp_shift import unnamed

@@ -18,7 +18,7 @@ from cluster.machine.commands import (
     SubmitJobs,
     decode_batch,
 )
-from cluster.machine.levels import COMMAND_LEVELS
+from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.shared_value_types import WorkerSpec
 
 

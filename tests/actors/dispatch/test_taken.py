@@ -11,7 +11,7 @@ import pytest
 from actor_rig import FakeSink, Rig
 from msgspec import to_builtins
 
-from cluster.actors.dispatch.assignment_encoding import Assigned, AssignedTogether
+from cluster.actors.dispatch.assignment_wire_format import Assigned, AssignedTogether
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.jobs import lifecycle

@@ -16,7 +16,7 @@ from cluster.actors.supervisor import Supervisor
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
 from cluster.history.transfer.gaps import Gap, LogPlace, subtract
-from cluster.history.transfer.peer_exchange_thread import StoreResult
+from cluster.history.transfer.send_and_receive_thread import StoreResult
 from cluster.history.transfer.transfer_message import PieceCodec, PieceError
 
 PIECE_BYTES = 1_000

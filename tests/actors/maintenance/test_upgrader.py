@@ -22,7 +22,7 @@ from cluster.actors.workers import completion_merging
 from cluster.consensus import PeerStatus
 from cluster.machine import commands as c
 from cluster.machine import snapshot
-from cluster.machine.levels import (
+from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     COMMAND_LEVELS,
     HIGHEST_LEVEL,

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from cluster.actors.proposals.leadership_proof import LeadershipProof
+from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown
 
 

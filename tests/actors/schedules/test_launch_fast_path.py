@@ -12,9 +12,9 @@ from cluster.actors.schedules.launch_fast_path import PromptLauncher
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import AssignRun, FireSchedule, PutSchedule
-from cluster.machine.levels import HIGHEST_LEVEL, REPAIRS
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, REPAIRS
 from cluster.machine.shared_value_types import JobSpec
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 EVERY_MS = 60_000
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from actor_rig import Rig, virtual
 
-from cluster.actors.schedules.occurrence_queries import Planner
+from cluster.actors.schedules.fire_time_calculator import Planner
 from cluster.machine.commands import PutCalendar
 from cluster.policy.timing import Occurrence, Omitted, TimingError
-from cluster.schedule_plan import Missed, Plan, Span, Trigger
+from cluster.schedule_timing_types import Missed, Plan, Span, Trigger
 
 START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 MINUTE_MS, DAY_MS = 60_000, 86_400_000

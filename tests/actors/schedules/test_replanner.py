@@ -18,7 +18,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.shared_value_types import JobSpec
 from cluster.policy.timing import RELEASES
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 NOW, OLDER = "tzdata 2026.2, croniter 7.0.0", "tzdata 2026.1, croniter 7.0.0"

@@ -17,7 +17,7 @@ from cluster.machine.access.tenants import SetQuotas, Tenant
 from cluster.machine.commands import CancelJobs, FireSchedule, PutSchedule, decode_batch
 from cluster.machine.shared_value_types import JobSpec
 from cluster.policy.timing import TimingError
-from cluster.schedule_plan import Missed, Plan, Span, Trigger
+from cluster.schedule_timing_types import Missed, Plan, Span, Trigger
 
 HOUR_MS = 3_600_000
 

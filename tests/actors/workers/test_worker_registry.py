@@ -19,7 +19,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 
 async def leading() -> Rig:

@@ -12,7 +12,7 @@ from api_fakes import Api, serving
 
 from cluster.api.access import auth_middleware
 from cluster.api.access.role_permissions import ROLES, Need
-from cluster.api.dashboard import live_counts
+from cluster.api.dashboard import job_count_event_stream
 from cluster.api.route_table import TABLE
 from cluster.machine.access.api_keys import Role
 
@@ -41,7 +41,7 @@ async def closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[Api, dict[str, str]]]:
     """A node that asks for keys, with something in it, and a key of each role."""
-    monkeypatch.setattr(live_counts, "LIFE_SECONDS", 0.0)
+    monkeypatch.setattr(job_count_event_stream, "LIFE_SECONDS", 0.0)
     async with serving(tmp_path) as api:
         await api.submit(payload=HIDDEN)
         await api.bury(payload=HIDDEN)

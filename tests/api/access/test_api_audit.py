@@ -79,7 +79,7 @@ async def test_what_workers_do_and_what_strangers_try_is_no_part_of_it(api: Api)
 async def test_a_request_about_many_jobs_is_one_entry(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.jobs.proposal_helpers.PART_JOBS", 2)
+    monkeypatch.setattr("cluster.api.jobs.write_route_helpers.PART_JOBS", 2)
     dead = [await api.bury(payload={"n": n}) for n in range(5)]
     admin = await opened(api)
     asked = {"ids": ["999", *dead], "payload_merge": {"fixed": True}}

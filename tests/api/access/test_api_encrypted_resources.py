@@ -14,7 +14,7 @@ from cluster.actors.alerts.watched_values import describe_checkin
 from cluster.machine import snapshot
 from cluster.machine.checkins import checkins
 from cluster.machine.event_rules import rules
-from cluster.machine.levels import BILLS, ISOLATION
+from cluster.machine.feature_level_support import BILLS, ISOLATION
 from tests.outside.receivers import Hook, receiving
 
 PRIVATE = "card-4111-1111"

@@ -10,7 +10,7 @@ from acceptor_rig import Served, post
 from api_fakes import serving
 
 from cluster.api.access.bootstrap_admin_key import RECOVERY, ask_for_keys, read_first_key, recover
-from cluster.machine.levels import SHARING
+from cluster.machine.feature_level_support import SHARING
 from cluster.preflight import NodeStartError
 
 KEY = "qrt_0_" + "5e" * 32

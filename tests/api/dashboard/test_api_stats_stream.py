@@ -7,13 +7,13 @@ import json
 import pytest
 from api_fakes import until
 
-from cluster.api.dashboard import live_counts
-from cluster.api.dashboard.live_counts import STREAM, WAITING_MAX, Reader
+from cluster.api.dashboard import job_count_event_stream
+from cluster.api.dashboard.job_count_event_stream import STREAM, WAITING_MAX, Reader
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr(live_counts, "EVERY_SECONDS", 0.01)
+    monkeypatch.setattr(job_count_event_stream, "EVERY_SECONDS", 0.01)
 
 
 async def events(answer):
@@ -44,7 +44,7 @@ async def test_the_first_event_has_all_and_later_ones_what_changed(api):
 async def test_what_was_so_only_when_a_reader_came_does_not_stay(api, monkeypatch):
     """The others were never told of it, so for them nothing has changed when it is over."""
     running = 0
-    monkeypatch.setattr(live_counts, "counts_of", lambda services: {"running": running})
+    monkeypatch.setattr(job_count_event_stream, "counts_of", lambda services: {"running": running})
     async with api.client.get("/v1/stats/stream") as first:
         assert (await anext(events(first)))[2] == {"running": 0}
         running = 1
@@ -76,21 +76,23 @@ def test_a_slow_reader_is_told_to_reload():
         if reader.is_late:
             break
     assert number == WAITING_MAX
-    assert reader.events.get_nowait() == live_counts.RELOAD
+    assert reader.events.get_nowait() == job_count_event_stream.RELOAD
     assert reader.events.get_nowait() is None and reader.events.empty()
 
 
 async def test_who_reads_nothing_for_long_finds_reload_as_the_last_event(api, monkeypatch):
     """On a real socket, whose buffers are full before anything waits here."""
     looks = itertools.count()
-    monkeypatch.setattr(live_counts, "EVERY_SECONDS", 0.001)
-    monkeypatch.setattr(live_counts, "counts_of", lambda _: {"is": f"{next(looks)}{'x' * 200_000}"})
+    monkeypatch.setattr(job_count_event_stream, "EVERY_SECONDS", 0.001)
+    monkeypatch.setattr(
+        job_count_event_stream, "counts_of", lambda _: {"is": f"{next(looks)}{'x' * 200_000}"}
+    )
     reader, writer = await asyncio.open_connection("127.0.0.1", api.client.port, limit=1_000)
     writer.write(b"GET /v1/stats/stream HTTP/1.0\r\nHost: localhost\r\n\r\n")
     readers = api.client.server.app[STREAM]._readers
     await until(lambda: readers)
     await until(lambda: not readers)
-    assert (await reader.read()).endswith(live_counts.RELOAD)
+    assert (await reader.read()).endswith(job_count_event_stream.RELOAD)
     writer.close()
 
 

@@ -75,7 +75,7 @@ async def test_what_can_be_replayed_is_although_much_cannot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Other jobs have the keys of the newest two, which are a part of their own."""
-    monkeypatch.setattr("cluster.api.jobs.dead_letters.resource.IDS_MAX", 2)
+    monkeypatch.setattr("cluster.api.jobs.dead_letters.dead_letter_routes.IDS_MAX", 2)
     keys = [{}, *({"unique_key": key, "unique_ttl_seconds": 0} for key in "ab")]
     async with shop_node() as url, Client([url]) as client:
         async with Worker(application(url), nodes=[url], grace=0):

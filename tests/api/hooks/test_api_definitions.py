@@ -10,8 +10,8 @@ from api_fakes import Api
 from tenants_rig import Tenants
 
 from cluster.machine.event_rules import PutRule, Rule
+from cluster.machine.feature_level_support import BILLS
 from cluster.machine.hooks import Hook, PutHook
-from cluster.machine.levels import BILLS
 from quorate.wire.parsing.job_fields import TAGS_MAX
 
 HEADS: dict[str, dict[str, Any]] = {

@@ -13,8 +13,8 @@ from urllib.parse import urlencode
 import pytest
 from api_fakes import Answer, Api
 
-from cluster.api.hooks.resource import KEY, KNOWN_MS
-from cluster.machine.levels import BILLS, ISOLATION
+from cluster.api.hooks.webhook_routes import KEY, KNOWN_MS
+from cluster.machine.feature_level_support import BILLS, ISOLATION
 
 SECRET = "known to the sender"
 BEARER = {"Authorization": f"Bearer {SECRET}"}

@@ -203,7 +203,7 @@ async def test_an_accepted_job_is_never_said_to_be_refused(
     monkeypatch.setattr(
         "cluster.api.http.fast_connection_acceptor.plain_answer", lambda *asked: None
     )
-    monkeypatch.setattr("cluster.api.jobs.lookup.find_job", unreadable)
+    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.find_job", unreadable)
     for door in ("ordinary", "fast", "follower"):
         ((status, _, body),) = await doors.through(door, post())
         assert (status, b"outcome_unknown" in body) == (504, True), door

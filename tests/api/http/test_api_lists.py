@@ -3,7 +3,7 @@
 import pytest
 
 from cluster.actors.services_for_api import AttemptError, Overloaded
-from cluster.api.jobs import proposal_helpers
+from cluster.api.jobs import write_route_helpers
 from cluster.api.jobs.many import bulk_cancel_retry_status, selection
 from cluster.machine import views
 from cluster.machine.undo.log import BeginUndo
@@ -59,7 +59,7 @@ async def test_pages_join_live_dead_and_finished_jobs_newest_first(api, node):
 
 async def test_a_page_ends_where_its_answer_would_get_too_large(api, node, monkeypatch):
     """With `next_cursor` for the rest; a job that is too large by itself is a page of its own."""
-    monkeypatch.setattr("cluster.api.jobs.lookup.PAGE_BYTES_MAX", 1_000)
+    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 1_000)
     sizes = [10, 400, 400, 400, 3_000, 10]
     everything = [int(await api.submit(payload="x" * size)) for size in sizes]
     page = await api.get("/v1/jobs?limit=50")
@@ -75,7 +75,7 @@ async def test_a_page_ends_where_its_answer_would_get_too_large(api, node, monke
 
 
 async def test_pages_of_workers_and_schedules_end_there_too(api, monkeypatch):
-    monkeypatch.setattr("cluster.api.jobs.lookup.PAGE_BYTES_MAX", 6_000)
+    monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.PAGE_BYTES_MAX", 6_000)
     for n, tasks in enumerate((1, 600, 600, 1, 1)):
         offer = {"name": str(n), "tasks": [f"task-{i}" for i in range(tasks)]}
         assert (await api("POST", "/v1/workers", offer)).status == 201
@@ -247,7 +247,7 @@ async def test_stats_of_many_queues_are_those_of_few(api, monkeypatch):
 
 
 async def test_what_ends_in_the_middle_does_not_say_that_nothing_was_done(api, monkeypatch):
-    monkeypatch.setattr(proposal_helpers, "PART_JOBS", 1)
+    monkeypatch.setattr(write_route_helpers, "PART_JOBS", 1)
     ids = [await api.submit(), await api.submit()]
     propose, asked = api.node.proposer.propose, []
 

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.api import msgpack_json
+from cluster.api import msgpack_to_json
 from cluster.api.errors import ProblemError
-from cluster.api.msgpack_json import to_json
+from cluster.api.msgpack_to_json import to_json
 from cluster.machine.base.yielding_generators import at_once
 
 
@@ -27,9 +27,9 @@ def some_value(rng: random.Random, depth: int) -> Any:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_pieces_say_the_same_as_the_whole(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(msgpack_json, "PIECE_BYTES", 20)
-    monkeypatch.setattr(msgpack_json, "BYTES_AT_ONCE", 9)
-    monkeypatch.setattr(msgpack_json, "ITEMS_AT_ONCE", 3)
+    monkeypatch.setattr(msgpack_to_json, "PIECE_BYTES", 20)
+    monkeypatch.setattr(msgpack_to_json, "BYTES_AT_ONCE", 9)
+    monkeypatch.setattr(msgpack_to_json, "ITEMS_AT_ONCE", 3)
     value = [some_value(random.Random(seed), 5) for _ in range(5)]
     raw = msgspec.msgpack.encode(value)
     assert at_once(to_json(raw)) == msgspec.json.encode(msgspec.msgpack.decode(raw))
@@ -59,4 +59,4 @@ def test_what_is_no_document_is_refused(raw: bytes, code: str) -> None:
 def test_no_step_makes_many_objects() -> None:
     """8 MiB of nothing were half a second for everybody."""
     raw = b"\xdd" + (200_000).to_bytes(4, "big") + b"\xc0" * 200_000
-    assert sum(1 for _ in to_json(raw)) >= 200_000 // msgpack_json.PIECE_BYTES
+    assert sum(1 for _ in to_json(raw)) >= 200_000 // msgpack_to_json.PIECE_BYTES

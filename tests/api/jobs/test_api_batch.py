@@ -7,7 +7,7 @@ from api_fakes import serving
 from cluster.api.jobs.many import batch_body
 from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.machine.base.yielding_generators import at_once
-from cluster.machine.levels import HIGHEST_LEVEL, REPAIRS
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, REPAIRS
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 

@@ -6,7 +6,7 @@ import pytest
 from api_fakes import Api
 
 from cluster.actors.services_for_api import AttemptError
-from cluster.history.finished_job_conversion import needs_bytes
+from cluster.history.job_rows_to_records import needs_bytes
 from cluster.machine.jobs.ending.side_data_for_history import needs_of
 from cluster.machine.jobs.links.commands import Needs
 

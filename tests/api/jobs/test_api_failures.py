@@ -13,7 +13,7 @@ from cluster.api.jobs.many import replay_payload_patch
 from cluster.api.jobs.many.replay_payload_patch import merged, merged_payload
 from cluster.clock.clock_interface import ManualClock
 from cluster.machine.state import State
-from quorate.wire.parsing.payload_whitespace_flags import ALONE, NAMED
+from quorate.wire.parsing.flags_encoded_as_whitespace import ALONE, NAMED
 
 
 @pytest.fixture
@@ -246,7 +246,7 @@ async def test_a_trial_counts_only_jobs_to_which_it_could_be_done(api):
 @pytest.mark.parametrize("verb", ["replay", "purge"])
 async def test_a_part_in_which_nothing_can_be_done_stands_in_no_way(api, monkeypatch, verb):
     """The newest two cannot live again, as other jobs have their keys."""
-    monkeypatch.setattr("cluster.api.jobs.dead_letters.resource.IDS_MAX", 2)
+    monkeypatch.setattr("cluster.api.jobs.dead_letters.dead_letter_routes.IDS_MAX", 2)
     keys = [{}, *({"unique_key": key, "unique_ttl_seconds": 0} for key in "ab")]
     dead = [await api.bury(**key) for key in keys]
     for key in keys[1:]:

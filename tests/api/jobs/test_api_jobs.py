@@ -8,7 +8,7 @@ import pytest
 from api_fakes import until
 
 from cluster.actors.services_for_api import AttemptError
-from cluster.machine.levels import SHARING
+from cluster.machine.feature_level_support import SHARING
 
 
 async def test_a_submitted_job_is_shown_with_what_it_was_given(api):

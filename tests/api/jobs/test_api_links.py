@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from api_fakes import Api, FakeWorker, until
 
+from cluster.machine.feature_level_support import REPAIRS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.levels import REPAIRS
 
 
 async def finish(api: Api, worker: FakeWorker, job_id: str, **how: object) -> None:

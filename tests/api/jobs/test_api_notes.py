@@ -8,7 +8,7 @@ import pytest
 from api_fakes import Api
 
 from cluster.actors.services_for_api import AttemptError
-from cluster.machine.levels import HIGHEST_LEVEL, HOLDS
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, HOLDS
 
 NOTES = {"description": "Invoice of May, über 5 €", "metadata": {"order": "42", "a b": 'x"=:&\n'}}
 ENDS = ["pending", "running", "cancelled", "failed", "completed"]

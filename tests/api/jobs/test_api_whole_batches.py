@@ -4,8 +4,8 @@ import pytest
 from api_fakes import serving
 from tenants_rig import Tenants
 
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, HOLDS
 from cluster.machine.jobs.keys import outbox_deduplication
-from cluster.machine.levels import HIGHEST_LEVEL, HOLDS
 
 JOBS = [{"name": "t", "payload": i} for i in range(3)]
 FULL = [{"name": "t", "queue": q} for q in ("a", "b", "b", "b")]

@@ -12,7 +12,7 @@ from cluster.actors.time.peer_clocks import ClockAnswer
 from cluster.api.nodes.peer_clock_client import READING_PATH, PeerClockClient
 from cluster.clock import Trust, host_id
 from cluster.consensus_settings import release
-from cluster.machine.levels import REPAIRS
+from cluster.machine.feature_level_support import REPAIRS
 from cluster.policy.timing import RELEASES
 
 HOUR_MS = 3_600_000

@@ -16,8 +16,8 @@ from cluster.api.swagger_ui import FILES, STATIC
 from cluster.consensus import PeerStatus, ReadFailure, Role
 from cluster.consensus.read_only_views import Health
 from cluster.machine.commands import PutCalendar
-from cluster.machine.levels import BASE_LEVEL, COMMAND_LEVELS, Support
-from cluster.machine.levels import HIGHEST_LEVEL as TOP
+from cluster.machine.feature_level_support import BASE_LEVEL, COMMAND_LEVELS, Support
+from cluster.machine.feature_level_support import HIGHEST_LEVEL as TOP
 from cluster.raft_state import RaftState
 
 JOB_OF_LAB = {"job_type": "t", "execution_time_ms": 1}

@@ -4,8 +4,8 @@ import pytest
 
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, BeginLife
-from cluster.machine.incarnation.restored_counters import await_life
-from cluster.schedule_plan import COUNT_MAX
+from cluster.machine.incarnation.counter_values_after_restore import await_life
+from cluster.schedule_timing_types import COUNT_MAX
 
 NOON = {"name": "t", "schedule": "0 12 * * *"}
 

@@ -12,7 +12,7 @@ from api_fakes import Api, ScriptedNode
 
 from cluster.machine.commands import PutCalendar, PutSchedule
 from cluster.machine.shared_value_types import JobSpec
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 EVE, DAY, BOXING = "2026-12-24", "2026-12-25", "2026-12-26"
 

@@ -11,7 +11,7 @@ from tenants_rig import Tenants
 
 from cluster.api.schedules import inherited_task_options as omissions
 from cluster.api.schedules.task_defaults_sync import DeclarationFollower
-from cluster.machine.levels import BILLS, ISOLATION
+from cluster.machine.feature_level_support import BILLS, ISOLATION
 
 PATH = "/v1/schedules/s"
 HOURLY = {"name": "t", "every_seconds": 3600}

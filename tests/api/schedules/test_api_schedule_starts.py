@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.machine.levels import REPAIRS
+from cluster.machine.feature_level_support import REPAIRS
 
 MONDAY = "2027-01-04T08:00:00.000Z"  # 09:00 in Berlin
 WEEKLY = {"name": "t", "every_seconds": 604_800, "start_at": MONDAY}

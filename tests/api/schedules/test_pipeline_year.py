@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from cluster.actors.dispatch.assignment_encoding import Assigned
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.schedules.scheduler import command_of, decision_of
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot

@@ -5,7 +5,7 @@ from __future__ import annotations
 from api_fakes import Api
 
 from cluster.machine import invariants
-from cluster.machine.levels import CORRECTIONS
+from cluster.machine.feature_level_support import CORRECTIONS
 
 
 async def test_a_cost_is_corrected(api: Api) -> None:

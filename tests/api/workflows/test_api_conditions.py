@@ -8,7 +8,7 @@ import pytest
 from api_fakes import Api
 from test_api_workflows import anybody, begin, end, statuses
 
-from cluster.machine.levels import CORRECTIONS
+from cluster.machine.feature_level_support import CORRECTIONS
 
 BIG = {"step": "sum", "when": {"pointer": "/total", "op": ">", "value": 100}}
 SMALL = {"step": "sum", "when": {"pointer": "/total", "op": "<=", "value": 100}}

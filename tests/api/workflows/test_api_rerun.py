@@ -11,7 +11,7 @@ from tenants_rig import Tenants
 from test_api_workflows import anybody, begin, end
 
 from cluster.machine import snapshot
-from cluster.machine.levels import ISOLATION
+from cluster.machine.feature_level_support import ISOLATION
 
 FAN_OUT = ({"id": "find"}, {"id": "shrink", "each": "find"}, {"id": "report", "after": ["shrink"]})
 

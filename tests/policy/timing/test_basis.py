@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.policy.timing.replan_detection import Basis, Change
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 RELEASES = "tzdata 2026.2, croniter 7.0.0"
 BASIS = Basis.of(RELEASES, {"de": 3, "a: b%": 1})

@@ -9,7 +9,7 @@ from random_crons import ZONES, expression, instant_s
 
 from cluster.machine.base.yielding_generators import at_once
 from cluster.policy.timing import Occurrence, interval_start, walk_in_steps
-from cluster.schedule_plan import Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 
 DAY_MS = 86_400_000
 

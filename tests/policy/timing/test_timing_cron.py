@@ -13,7 +13,7 @@ from timing_helpers import NO_CALENDARS, ahead, at, cron, shown
 
 from cluster.policy.timing import TimingError, check
 from cluster.policy.timing.plan_in_english import explain
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.parsing.cron import fields
 from quorate.wire.parsing.cron.days import DAY_MAX, _next_other, next_day
 from quorate.wire.parsing.cron.parse import parse

@@ -20,7 +20,7 @@ from cluster.policy.timing import (
     walk_in_steps,
 )
 from cluster.policy.timing.catchup import Decision, decide
-from cluster.schedule_plan import Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 from quorate.wire.parsing.cron.errors import GaveUp
 
 EVERY_SECOND = Trigger(cron="* * * * * *")

@@ -11,7 +11,7 @@ from timing_helpers import steps as walked
 
 from cluster.policy.timing import OFF_PEAK, Occurrence, TimingError, check, next_occurrence
 from cluster.policy.timing.holiday_rules import group_of
-from cluster.schedule_plan import Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 from quorate.wire.parsing.cron.days import weekday
 
 BERLIN = "Europe/Berlin"

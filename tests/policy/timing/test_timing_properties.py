@@ -10,7 +10,7 @@ import random_crons
 from timing_helpers import DAY_MS, HOUR_MS, NO_CALENDARS
 
 from cluster.policy.timing import Occurrence, TimingError, next_occurrence, walk
-from cluster.schedule_plan import Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 
 PLANS = 120
 STEPS = 12

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Any
 
 from cluster.policy.timing import Occurrence, Omitted, local_text, next_occurrence, walk
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS

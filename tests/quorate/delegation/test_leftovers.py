@@ -14,7 +14,7 @@ import pytest
 from quorate.application.context import GetContext
 from quorate.contrib.engines import orphan_cleanup as leftovers
 from quorate.contrib.engines.executors.base import Delegated
-from quorate.contrib.engines.run_records import Name, StartRecord, job_mark
+from quorate.contrib.engines.external_run_tracking import Name, StartRecord, job_mark
 from quorate.errors import NotFound
 from quorate.executors import Tools
 

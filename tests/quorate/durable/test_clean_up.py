@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.schedules.overlap import REPLACED_TEXT
 from quorate import (
     BeginAgain,

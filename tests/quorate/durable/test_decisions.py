@@ -15,7 +15,7 @@ from attempts import Attempts
 from quorate import Context, Scheduler, SyncContext
 from quorate.testing import run_task, simulated, survives_interruptions
 from quorate.testing.memory_step_store import MemoryStore
-from quorate.testing.simulation.world import World
+from quorate.testing.simulation.time_and_fault_control import World
 
 Limit = Callable[[Awaitable[Any], float], Awaitable[Any]]
 AT_ONCE: Any = {"strategy": "fixed", "base_seconds": 0.01}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.machine.levels import LINES, MANY
+from cluster.machine.feature_level_support import LINES, MANY
 from quorate import Context, Handle, Scheduler, SyncContext
 from quorate.testing import free_port, local_node
 from quorate.worker import Worker

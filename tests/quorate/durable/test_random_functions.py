@@ -24,7 +24,7 @@ from random_functions import Entry, Generator, Judge, Node, Outside, app
 from quorate import QuorateError, Worker
 from quorate.testing import local_node, simulated
 from quorate.testing.simulation.process_task_tracking import PROCESS
-from quorate.testing.simulation.world import World
+from quorate.testing.simulation.time_and_fault_control import World
 
 JOBS = 25  # in one world
 FAULTS = ("kill", "kill", "deploy", "deploy", "stall", "stall", "kill_leader")

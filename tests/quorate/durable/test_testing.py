@@ -31,7 +31,7 @@ from quorate.testing import (
     submitted,
     survives_interruptions,
 )
-from quorate.testing.fake_cluster import SubmittedJob
+from quorate.testing.eager_cluster import SubmittedJob
 
 pytest_plugins = ["quorate.pytest_plugin"]
 

@@ -216,7 +216,7 @@ django.setup()
 from django.db import connection, transaction
 from quorate import Scheduler
 from quorate.outbox import Relay
-from quorate.outbox.connection import Connection
+from quorate.contrib.outbox.relay_connection import Connection
 from quorate.outbox.databases import database_at
 
 def ask(statement):

@@ -11,7 +11,7 @@ import pytest
 from cronsim import CronSim
 
 from cluster.policy.timing import Occurrence, walk
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 from quorate.contrib.importers.crontab import has_user_column, read
 from quorate.contrib.importers.import_plan import Planned, Refused
 

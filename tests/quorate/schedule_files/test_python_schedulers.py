@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from cluster.policy.timing import Occurrence, TimingError, walk
-from cluster.schedule_plan import Plan, Trigger
+from cluster.schedule_timing_types import Plan, Trigger
 from quorate import Scheduler
 from quorate.contrib.importers import celery_beat
 from quorate.contrib.importers import safe_pickle as pickled

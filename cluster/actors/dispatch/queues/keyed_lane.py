@@ -20,7 +20,7 @@ from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.jobs.storage.waiting_job_ranges import Span, ids_of
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import Wants
-from cluster.schedule_plan import COUNT_MAX
+from cluster.schedule_timing_types import COUNT_MAX
 
 STALE_MIN = 1_024
 

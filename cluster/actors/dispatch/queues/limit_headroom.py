@@ -18,7 +18,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import ids_of
 from cluster.machine.limits.table import MS_NS, Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.schedule_plan import COUNT_MAX
+from cluster.schedule_timing_types import COUNT_MAX
 
 LaneKey = tuple[str, str]
 NO_TENANT = "default"  # The name under which queues without a tenant are weighted.

@@ -44,7 +44,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyRow
 from cluster.machine.jobs.storage.waiting_job_ranges import Span
 from cluster.machine.limits.table import Limit
-from cluster.machine.queues import EVERY, Control, Controls
+from cluster.machine.queue_and_task_controls import EVERY, Control, Controls
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.job_requirements import Wants

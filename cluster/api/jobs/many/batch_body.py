@@ -28,7 +28,7 @@ from cluster.api.http.request_body_decoding import (
     unreadable,
 )
 from cluster.api.jobs.many.homogeneous_batch import CompactBatch
-from cluster.api.msgpack_json import to_json
+from cluster.api.msgpack_to_json import to_json
 from cluster.machine.base.yielding_generators import Steps
 from quorate.wire.bulk_operations import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE, BatchRequest
 from quorate.wire.jobs import JobRequest

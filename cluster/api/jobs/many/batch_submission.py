@@ -19,12 +19,13 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.admission import refusals, wanted_by
+from cluster.api.jobs.attach_keys_and_metadata import Said
 from cluster.api.jobs.declared_task_defaults import batch_with_defaults, has_declarations
 from cluster.api.jobs.job_dependencies import UnknownJobs
-from cluster.api.jobs.key_and_metadata_commands import Said
 from cluster.api.jobs.many.batch_body import check_count, decode_batch
 from cluster.api.jobs.many.homogeneous_batch import Grouped
-from cluster.api.jobs.proposal_helpers import (
+from cluster.api.jobs.request_to_job_groups import group_jobs
+from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
     KEY_TTL,
@@ -38,13 +39,12 @@ from cluster.api.jobs.proposal_helpers import (
     submit_admitted,
     unique_conflict,
 )
-from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
+from cluster.machine.feature_level_support import BILLS
 from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.levels import BILLS
 from cluster.machine.views import JobFilter
 from quorate.wire.bulk_operations import (
     TAKES_ALIKE,

@@ -22,7 +22,7 @@ from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
-from cluster.api.jobs.lookup import filter_of, find_job, page, unknown_job
+from cluster.api.jobs.lookup_and_listing import filter_of, find_job, page, unknown_job
 from cluster.api.jobs.many.selection import (
     Selection,
     by_ids,
@@ -31,15 +31,15 @@ from cluster.api.jobs.many.selection import (
     seen_by_ids,
 )
 from cluster.api.jobs.peer_lookup import NotInLocalHistoryError, statuses
-from cluster.api.jobs.proposal_helpers import MANY_PATIENCE_S, PART_JOBS, propose_in_parts
-from cluster.api.undo.record_creation import open_undo
+from cluster.api.jobs.write_route_helpers import MANY_PATIENCE_S, PART_JOBS, propose_in_parts
+from cluster.api.undo.begin_undoable_operation import open_undo
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import CancelJobs, RetryJobs
 from cluster.machine.durable.steps_kept_on_retry import why_not_retryable
+from cluster.machine.feature_level_support import RELAYS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import failed_steps_of
-from cluster.machine.levels import RELAYS
 from cluster.machine.views import JobFilter
 from quorate.wire.bulk_operations import (
     IDS_MAX,

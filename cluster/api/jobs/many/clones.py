@@ -13,8 +13,14 @@ from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.jobs.description_and_metadata import extras_of_clone, search_of
 from cluster.api.jobs.job_routes import clone_group
-from cluster.api.jobs.lookup import decode_cursor, encode_cursor, fitting, page
-from cluster.api.jobs.proposal_helpers import IDEMPOTENCY_KEY, KEY_TTL, ids_of, request_key, submit
+from cluster.api.jobs.lookup_and_listing import decode_cursor, encode_cursor, fitting, page
+from cluster.api.jobs.write_route_helpers import (
+    IDEMPOTENCY_KEY,
+    KEY_TTL,
+    ids_of,
+    request_key,
+    submit,
+)
 from cluster.machine.jobs.lifecycle import FOR_JOBS_MS
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.views import JobFilter, JobView

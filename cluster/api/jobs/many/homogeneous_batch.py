@@ -10,15 +10,15 @@ from msgspec.structs import replace
 
 from cluster.api.access.principals import WHO
 from cluster.api.errors import ProblemError
+from cluster.api.jobs.attach_keys_and_metadata import Said
 from cluster.api.jobs.description_and_metadata import take_notes
-from cluster.api.jobs.key_and_metadata_commands import Said
 from cluster.api.jobs.keys_and_worker_requirements import are_plain, is_keyed, take_keys
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT, given
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, given
 
 Requests = Sequence[JobRequest | ProblemError]
 MakeGroup = Callable[[JobRequest, int, Settings], JobGroup]

@@ -16,13 +16,13 @@ from cluster.api.access.response_decryption import plain
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.proposal_helpers import PART_JOBS, propose
 from cluster.api.jobs.request_to_job_groups import check_payload
+from cluster.api.jobs.write_route_helpers import PART_JOBS, propose
 from cluster.machine import views
 from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.commands import JobChanges, RetryJobs
 from cluster.machine.jobs import lifecycle
-from quorate.wire.parsing.payload_whitespace_flags import ABSENT, mark_of, marked
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_of, marked
 from quorate.wire.parsing.stored_secret_references import respelled
 
 Fields = Mapping[str, Raw]

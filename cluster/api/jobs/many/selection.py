@@ -8,8 +8,14 @@ from typing import NamedTuple
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.queue_scope import hide_others, only_own
-from cluster.api.jobs.lookup import DEAD_STATUSES, dead_ids, job_id_of, kinds_of, live_ids
-from cluster.api.jobs.proposal_helpers import PART_JOBS
+from cluster.api.jobs.lookup_and_listing import (
+    DEAD_STATUSES,
+    dead_ids,
+    job_id_of,
+    kinds_of,
+    live_ids,
+)
+from cluster.api.jobs.write_route_helpers import PART_JOBS
 from cluster.machine import views
 from cluster.machine.views import JobFilter
 from quorate.wire.bulk_operations import IDS_MAX

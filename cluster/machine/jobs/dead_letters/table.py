@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.feature_levels import RELAYS
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.yielding_generators import in_steps
@@ -42,7 +42,7 @@ from cluster.machine.mailboxes.mailbox_retention import retire as retire_mailbox
 from cluster.machine.shared_value_types import JobChanges, JobSpec, changed_spec
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
 from cluster.machine.time.timestamp_shift import is_named, set_extra_back
-from cluster.schedule_plan import Count, Id, Ms
+from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Steps

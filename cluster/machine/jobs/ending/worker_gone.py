@@ -14,6 +14,7 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.commands import JobFailure
 from cluster.machine.effects import Departure, Effects
+from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, REPAIRS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.cost_accounting import share_slot, slots_shared
 from cluster.machine.jobs.ending.cancel_while_running import release_stopping_jobs
@@ -24,7 +25,6 @@ from cluster.machine.jobs.ending.failed_attempts import (
     made_progress,
     may_be_lost_again,
 )
-from cluster.machine.levels import CORRECTIONS, HOLDS, REPAIRS
 from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
 from cluster.machine.tables import Job

@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 from cluster.machine.base.column_validation import same_length
 from cluster.machine.limits.table import Kind, Name, Subject
 from cluster.machine.workers.job_requirements import Bookings, Wants
-from cluster.schedule_plan import Count
+from cluster.schedule_timing_types import Count
 from quorate.wire.parsing import size_limits as limits
 
 if TYPE_CHECKING:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.jobs.keys.outbox_deduplication import COUNTED, Relays
-from cluster.machine.jobs.keys.unique_key_predecessors import live_before
+from cluster.machine.jobs.keys.previous_job_with_same_key import live_before
 
 if TYPE_CHECKING:
     from cluster.machine.commands import SubmitJobs

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.feature_levels import RELAYS
 from cluster.machine.workers import remembered_pools
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from cluster.machine.base.levels import RELAYS
+from cluster.machine.base.feature_levels import RELAYS
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Steps, at_once, in_steps
 from cluster.machine.command_results import Rejected, Result, Submitted
@@ -23,9 +23,13 @@ from cluster.machine.jobs.create_cancel_expire import (
     extra_of,
     logical_time_of,
 )
-from cluster.machine.jobs.ending.outcome_encoding import as_data, outcome_json, root_cause
+from cluster.machine.jobs.ending.outcome_json_for_dependents import (
+    as_data,
+    outcome_json,
+    root_cause,
+)
+from cluster.machine.jobs.keys.previous_job_with_same_key import next_before
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
-from cluster.machine.jobs.keys.unique_key_predecessors import next_before
 from cluster.machine.jobs.links.commands import (
     Callback,
     DatedGroup,

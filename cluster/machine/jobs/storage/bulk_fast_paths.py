@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec import Struct
 
-from cluster.machine.base.levels import ISOLATION
+from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.effects import UNDONE, Effects, Ended, EndedRun, Finished
 from cluster.machine.jobs import cost_accounting, lifecycle
 from cluster.machine.jobs.assignment_limit_checks import consecutive
 from cluster.machine.jobs.dead_letters.table import DeadJob, columns_of, for_many
 from cluster.machine.jobs.ending.side_data_for_history import finder
+from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
 from cluster.machine.jobs.links.commands import Needs
-from cluster.machine.jobs.side_table_checks import has_any, have_side_data
 from cluster.machine.jobs.storage import blocks, slices
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job, SpecRow

@@ -1,7 +1,7 @@
 """The `Celery` application, whose tasks run as jobs in a Quorate cluster.
 
 The application holds the tasks and settings. Its `scheduler` is the native Quorate application, to
-which `worker.py` adds the tasks when a worker starts.
+which `worker_setup.py` adds the tasks when a worker starts.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from zoneinfo import ZoneInfo
 from ....application.app import Scheduler
 from ....utils import django_setup
 from .. import internal_canvas_jobs
+from ..broker_connection_shim import Connection
 from ..canvas import MAP, STARMAP, Signature, signature
 from ..conf import Settings
-from ..connection import Connection
 from ..control import Control
 from ..exceptions import ImproperlyConfigured
 from ..registry import SHARED, TaskRegistry, make_task
@@ -99,12 +99,12 @@ class Celery:
     @cached_property
     def scheduler(self) -> Scheduler:
         """The native Quorate application, which has the client, the hooks and native tasks."""
-        from ..worker import CeleryScheduler
+        from ..worker_setup import CeleryScheduler
 
         return CeleryScheduler(self)
 
     def __quorate_scheduler__(self, module: str) -> Scheduler:
-        from ..worker import equip
+        from ..worker_setup import equip
 
         return equip(self, module)
 

@@ -8,7 +8,7 @@ from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.proposal_helpers import propose
+from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine.snippets import DeleteSnippet, PutSnippet, Snippet, snippets
 from quorate.wire.base import Page

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.levels import HOLDS
+from cluster.machine.base.feature_levels import HOLDS
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
-from cluster.schedule_plan import Count, Ms
+from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -1,0 +1,105 @@
+"""Defines what alerts can watch and when an incident changes its state. All functions are pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cluster.machine.alerts.table import Alert, Incident, Move
+from cluster.machine.feature_level_support import ISOLATION
+from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
+
+REMINDER_MS = 86_400_000
+EACH = "*"
+SCOPES = ("queue", "task", "schedule", "checkin")
+
+
+def describe_scope(scope: str) -> str:
+    """Return the scope's name for messages. A tenant's task is shown as plain "task"."""
+    return "task" if scope == TENANT_TASK else scope
+
+
+class Watch(NamedTuple):
+    """A metric that alerts can watch.
+
+    `least` and `most` bound the valid thresholds. If `floor` is set, the alert fires below the
+    threshold instead of at or above it. `window_ms` is the default measuring window, or 0 for
+    none. `level` is the feature level from which every member can evaluate the metric.
+    """
+
+    scopes: tuple[str, ...]
+    least: float
+    most: float = 1e15
+    floor: bool = False
+    window_ms: int = 0
+    each: bool = True  # Whether the subject may be the wildcard `*`.
+    whole: bool = True  # Whether the subject may be omitted, to watch the whole cluster.
+    level: int = 0
+    needs_baseline: bool = False  # Whether the metric is compared with the history.
+
+
+WATCHES: dict[str, Watch] = {
+    "failures": Watch(("schedule", "task", "queue"), 1, 1_000_000, whole=False,
+    ),
+    "failure_rate": Watch(("task", "queue"), 0.000_001, 1, window_ms=600_000,
+    ),
+    "slowdown": Watch(("task",), 1.1, 1_000_000, window_ms=600_000, whole=False,
+        level=ISOLATION, needs_baseline=True,
+    ),
+    "failure_spike": Watch(("task", "queue"), 1.1, 1_000, window_ms=600_000,
+        level=ISOLATION, needs_baseline=True,
+    ),
+    "workers_lost": Watch(("task", "queue"), 0.000_001, 1, window_ms=600_000, each=False,
+        level=ISOLATION,
+    ),
+    "waiting": Watch(("queue",), 1),
+    "oldest": Watch(("queue",), 1),
+    "workers": Watch(("task", "queue"), 1, floor=True, each=False,
+    ),
+    "utilisation": Watch((), 0.01, 1),
+    "undos": Watch((), 1),
+    "checkins": Watch(("checkin",), 1),
+    "silence": Watch(("schedule", "task", "queue"), 1, each=False, whole=False,
+    ),
+}  # fmt: skip
+
+
+class Reading(NamedTuple):
+    """A measured value and a sentence that describes it."""
+
+    value: float
+    text: str
+
+
+def is_about(alert: Alert, subject: str) -> bool:
+    """Return whether the alert covers the subject. `red.*` covers all names that start with
+    `red.`."""
+    if is_for_each(alert.subject):
+        return subject.startswith(alert.subject.removesuffix(EACH))
+    return alert.subject == subject
+
+
+def is_for_each(subject: str) -> bool:
+    return subject == EACH or subject.endswith(f".{EACH}")
+
+
+def is_reached(alert: Alert, reading: Reading) -> bool:
+    if WATCHES[alert.watch].floor:
+        return reading.value < alert.limit
+    return reading.value >= alert.limit
+
+
+def next_move(
+    alert: Alert, incident: Incident | None, *, reached: bool, calm_ms: int, now_ms: int
+) -> Move | None:
+    """Return the incident's next transition, or None if nothing changes. `calm_ms` is how long the
+    threshold has not been reached."""
+    if not reached:
+        if incident is None:
+            return None
+        is_over = not incident.fired_ms or calm_ms >= alert.quiet_ms
+        return "over" if is_over else None
+    if incident is None:
+        return "pending" if alert.for_ms else "firing"
+    if not incident.fired_ms:
+        return "firing" if now_ms - incident.began_ms >= alert.for_ms else None
+    return "reminder" if now_ms - incident.told_ms >= REMINDER_MS else None

@@ -1,0 +1,190 @@
+"""Makes one attempt to send a notification: fills in secrets, sends it and checks the response."""
+
+from __future__ import annotations
+
+import asyncio
+import html
+import re
+from collections.abc import Sequence
+from urllib.parse import unquote, urlsplit
+
+from cluster.actors.alerts.notification_formats import (
+    UNREADABLE,
+    Message,
+    Sendable,
+    library_key,
+    request_of,
+)
+from cluster.actors.daemon_threads import apart
+from cluster.actors.payloads.command_encryption import opened_row
+from cluster.actors.payloads.tenant_key_cache import DataKeys, KeyMissing
+from cluster.clock import Clock
+from cluster.encryption_at_rest import CannotEncrypt, Encryption
+from cluster.machine.access.secrets import Secrets
+from cluster.machine.alerts.channels import Channel
+from cluster.raft_state import RaftState
+from cluster.settings.url_credential_masking import HIDDEN
+from quorate.wire.outgoing import AddressRules, NotAllowed, NotAnswered, Outgoing
+from quorate.wire.parsing.retry_after import retry_after_seconds
+from quorate.wire.parsing.substitute_secrets_in_urls import MailAddress, filled, filled_url
+
+SECONDS = 20.0
+MAIL_SECONDS = 900.0  # The total timeout for a mail server that responds, but slowly.
+ANSWER_BYTES_MAX = 2_000
+GONE = 410  # The only final HTTP error. Somebody may fix any other, such as a wrong key.
+SECRET_CHARACTERS = 8  # A shorter secret is not redacted, because it could be an ordinary word.
+TOKEN_CHARACTERS = 16  # A URL segment of this length is treated as a secret.
+WAIT_SECONDS_MAX = 300  # Caps the receiver's Retry-After, because alerts are urgent.
+
+
+class NotSent(Exception):
+    """A notification was not delivered.
+
+    `is_final` means that a retry would fail too. `taken` lists the recipients who did receive it.
+    `after_s` is the retry delay that the receiver asked for, if any.
+    """
+
+    def __init__(
+        self,
+        text: str,
+        is_final: bool = False,
+        *,
+        taken: Sequence[str] = (),
+        after_s: float | None = None,
+    ) -> None:
+        super().__init__(text)
+        self.is_final = is_final
+        self.taken = taken
+        self.after_s = after_s
+
+
+class Sender:
+    def __init__(
+        self,
+        raft: RaftState,
+        clock: Clock,
+        encryption: Encryption,
+        data_keys: DataKeys,
+        rules: AddressRules,
+        mail_seconds: float = MAIL_SECONDS,
+    ) -> None:
+        self._raft = raft
+        self._clock = clock
+        self._encryption = encryption
+        self._data_keys = data_keys
+        self._rules = rules
+        self._mail_seconds = mail_seconds
+        self._outgoing = Outgoing(rules)
+
+    async def close(self) -> None:
+        await self._outgoing.close()
+
+    async def test(self, channel: Channel, notification: Message) -> str:
+        """Send a test message. On PagerDuty, also resolve the incident that the test opens."""
+        response_text = await self.send(channel, notification)
+        if channel.kind == "pagerduty":
+            try:
+                await self.send(channel, notification._replace(event="over"))
+            except NotSent as error:
+                return (
+                    f"{response_text}; resolve the test incident in PagerDuty yourself, because "
+                    f"resolving it failed: {error}"
+                )
+        secret = filled(self._decrypted(channel).secret, self._secret)
+        is_read = channel.kind != "webhook" or not secret or library_key(secret)
+        return response_text if is_read else f"{response_text}; but {UNREADABLE}"
+
+    async def send(
+        self, channel: Channel, notification: Sendable, taken: Sequence[str] = ()
+    ) -> str:
+        """Send a message and return a short description of the response. `taken` lists recipients
+        to skip. Raises NotSent, whose text contains no secrets."""
+        channel = self._decrypted(channel)
+        if channel.kind == "email":
+            return await self._mail(channel, notification, taken)
+        url, secret = filled_url(channel.url, self._secret), filled(channel.secret, self._secret)
+        full = Channel(channel.name, channel.kind, url, secret)
+        request = request_of(full, notification, self._clock.now_ms())
+        try:
+            answer = await self._outgoing.send(
+                "POST", request.url, data=request.body, headers=request.headers,
+                seconds=SECONDS, bytes_max=ANSWER_BYTES_MAX,
+            )  # fmt: skip
+        except NotAllowed as error:
+            raise NotSent(str(error)) from None
+        except NotAnswered as error:
+            raise NotSent(f"the request got no response: {error}") from None
+        if 200 <= answer.status < 300:
+            return f"the receiver answered with HTTP status {answer.status}"
+        response_text = " ".join(
+            _without_secrets(full, answer.body.decode(errors="replace")).split()
+        )
+        text = (
+            f"the receiver answered with HTTP status {answer.status}: {response_text:.300}".rstrip(
+                ": "
+            )
+        )
+        after_s = retry_after_seconds(answer.headers.get("Retry-After"))
+        if after_s is not None:
+            after_s = min(after_s, WAIT_SECONDS_MAX)
+        raise NotSent(text, answer.status == GONE, after_s=after_s)
+
+    async def _mail(self, channel: Channel, notification: Sendable, taken: Sequence[str]) -> str:
+        from quorate.wire.outgoing.mail import Delivery, MailNotSent, message
+
+        try:
+            server = MailAddress.parse(channel.url, self._secret)
+        except ValueError as error:
+            raise NotSent(f"the mail server cannot be used: {error}") from None
+        mail = message(
+            channel.sender,
+            channel.receivers,
+            notification.title,
+            notification.text,
+            notification.id,
+        )
+        delivery = Delivery(server, channel.sender, channel.receivers, mail, self._rules, taken)
+        try:
+            async with asyncio.timeout(self._mail_seconds):
+                await apart(delivery.run)
+        except MailNotSent as error:
+            raise NotSent(str(error), error.is_final, taken=delivery.taken) from None
+        except TimeoutError:
+            text = f"the mail server did not finish within {self._mail_seconds:.0f} s"
+            raise NotSent(text, taken=delivery.taken) from None
+        finally:
+            delivery.give_up()
+        return "the mail server accepted the message"
+
+    def _decrypted(self, channel: Channel) -> Channel:
+        try:
+            return decrypted_channel(self._data_keys, channel)
+        except KeyMissing as error:
+            raise NotSent(str(error)) from None
+
+    def _secret(self, name: str) -> str:
+        row = self._raft.state.tables[Secrets].find(name)
+        if row is None:
+            raise NotSent(f"there is no secret {name!r}: create it with `quorate secrets set`")
+        try:
+            return self._encryption.open(row.box, f"secret {name}").decode()
+        except CannotEncrypt as error:
+            raise NotSent(str(error)) from None
+
+
+def decrypted_channel(data_keys: DataKeys, channel: Channel) -> Channel:
+    """Return the channel with its fields decrypted. Raises KeyMissing."""
+    return opened_row(data_keys, channel, data_keys.owner_of(channel.name))
+
+
+def _without_secrets(channel: Channel, response_text: str) -> str:
+    """Redact the channel's URL and secret from a response. Many servers echo the request in their
+    errors, and the URL alone may be enough to post to the channel."""
+    at = urlsplit(channel.url)
+    place = f"{at.path}?{at.query}"
+    tokens = (each for each in re.split("[/?&=]", place) if len(each) >= TOKEN_CHARACTERS)
+    for secret in (place, at.path, at.query, channel.secret, *tokens):
+        if len(secret) >= SECRET_CHARACTERS:
+            for form in {secret, unquote(secret), html.escape(secret)}:
+                response_text = response_text.replace(form, HIDDEN)
+    return response_text

@@ -1,0 +1,129 @@
+"""Computes schedule occurrences for the API: first runs, previews, backfills and resumes.
+
+The planner runs on any node and keeps no state. A plan may have thousands of occurrences, so every
+search yields to the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from cluster.actors.services_for_api import NotLeader
+from cluster.actors.time_slicing import Slices
+from cluster.clock import Clock
+from cluster.machine import views
+from cluster.policy.timing import (
+    Calendars,
+    Occurrence,
+    Omitted,
+    check,
+    interval_start,
+    may_omit,
+    next_occurrence,
+    walk_in_steps,
+)
+from cluster.policy.timing.catchup import Decision, passed
+from cluster.raft_state import RaftState
+from cluster.schedule_timing_types import Plan
+
+STEPS_MAX = 200_000  # The most search steps for one request.
+
+
+class Planner:
+    """Answers questions about a schedule's occurrences. All times are epoch milliseconds."""
+
+    def __init__(self, raft: RaftState, clock: Clock) -> None:
+        self._raft = raft
+        self._clock = clock
+        # One thread at a time, or they would starve the event loop.
+        self._searching = asyncio.Lock()
+
+    @property
+    def calendars(self) -> Calendars:
+        return views.calendar_days(self._raft.state)
+
+    @property
+    def now_ms(self) -> int:
+        """The later of this node's clock and the replicated time."""
+        return max(self._clock.now_ms(), self._raft.state.now_ms)
+
+    async def plan_put(
+        self, plan: Plan, schedule_id: str, now_ms: int
+    ) -> tuple[Plan, Occurrence | None]:
+        """Validate a plan. Return the form to store, and its first occurrence after `now_ms`.
+
+        A plan with exceptions or windows can take seconds to check, so that runs in a thread.
+        Raises TimingError for an invalid plan, and NotLeader if the time was set back meanwhile.
+        """
+        await asyncio.sleep(0)  # The caller may have spent a long time parsing a large plan.
+        if not may_omit(plan):
+            return _put(plan, schedule_id, now_ms, self.calendars)
+        with self._unless_time_set_back():
+            async with self._searching:
+                return await asyncio.to_thread(_put, plan, schedule_id, now_ms, self.calendars)
+
+    async def preview(
+        self, plan: Plan, schedule_id: str, after_ms: int, count: int, omitted: bool = False
+    ) -> tuple[list[Occurrence | Omitted], bool]:
+        """The next `count` occurrences after a moment, and whether there are no more. With
+        `omitted`, occurrences that the plan's exceptions take out are listed and counted as
+        well."""
+        slices, found = Slices(self._clock), list[Occurrence | Omitted]()
+        coming = walk_in_steps(plan, schedule_id, after_ms, self.calendars, jumps=not omitted)
+        for steps, what in enumerate(coming):
+            if len(found) == count or steps == STEPS_MAX:
+                return found, False
+            if what is not None and (omitted or isinstance(what, Occurrence)):
+                found.append(what)
+            await slices.step()
+        return found, True
+
+    async def nominals(
+        self, plan: Plan, schedule_id: str, from_ms: int, until_ms: int, count_max: int
+    ) -> tuple[list[int], bool]:
+        """Return up to `count_max` occurrences in [from_ms, until_ms), and whether these are
+        all."""
+        slices, found = Slices(self._clock), list[int]()
+        coming = walk_in_steps(plan, schedule_id, from_ms - 1, self.calendars)
+        for steps, what in enumerate(coming):
+            if what is not None and what.nominal_ms >= until_ms:
+                break
+            if (what is not None and len(found) == count_max) or steps == STEPS_MAX:
+                return found, False
+            if isinstance(what, Occurrence):
+                found.append(what.nominal_ms)
+            await slices.step()
+        return found, True
+
+    async def interval_start(self, plan: Plan, schedule_id: str, nominal_ms: int) -> int:
+        """Return the start of the data interval of a run at this time."""
+        work = interval_start(plan, schedule_id, nominal_ms, self.calendars)
+        return await Slices(self._clock).run(work)
+
+    async def resume(
+        self, plan: Plan, schedule_id: str, accounted_ms: int, now_ms: int
+    ) -> Decision:
+        """Return the occurrences that a pause skipped since `accounted_ms` (none if that is 0), and
+        the next occurrence. Raises NotLeader if the time was set back meanwhile."""
+        since_ms = accounted_ms or now_ms
+        work = passed(plan, schedule_id, since_ms, now_ms, self.calendars)
+        with self._unless_time_set_back():
+            return await Slices(self._clock).run(work)
+
+    @contextmanager
+    def _unless_time_set_back(self) -> Iterator[None]:
+        """Raise NotLeader if the time is set back during the block. A result that was computed from
+        the wrong time would skip occurrences."""
+        setbacks = self._raft.state.setbacks
+        yield
+        if self._raft.state.setbacks != setbacks:
+            raise NotLeader(None)
+
+
+def _put(
+    plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars
+) -> tuple[Plan, Occurrence | None]:
+    checked = check(plan, schedule_id, now_ms, calendars)
+    return checked, next_occurrence(checked, schedule_id, now_ms, calendars)

@@ -1,0 +1,312 @@
+"""/v1/hooks: inbound webhooks. Each delivery starts one job.
+
+The sender gets 200 once a majority of the nodes has the job on disk, and also for a repeated
+delivery. A delivery that starts no job is counted with its reason, whether it is refused or gets
+200.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from dataclasses import dataclass
+from typing import Any
+
+from aiohttp import web
+
+from cluster.actors.payloads.encryption_envelopes import MARK, literal
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO
+from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
+from cluster.api.access.secrets import secret_value
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import (
+    BODY_BYTES_MAX,
+    KEPT,
+    SERVICES,
+    Call,
+    Query,
+    ReadQuery,
+    Routes,
+    respond,
+)
+from cluster.api.errors import ProblemError, refusal
+from cluster.api.hooks.provider_signatures import (
+    Delivery,
+    Received,
+    Refused,
+    body_id,
+    documented_headers,
+    read,
+)
+from cluster.api.hooks.triggered_job_storage_format import (
+    Options,
+    decrypted,
+    read_stored,
+    shown_job,
+    stored_form,
+)
+from cluster.api.hooks.triggered_job_submission import (
+    definition_of,
+    report_missing_key,
+    request_of,
+    start,
+    starter,
+)
+from cluster.api.hooks.webhook_body_parsing import decompressed, repaired_text
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.declared_task_defaults import with_defaults
+from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.request_to_job_groups import group_alone
+from cluster.api.jobs.write_route_helpers import RequestKey, ids_of, propose
+from cluster.api.pagination import NamesQuery, named_row, page_of_rows
+from cluster.machine import views
+from cluster.machine.command_results import Rejected
+from cluster.machine.commands import RetryJobs
+from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.hooks import SECRET_CHARACTERS_MAX, DeleteHook, Hook, PutHook, hooks
+from cluster.machine.jobs import lifecycle
+from quorate.wire.base import Page
+from quorate.wire.hooks import HookDelivery, HookRequest, HookView
+from quorate.wire.parsing.job_fields import AddressName
+from quorate.wire.parsing.substitute_secrets_in_urls import OWN_REFERENCE, filled
+
+# How long deliveries are deduplicated. Senders retry for at most three days.
+KNOWN_MS = 7 * 86_400_000
+# The prefix of deliveries' idempotency keys. Users' keys are printable, so they cannot collide.
+KEY = "\x1dhook"
+REFUSED = "this delivery is refused: "
+AT_ONCE_BYTES = 64 << 10  # Larger bodies are checked and parsed in a thread.
+
+routes = Routes("hooks")
+ONE: dict[str, Any] = {"path": "/v1/hooks/{name}", "places": {"name": AddressName}}
+
+
+@dataclass
+class Counts:
+    """The deliveries to one hook that started no job. See `HookView`."""
+
+    refused: int = 0
+    refusal: str | None = None
+    ignored: int = 0
+    ignored_reason: str | None = None
+    repeated: int = 0
+
+
+class Counters(dict[str, Counts]):
+    """The `Counts` of each hook, by name. They are not replicated, because an unauthenticated
+    sender could otherwise fill the log."""
+
+    def of(self, name: str) -> Counts:
+        return self.setdefault(name, Counts())
+
+
+def _answer(call: Call[Any, Any], row: Hook) -> HookView:
+    counts = call.kept(Counters).get(row.name) or Counts()
+    job, options = shown_job(decrypted(call.services, row))
+    return HookView(
+        shown(row.name), row.sender, f"/v1/hooks/{row.name}", job, list(row.events),
+        len(row.secrets) > 1, counts.refused, counts.refusal, row.version,
+        time_field(row.changed_ms), options.deduplicate_by, options.headers, counts.ignored,
+        counts.ignored_reason, counts.repeated,
+    )  # fmt: skip
+
+
+@routes.add("GET", "/v1/hooks", "List the hooks by name", need=READ_TENANT)
+async def list_hooks(call: Call[None, NamesQuery]) -> Page[HookView]:
+    table = hooks(call.services.raft.state)
+    return await page_of_rows(call, table, lambda row: _answer(call, row))
+
+
+@routes.add("GET", summary="Show a hook", need=READ_TENANT, **ONE)
+async def get_hook(call: Call[None, ReadQuery]) -> HookView:
+    return _answer(call, named_row(call, hooks(call.services.raft.state)))
+
+
+@routes.add("PUT", summary="Create or replace a hook", need=OPERATE_TENANT, **ONE)
+async def put_hook(call: Call[HookRequest, Query]) -> HookView:
+    wanted, name, services = call.body, own(call.path("name")), call.services
+    table = hooks(services.raft.state)
+    require_below_count_limit("hooks", name, table.by_name, ADDRESSES_MAX)
+    given = [each for each in (wanted.secret, wanted.old_secret) if each is not None]
+    definition = definition_of(services, wanted.job, f"hook:{shown(name)}")
+    options = Options(wanted.deduplicate_by, wanted.headers)
+    job = stored_form(services, definition, options, "`deduplicate_by` and `headers` need")
+    secrets = tuple(OWN_REFERENCE.sub(_owned, each) for each in given)
+    row = Hook(name, wanted.sender, secrets, job, tuple(wanted.events), WHO.get().tenant)
+    for secret in row.secrets:
+        if len(secret) > SECRET_CHARACTERS_MAX:
+            raise refuse(
+                "/secret",
+                f"The secret has {len(secret):,} characters after the tenant's name is added to "
+                f"each secret://name, and {SECRET_CHARACTERS_MAX:,} are allowed. Shorten it, or "
+                "use fewer secret references.",
+            )
+        _resolve_secret(call, secret)
+    await propose(services, PutHook(row))
+    call.kept(Counters).pop(name, None)
+    return _answer(call, named_row(call, table))
+
+
+@routes.add("DELETE", summary="Delete a hook", need=OPERATE_TENANT, **ONE)
+async def delete_hook(call: Call[None, Query]) -> None:
+    name = own(call.path("name"))
+    await propose(call.services, DeleteHook(name))
+    call.kept(Counters).pop(name, None)
+
+
+def _count_refusal(request: web.Request, problem: ProblemError) -> None:
+    """Counts every error response, including those that are raised before the handler runs."""
+    name = request.match_info["name"]
+    if hooks(request.app[SERVICES].raft.state).find(name) is not None:
+        counts = request.app[KEPT].of(Counters).of(name)
+        counts.refused += 1
+        counts.refusal = _inert(problem.detail.removeprefix(REFUSED))
+
+
+@routes.add(
+    "POST", summary="Receive a signed webhook delivery", need=OPEN, decodes=False,
+    answer=HookDelivery, compressed=True, on_refusal=_count_refusal,
+    problems=("unknown_hook", "unauthorized", "payload_too_large", "validation"), **ONE,
+)  # fmt: skip
+async def deliver(call: Call[None, Query]) -> web.Response:
+    """Starts a job, unless this delivery did so before. If that job has failed for good, it runs
+    again. The body may be compressed with gzip or deflate. Slack's commands and interactions get an
+    empty response body."""
+    name, services = call.path("name"), call.services
+    row = hooks(services.raft.state).find(name)
+    if row is None:
+        raise ProblemError("unknown_hook", f"no hook is called {name:.200}")
+    row = decrypted(services, row)
+    secrets = [_resolve_secret(call, each) for each in row.secrets]
+    if len(call.raw) > AT_ONCE_BYTES or "Content-Encoding" in call.request.headers:
+        received, delivery, data = await asyncio.to_thread(_verified, call, row.sender, secrets)
+    else:
+        received, delivery, data = _verified(call, row.sender, secrets)
+    counts = call.kept(Counters).of(name)
+    if reason := _reason_to_ignore(row, delivery, data):
+        answer = _ignored(counts, reason, challenge=delivery.challenge)
+    else:
+        WHO.set(starter("hook", row.name, row.tenant))
+        answer = await _start(services, row, received, delivery, counts)
+    return web.Response() if delivery.empty_reply else respond(literal(encode_json(answer)))
+
+
+def _verified(
+    call: Call[None, Query], sender: str, secrets: list[str]
+) -> tuple[Received, Delivery, Any]:
+    """Decompresses the body, checks its signature and parses it. Raises ProblemError."""
+    headers, services = call.request.headers, call.services
+    bytes_max = BODY_BYTES_MAX + services.settings.payload_max_bytes
+    body = decompressed(call.raw, headers.get("Content-Encoding", ""), bytes_max)
+    compressed = None if body is call.raw else call.raw
+    received = Received(headers, body, services.clock.now_ms() / 1000, compressed)
+    try:
+        return received, read(sender, secrets, received), received.data
+    except Refused as error:
+        raise ProblemError("unauthorized", f"{REFUSED}{error}") from None
+
+
+def _reason_to_ignore(row: Hook, delivery: Delivery, data: Any) -> str:
+    """Why the hook does not want this delivery, or "" if it does. Raises ProblemError if the event
+    name cannot be read, because the hook may want the delivery."""
+    if delivery.answers_only:
+        return f"The event {delivery.event!r} only tests the address."
+    if _is_wanted(row, delivery.event):
+        return ""
+    if not delivery.event and not isinstance(data, dict):
+        raise ProblemError(
+            "validation",
+            "The hook only accepts some events, but the body is not a readable JSON object, so the "
+            "event name is unknown. Fix the body, or set the hook without `events`.",
+        )
+    if not delivery.event:
+        return "The delivery names no event, and the hook only accepts some events."
+    return f"The event {delivery.event!r:.200} is not among the hook's events."
+
+
+def _ignored(
+    counts: Counts, reason: str, job_id: str | None = None, challenge: str | None = None
+) -> HookDelivery:
+    counts.ignored += 1
+    counts.ignored_reason = _inert(reason)
+    return HookDelivery(job_id, False, challenge, reason)
+
+
+def _inert(reason: str) -> str:
+    """A reason may quote the sender, whose text must never be decrypted as if it were stored."""
+    return repaired_text(reason).replace(MARK.decode(), "qbox_")
+
+
+async def _start(
+    services: Services, row: Hook, received: Received, delivery: Delivery, counts: Counts
+) -> HookDelivery:
+    definition, options = read_stored(row)
+    headers = documented_headers(row.sender, received) if options.headers else None
+    request = request_of(
+        definition, delivery.event, received.data, f"hook:{shown(row.name)}", headers
+    )
+    lacks_key = report_missing_key(services, f"hook {row.name}", definition, request)
+    delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else delivery.id
+    key = _legacy_key(services, row, delivery) or _key_of(row, delivery_id)
+    request = with_defaults(services, request)
+    group = group_alone(request, services.clock.now_ms(), services.settings)
+    result = await start(services, [group], key, [extras_of(request)])
+    job_id = ids_of(result)[0]
+    if not job_id:
+        return _ignored(counts, "Another job has the same key, and on_conflict is 'reject'.")
+    if result.replayed:
+        counts.repeated += 1
+        reason = f"This repeats the delivery that started job {job_id}."
+        view = views.job(services.raft.state, job_id)
+        if view is not None and view.state == lifecycle.FAILED:
+            (code,) = (await propose(services, RetryJobs([job_id]))).codes
+            if code:
+                reason += (
+                    f" That job had failed and cannot be retried: {refusal(Rejected(code)).detail}"
+                )
+            else:
+                reason += " That job had failed, and runs again."
+        return HookDelivery(str(job_id), False, reason=reason)
+    if not result.count:
+        reason = f"Job {job_id} has the same key, and on_conflict is {request.on_conflict!r}."
+        return _ignored(counts, reason, str(job_id))
+    reason = "The body lacks the field that the hook's `key` names, so the job has no key."
+    return HookDelivery(str(job_id), True, reason=reason if lacks_key else None)
+
+
+def _key_of(row: Hook, delivery_id: str) -> RequestKey:
+    if not delivery_id:
+        return RequestKey()
+    digest = hashlib.sha256(delivery_id.encode(errors="replace")).hexdigest()
+    return RequestKey(f"{KEY} {row.name} {digest}", ttl_ms=KNOWN_MS)
+
+
+def _legacy_key(services: Services, row: Hook, delivery: Delivery) -> RequestKey | None:
+    """The key that earlier releases give to the delivery. It applies while one of them may still
+    lead, and afterwards until it expires. A repetition does not extend its life."""
+    if not delivery.legacy_id:
+        return None
+    key, raft = _key_of(row, delivery.legacy_id), services.raft
+    is_known = raft.state.tables.requests.get(key.key) is not None
+    return key if is_known or raft.feature_level < ISOLATION else None
+
+
+def _is_wanted(row: Hook, event: str) -> bool:
+    return not row.events or any(
+        event.startswith(each[:-1]) if each.endswith("*") else event == each for each in row.events
+    )
+
+
+def _resolve_secret(call: Call[Any, Any], secret: str) -> str:
+    """Replaces `secret://` references with their values. Raises ProblemError for an unknown
+    secret."""
+    return filled(secret, lambda name: secret_value(call.services, call.request.app, name))
+
+
+def _owned(found: Any) -> str:
+    """Adds the caller's tenant prefix to a `secret://` reference, which binds it to that tenant."""
+    return f"secret://{own(found[1])}"

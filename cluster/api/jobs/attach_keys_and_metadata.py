@@ -1,0 +1,71 @@
+"""Builds the commands that follow a submission in the log and attach keys and notes (description
+and metadata) to its jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import cast
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.errors import require_level
+from cluster.api.jobs.description_and_metadata import Noted
+from cluster.api.jobs.keys_and_worker_requirements import columns_of, job_keys_of
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.durable.step_journal import AdvanceFunctions
+from cluster.machine.feature_level_support import RELAYS, SHARING
+from cluster.machine.jobs.description_and_metadata import NoteJobs
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyCommand, KeyJobs, KeySet
+
+# A job's keys: a plain mapping of names to values, a `KeySet` if there is more, or None.
+Keyed = Mapping[str, str] | KeySet | None
+Said = Keyed | Noted
+AttachCommands = list[KeyCommand | NoteJobs | AdvanceFunctions]
+
+
+def key_and_note_commands(services: Services, extras: Sequence[Said]) -> Steps[AttachCommands]:
+    """Builds the commands that attach keys and notes to submitted jobs. `extras` has one item per
+    job, in submission order. Raises ProblemError."""
+    if Noted not in set(map(type, extras)):
+        return (
+            [(yield from _key_jobs(services, cast(Sequence[Keyed], extras)))] if any(extras) else []
+        )
+    require_notes(services)
+    keys = [each.keys if isinstance(each, Noted) else each for each in extras]
+    yield
+    notes = note_jobs(extras)
+    yield
+    keyed: AttachCommands = [(yield from _key_jobs(services, keys))] if any(keys) else []
+    return [*keyed, notes]
+
+
+def require_notes(services: Services) -> None:
+    """Raises ProblemError if the feature level is too low for descriptions and metadata."""
+    require_level(services.raft.feature_level, RELAYS, "descriptions and metadata of jobs need")
+
+
+def note_jobs(extras: Sequence[Said]) -> NoteJobs:
+    """Builds the command that attaches these jobs' notes. Equal notes are stored once."""
+    texts: dict[bytes, int] = {}
+    column = [
+        texts.setdefault(each.notes, len(texts) + 1) if isinstance(each, Noted) else 0
+        for each in extras
+    ]
+    return NoteJobs(list(texts), column)
+
+
+def _key_jobs(services: Services, keys: Sequence[Keyed]) -> Steps[KeyCommand]:
+    require_level(services.raft.feature_level, SHARING, "keys of jobs need")
+    values = [each for each in keys if type(each) is dict]
+    if len(values) == len(keys) and (columns := (yield from columns_of(values))) is not None:
+        return KeyColumns(tuple(map(own, columns)), list(columns.values()))
+    places: dict[KeySet, int] = {}
+    column = [
+        places.setdefault(
+            each if isinstance(each, KeySet) else KeySet(job_keys_of(each, {})), len(places) + 1
+        )
+        if each is not None
+        else 0
+        for each in keys
+    ]
+    return KeyJobs(list(places), column)

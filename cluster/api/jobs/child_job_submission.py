@@ -1,0 +1,193 @@
+"""Submits the child jobs that durable functions start with `ctx.call`. They pass the same checks as
+any submission, under the tenant of the calling job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO, prefix_of
+from cluster.api.access.queue_scope import apart
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.errors import ProblemError, refusal, require_rules
+from cluster.api.http.request_body_decoding import BodyDecoder
+from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.declared_task_defaults import with_defaults
+from cluster.api.jobs.description_and_metadata import notes_of
+from cluster.api.jobs.job_dependencies import LOOKS_MAX, with_known_jobs
+from cluster.api.jobs.keys_and_worker_requirements import keys_of
+from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
+from cluster.api.jobs.request_to_job_groups import callback_of, group_alone
+from cluster.api.jobs.secret_reference_escaping import with_data_quoted
+from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.machine import views
+from cluster.machine.command_results import PerJob, Rejected
+from cluster.machine.durable.step_journal import (
+    BROKEN,
+    ENDED,
+    AdvanceFunctions,
+    Call,
+    Record,
+    Wait,
+)
+from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.jobs.description_and_metadata import read_notes
+from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, as_json, encode_outcome
+from quorate.wire import durable as wire
+from quorate.wire.parsing.job_fields import METADATA_MAX
+
+REFUSED = {
+    Rejected.NOT_READY: (
+        "news",
+        "something that the function waits for has ended; read the new steps first",
+    ),
+    Rejected.FULL: (
+        "steps_full",
+        "the cluster has no room for results of steps until other functions have ended",
+    ),
+    Rejected.CONFLICT: (
+        "conflict",
+        "the unique key of the called job is held by another job or by the calling function",
+    ),
+    Rejected.TOO_MANY: ("too_many_steps", f"a job has at most {wire.STEPS_MAX} steps and waits"),
+    Rejected.TOO_LARGE: (
+        "payload_too_large",
+        f"the step results of one job may have at most {wire.JOB_BYTES_MAX} bytes in "
+        "total: store them elsewhere",
+    ),
+    Rejected.MAILBOX_FULL: (
+        "payload_too_large",
+        "The mailbox has no room for more replies or state. Raise BeginAgain more often.",
+    ),
+    Rejected.MAILBOXES_FULL: ("steps_full", "The cluster has no room for replies or state now."),
+    Rejected.AFTER_REFUSED: (
+        "again",
+        "an earlier step in this request was refused; send this one again",
+    ),
+}
+NO_QUEUE = frozenset(("",))  # an empty set would mean all queues
+_read = BodyDecoder(wire.CallRequest, optional=False).decode
+
+
+async def call_of(services: Services, queue: str, move: wire.Move) -> tuple[Call, list[Quota]]:
+    """Builds the `Call` for the log from a call by a job in `queue`. Also returns the quotas to
+    reserve until the call is committed. Raises ProblemError."""
+    with as_job(services, queue, parse_job_id(move.job_id)):
+        try:
+            command = await _command(services, move)
+        except ProblemError as problem:  # The function gets only the text, so add the field to it.
+            where = (problem.pointer or "").removeprefix("/job").removeprefix("/")
+            raise ProblemError(problem.code, f"{where}: {problem.detail}".lstrip(": ")) from None
+        return command, quotas_of(services, 1, wanted_by(command.groups))
+
+
+@contextmanager
+def as_job(services: Services, queue: str, caller: int) -> Iterator[None]:
+    """Sets the current principal to act for the job `caller`. A shared worker runs the jobs of
+    several tenants, and each job's calls, events and questions must stay within its own tenant."""
+    who = WHO.get()
+    found = who._replace(label=f"job {caller}")
+    tenant = services.data_keys.owner_of(queue)
+    if not who.tenant and tenant != NO_TENANT:
+        prefix = prefix_of(tenant)
+        queues = frozenset((f"{prefix}*",))
+        if who.queues and not prefix.startswith(who.beginnings):
+            # The worker's key is limited to some of the tenant's queues, and so are its jobs.
+            queues = frozenset(each for each in who.queues if each.startswith(prefix)) or NO_QUEUE
+        beginnings = tuple(each[:-1] for each in queues if each.endswith("*"))
+        found = found._replace(tenant=tenant, prefix=prefix, queues=queues, beginnings=beginnings)
+    token = WHO.set(found)
+    try:
+        yield
+    finally:
+        WHO.reset(token)
+
+
+async def _command(services: Services, move: wire.Move) -> Call:
+    settings = services.settings
+    request = _read(bytes(move.value) if isinstance(move.value, Raw) else b"", None)
+    require_rules(request.job, "/job")
+    request.job = with_defaults(services, request.job)
+    request.undo = request.undo and with_defaults(services, request.undo)
+    _inherit(services, parse_job_id(move.job_id), request)
+    group = apart(group_alone(request.job, services.clock.now_ms(), settings))
+    admit(services, wanted_by([group]))
+    await scope_keys_to_tasks(services, [group])
+    linked = await with_known_jobs(services, group, {})
+    wait = Wait(move.wait, bytes(move.name), 0, (), move.began)
+    undo = callback_of(request.undo, "/undo", settings)
+    who = parse_job_id(move.job_id), move.attempt, move.number
+    notes = notes_of(request.job)
+    return Call(*who, wait, [linked], keys_of(request.job), undo, notes=notes)
+
+
+def _inherit(services: Services, caller: int, request: wire.CallRequest) -> None:
+    """Adds the caller's metadata and keys to the job, as far as the request asks for them. The
+    job's own entries win. Inherited metadata beyond the limit is left out, so that the call does
+    not fail because of it."""
+    tables, job = services.raft.state.tables, request.job
+    inherited = ("metadata",) if request.inherit is None else request.inherit
+    if "metadata" in inherited and (notes := tables.job_notes.of(caller)):
+        given = job.metadata or {}
+        others = [each for each in read_notes(notes).metadata.items() if each[0] not in given]
+        job.metadata = dict(others[: METADATA_MAX - len(given)]) | given or None
+    if "keys" in inherited and (row := tables.job_keys.jobs.get(caller)) is not None:
+        keys = {shown(key.name): key.value for key in row.keys.keys}
+        job.keys = keys | (job.keys or {}) or None
+
+
+def refused(code: int) -> wire.MoveAnswer:
+    if (found := REFUSED.get(Rejected(code))) is not None:
+        return wire.MoveAnswer(*found)
+    problem = refusal(Rejected(code))
+    return wire.MoveAnswer(problem.code, problem.detail)
+
+
+async def call_again(services: Services, worker_id: int, move: wire.Move) -> wire.MoveAnswer:
+    """Retries a call that refers to finished jobs, after looking up their outcomes in the
+    history."""
+    for _ in range(LOOKS_MAX):
+        caller = wait_reasons.live_row(services.raft.state, parse_job_id(move.job_id))
+        if caller is None:
+            return refused(Rejected.STALE_ATTEMPT)
+        try:
+            move = await with_data_quoted(services, caller.kind.spec, caller.payload, move)
+            command, quotas = await call_of(services, caller.kind.spec.queue, move)
+            command = replace(command, end=await _end_of_holder(services, command))
+            async with services.under_way.reserved(quotas):
+                result: PerJob = await propose(services, AdvanceFunctions(worker_id, [command]))
+        except ProblemError as problem:
+            return wire.MoveAnswer(problem.code, problem.detail)
+        if (code := result.codes[0]) != Rejected.JOB_OVER:
+            return refused(code) if code else wire.MoveAnswer()
+    return wire.MoveAnswer(
+        "overloaded",
+        "jobs that this call refers to kept finishing while it was processed; try again",
+    )
+
+
+async def _end_of_holder(services: Services, call: Call) -> Record | None:
+    """Returns the outcome of the job that holds the call's unique key, if that job has ended."""
+    keys = call.groups[0].unique_keys
+    holder = views.key_holder(services.raft.state, keys[0]) if keys else 0
+    if not holder:
+        return None
+    view = await find_job(services, holder)
+    if not lifecycle.is_finished(view.state):
+        return None
+    outcome = encode_outcome(
+        JobEnd(
+            str(view.id), view.spec.name, lifecycle.STATUS[view.state], view.attempt,
+            view.error_type or None, view.error_message or None, Raw(as_json(view.output)),
+        )
+    )  # fmt: skip
+    kind = ENDED if view.state == lifecycle.COMPLETED else BROKEN
+    return Record(b"null", kind, plain(services, outcome))

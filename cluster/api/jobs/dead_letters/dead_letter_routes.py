@@ -1,0 +1,177 @@
+"""/v1/dlq: the routes that list, group, replay and purge dead letters."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO
+from cluster.api.access.queue_scope import require_asked
+from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.dead_letters import grouping_by_cause as failures
+from cluster.api.jobs.dead_letters.grouping_by_cause import filter_of
+from cluster.api.jobs.dead_letters.query_parameters import DeadLettersQuery
+from cluster.api.jobs.job_routes import retry_command, with_failed_steps
+from cluster.api.jobs.lookup_and_listing import (
+    answer,
+    cut_to_preview,
+    decode_cursor,
+    encode_cursor,
+    fitting,
+    parse_job_id,
+    unknown_job,
+)
+from cluster.api.jobs.many.bulk_cancel_retry_status import items_of
+from cluster.api.jobs.many.replay_payload_patch import replay_merged
+from cluster.api.jobs.many.selection import Selection, seen_by_ids
+from cluster.api.jobs.write_route_helpers import MANY_PATIENCE_S, propose_in_parts
+from cluster.api.undo.begin_undoable_operation import Opened, open_undo
+from cluster.machine import views
+from cluster.machine.commands import PurgeDead
+from cluster.machine.jobs import lifecycle
+from cluster.machine.views import JobFilter
+from quorate.wire import jobs as wire
+from quorate.wire.base import Page
+from quorate.wire.bulk_operations import IDS_MAX
+from quorate.wire.dead_letters import (
+    DeadAnswer,
+    DeadFilterRequest,
+    FailureGroup,
+    FailureGroups,
+    PurgeRequest,
+    ReplayRequest,
+)
+
+routes = Routes("dead letters")
+
+
+class GroupsQuery(DeadLettersQuery, forbid_unknown_fields=True, frozen=True):
+    """Selects the `limit` largest groups. There is no next page."""
+
+
+@routes.add("GET", "/v1/dlq", "List dead letters, newest first", need=READ_QUEUE)
+async def list_dead(call: Call[None, DeadLettersQuery]) -> Page[wire.JobView]:
+    query, services = call.query, call.services
+    before_id = decode_cursor(query.cursor)
+    if filter_of(query) != DeadFilterRequest() or WHO.get().queues:
+        found = await _fitting(services, query, before_id)
+    else:
+        found = views.dead_jobs(services.raft.state, JobFilter(), before_id, query.limit + 1)
+    cut_to_preview(services, found, query.preview)
+    shown = found[: fitting(found[: query.limit])]
+    views.add_gate_facts(services.raft.state, shown)
+    items = [answer(services, view) for view in shown]
+    return Page(items, encode_cursor(shown[-1].id) if len(shown) < len(found) else None)
+
+
+async def _fitting(
+    services: Services, query: DeadLettersQuery, before_id: int
+) -> list[views.JobView]:
+    found: list[views.JobView] = []
+    async for failure in failures.fitting(services, filter_of(query), before_id):
+        view = views.job(services.raft.state, failure.id)
+        if view is not None and view.state == lifecycle.FAILED:
+            found.append(view)
+        if len(found) > query.limit:
+            break
+    return found
+
+
+@routes.add("GET", "/v1/dlq/groups", "Group dead letters by cause", need=READ_QUEUE)
+async def group_dead(call: Call[None, GroupsQuery]) -> FailureGroups:
+    query, services = call.query, call.services
+    require_asked(own(query.queue))
+    wanted = filter_of(query)
+    groups = await call.kept(failures.Scans).find(
+        services,
+        ("groups", msgspec.json.encode(wanted, order="sorted")),
+        lambda slices: failures.groups_of(services, wanted, slices),
+        may_be_old=query.consistency == "stale",
+    )
+    items = [
+        FailureGroup(
+            each.id, each.name, each.error_type, each.message, each.example, str(each.newest_id),
+            [*map(shown, each.queues)], each.count, time_field(each.first_ms),
+            time_field(each.last_ms), each.tenant or None,
+        )
+        for each in groups[: query.limit]
+    ]  # fmt: skip
+    return FailureGroups(items, sum(each.count for each in groups), len(groups))
+
+
+@routes.add("GET", "/v1/dlq/{job_id}", "Show a dead letter", need=READ_QUEUE)
+async def get_dead(call: Call[None, Query]) -> wire.JobView:
+    job_id = parse_job_id(call.path("job_id"))
+    view = views.job(call.services.raft.state, job_id)
+    if view is None or view.state != lifecycle.FAILED or not WHO.get().sees(view.spec.queue):
+        raise unknown_job(job_id)
+    return answer(call.services, view)
+
+
+async def _chosen(services: Services, request: ReplayRequest | PurgeRequest) -> Selection:
+    if request.ids is not None:
+        return seen_by_ids(services, request.ids)
+    chosen: list[int] = []
+    wanted, before_id = request.filter or DeadFilterRequest(), decode_cursor(request.cursor or "")
+    async for failure in failures.fitting(services, wanted, before_id):
+        if len(chosen) == IDS_MAX:
+            return Selection(chosen, [str(i) for i in chosen], more=True)
+        chosen.append(failure.id)
+    return Selection(chosen, [str(i) for i in chosen])
+
+
+async def _bulk_answer(
+    services: Services, chosen: Selection, codes: list[int], status: str, undo: Opened
+) -> DeadAnswer:
+    items = await items_of(services, chosen, codes, status)
+    further_on = encode_cursor(chosen.valid()[-1]) if chosen.more else None
+    count = sum(item.ok for item in items)
+    return DeadAnswer(count, chosen.more, items, undo.response_id(codes), further_on)
+
+
+@routes.add(
+    "POST",
+    "/v1/dlq/replay",
+    "Run dead letters again, optionally changed",
+    need=OPERATE_QUEUE,
+    once=True,
+    patience_s=MANY_PATIENCE_S,
+)
+async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
+    services, request = call.services, call.body
+    chosen = await _chosen(services, request)
+    valid = chosen.valid()
+    command = retry_command(services, valid, request)
+    command = with_failed_steps(services, command, request.failed_steps)
+    async with room_for_jobs(services, len(valid)):
+        undo = await open_undo(services, "replay dead letters", len(valid), request.undo)
+        command = replace(command, undo_id=undo.id)
+        if request.payload_merge:
+            codes = await replay_merged(services, command, valid, request.payload_merge)
+        else:
+            codes = await propose_in_parts(
+                services, lambda part: replace(command, job_ids=part), valid
+            )
+    return await _bulk_answer(services, chosen, codes, "pending", undo)
+
+
+@routes.add(
+    "POST",
+    "/v1/dlq/purge",
+    "Purge dead letters; they stay in the job history",
+    need=OPERATE_QUEUE,
+    once=True,
+    patience_s=MANY_PATIENCE_S,
+)
+async def purge(call: Call[PurgeRequest, Query]) -> DeadAnswer:
+    services = call.services
+    chosen = await _chosen(services, call.body)
+    valid = chosen.valid()
+    undo = await open_undo(services, "purge dead letters", len(valid), call.body.undo)
+    codes = await propose_in_parts(services, lambda part: PurgeDead(part, undo.id), valid)
+    return await _bulk_answer(services, chosen, codes, "failed", undo)

@@ -1,0 +1,370 @@
+"""Finds and lists jobs: live ones in the replicated state, finished ones in this node's history.
+
+A retried dead letter is in both places: live in the state and failed in the history. The state
+takes precedence.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from itertools import chain
+from typing import TypeVar
+
+import msgspec
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.principals import WHO
+from cluster.api.access.queue_scope import only_own
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.endpoint_framework import HISTORY_HEADER
+from cluster.api.errors import ProblemError
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.job_rendering import job_answer
+from cluster.api.jobs.description_and_metadata import search_of
+from cluster.api.jobs.peer_lookup import NotInLocalHistoryError
+from cluster.history import FinishedJob
+from cluster.history.job_rows_to_records import read_needs, spent_of
+from cluster.machine import views
+from cluster.machine.jobs import lifecycle
+from cluster.machine.shared_value_types import Attempt, JobSpec
+from cluster.machine.views import JobFilter, JobView, Kinds
+from quorate.wire import jobs as wire
+from quorate.wire.bulk_operations import JobFilterRequest
+
+T = TypeVar("T")
+
+LIVE_STATUSES = ("", "pending", "running")
+DEAD_STATUSES = ("", "failed")
+FINISHED_STATUSES = ("", "completed", "failed", "cancelled", "skipped")
+PAGE_BYTES_MAX = 4 << 20  # limits the payloads and results in one page
+ID_DIGITS_MAX = 18  # fits in 64 bits, and no real id is longer
+ID_MAX = 10**ID_DIGITS_MAX
+
+STATE_OF = {name: state for state, name in lifecycle.STATUS.items() if name not in LIVE_STATUSES}
+
+_decode_spec = msgspec.msgpack.Decoder(JobSpec).decode
+
+
+def finished_view(row: FinishedJob) -> JobView:
+    """Converts a history row to the `JobView` type that live jobs use."""
+    view = JobView(
+        row.job_id,
+        _decode_spec(row.spec),
+        row.payload,
+        STATE_OF[row.status],
+        row.created_ms,
+        row.run_at_ms,
+        row.attempt,
+        row.failures,
+        row.worker_id,
+        row.started_ms,
+        row.finished_ms,
+        row.error_type,
+        row.error_message,
+        row.output,
+        row.log,
+        row.unique_key,
+        row.schedule_id,
+        row.nominal_ms,
+        row.expires_at_ms,
+        row.deadline_ms,
+        [
+            Attempt(
+                a.attempt, a.worker_id, a.started_ms, a.ended_ms,
+                a.outcome, a.error_type, a.error_message, a.log,
+            )
+            for a in row.attempts
+        ],
+    )  # fmt: skip
+    needs = read_needs(row.needs)
+    if needs is not None:
+        view.locks = needs.locks
+        if needs.keys is not None:
+            view.keys, view.wants = needs.keys.keys, needs.keys.wants
+    view.notes, view.spent, view.uses = row.notes, spent_of(row), row.uses
+    return view
+
+
+def unknown_job(
+    job_id: object, *, is_known: bool = False, is_complete: bool = True
+) -> ProblemError:
+    """Builds the unknown_job error. `is_known` means that the id was once issued, so another node's
+    history may have the job. `is_complete` means that this node's history has no gaps."""
+    text = f"no job has the id {job_id!s:.40}"
+    if not is_known:
+        return ProblemError("unknown_job", text)
+    if is_complete:
+        return NotInLocalHistoryError("unknown_job", text)
+    text += ", as far as this node knows: its history is incomplete"
+    return NotInLocalHistoryError("unknown_job", text, headers={HISTORY_HEADER: "incomplete"})
+
+
+def job_id_of(text: str | int) -> int | None:
+    """Parses a job id from user input. Returns None if the input is not a valid id."""
+    if isinstance(text, int):
+        return text if 0 < text < ID_MAX else None
+    if text.isascii() and text.isdigit() and len(text) <= ID_DIGITS_MAX:
+        return int(text)
+    return None
+
+
+def parse_job_id(text: str | int) -> int:
+    """Parses a job id from user input. Raises unknown_job if the input is not a valid id."""
+    job_id = job_id_of(text)
+    if job_id is None:
+        raise unknown_job(text)
+    return job_id
+
+
+def parse_worker_id(text: str) -> int:
+    """Parses a worker id such as `w7` into its number. Raises unknown_worker."""
+    digits = text[1:]
+    known = text.startswith("w") and digits.isascii() and digits.isdigit()
+    if not known or len(digits) > ID_DIGITS_MAX:
+        raise ProblemError("unknown_worker", f"no worker has the id {text:.40}")
+    return int(digits)
+
+
+async def find_job(services: Services, job_id: int) -> JobView:
+    """Finds a job in the state or the history. Raises unknown_job, also if the caller may not see
+    the job's queue."""
+    view = await _find(services, job_id)
+    if not WHO.get().sees(view.spec.queue):
+        raise unknown_job(job_id)
+    return view
+
+
+async def require_seen(services: Services, job_id: int) -> None:
+    """Raises unknown_job if the caller's API key is limited to queues other than the job's."""
+    if WHO.get().queues:
+        await find_job(services, job_id)
+
+
+async def _find(services: Services, job_id: int) -> JobView:
+    view = views.job(services.raft.state, job_id)
+    if view is not None:
+        return view
+    await services.raft.whole()
+    finished = services.history.get(job_id)
+    is_known = views.is_known(services.raft.state, job_id)
+    if finished is None and is_known:
+        finished = await services.history.lookup(job_id)
+        # The job may have been retried during the disk read.
+        view = views.job(services.raft.state, job_id)
+        if view is not None:
+            return view
+    if finished is None:
+        raise unknown_job(job_id, is_known=is_known, is_complete=services.history.is_complete)
+    return finished_view(finished)
+
+
+def find_in_memory(services: Services, job_id: int) -> JobView | None:
+    """Returns the job if it can be found without waiting. The caller must check permissions."""
+    view = views.job(services.raft.state, job_id)
+    if view is not None or not services.raft.is_whole:
+        return view
+    finished = services.history.get(job_id)
+    return None if finished is None else finished_view(finished)
+
+
+async def answer_of(services: Services, job_id: int) -> wire.JobView:
+    """Returns the API representation of a job. Raises unknown_job."""
+    return answer(services, await find_job(services, job_id))
+
+
+def plain_answer(services: Services, job_id: int) -> wire.JobView | None:
+    """Returns the API representation of a job that is in the replicated state, or else None."""
+    view = views.job(services.raft.state, job_id)
+    return None if view is None else answer(services, view)
+
+
+def answer(services: Services, view: JobView) -> wire.JobView:
+    live = services.live
+    return job_answer(view, live.progress(view.id), live.ends_ms(view.id))
+
+
+def cut_to_preview(services: Services, found: Sequence[JobView], bytes_max: int) -> None:
+    """Truncates the jobs' payloads and outputs to `bytes_max` for a list. 0 leaves them whole."""
+    for view in found if bytes_max else ():
+        view.payload = beginning(services, view.payload, bytes_max)
+        if view.output is not None:
+            view.output = beginning(services, view.output, bytes_max)
+
+
+def beginning(services: Services, text: bytes, bytes_max: int) -> bytes:
+    if len(text) <= bytes_max:
+        return text
+    text = plain(services, text)
+    if len(text) <= bytes_max:
+        return text
+    return msgspec.json.encode(text[:bytes_max].decode(errors="ignore") + " ...")
+
+
+def fitting(found: Sequence[JobView]) -> int:
+    """Returns how many of these jobs fit in one page by size, and at least one. Without this limit,
+    a page of large payloads could copy hundreds of MiB for each client."""
+    size = 0
+    for count, view in enumerate(found):
+        size += len(view.payload) + len(view.output or b"")
+        if size > PAGE_BYTES_MAX and count:
+            return count
+    return len(found)
+
+
+async def fitting_answers(services: Services, answers: Iterable[T]) -> list[T]:
+    """Returns the leading items that fit in one page by encoded size. It serves items that can be
+    large without a payload, such as a worker with thousands of tasks. It consumes `answers` lazily
+    and lets other tasks run between items."""
+    kept, size, slices = list[T](), 0, Slices(services.clock)
+    for each in answers:
+        await slices.step()
+        size += len(encode_json(each))
+        if size > PAGE_BYTES_MAX and kept:
+            break
+        kept.append(each)
+    return kept
+
+
+def cursor_of(place: bytes) -> str:
+    """Encodes a list position as a page cursor. The first letter of `place` identifies its kind."""
+    return base64.urlsafe_b64encode(place).rstrip(b"=").decode()
+
+
+def place_in(cursor: str, kind: bytes, read: Callable[[bytes], T]) -> T:
+    """Decodes a cursor of this `kind` and parses it with `read`. Raises ProblemError if invalid."""
+    with suppress(ValueError):
+        place = base64.urlsafe_b64decode(cursor.encode() + b"=" * (-len(cursor) % 4))
+        if place.startswith(kind):
+            return read(place.removeprefix(kind))
+    raise ProblemError(
+        "validation",
+        "query parameter: this cursor is not valid; use the next_cursor of the previous page",
+        pointer="/cursor",
+    )
+
+
+def encode_cursor(before_id: int) -> str:
+    return cursor_of(b"i%d" % before_id)
+
+
+def decode_cursor(cursor: str) -> int:
+    """The id below which the next page starts; 0 for the first page."""
+    return place_in(cursor, b"i", int) if cursor else 0
+
+
+def filter_of(request: JobFilterRequest, now_ms: int) -> JobFilter:
+    age_s, before_ms = request.older_than_seconds, 0
+    if age_s is not None:
+        before_ms = max(now_ms - round(age_s * 1000) + 1, 1)
+    return JobFilter(
+        request.status or "", own(request.queue or ""), request.name or "", request.tag or "",
+        own(request.schedule_id or ""), before_ms,
+        notes=search_of(request.metadata, request.description),
+    )  # fmt: skip
+
+
+async def kinds_of(services: Services, wanted: JobFilter) -> Kinds:
+    """Finds the kinds of job that match the filter, for `views.jobs`, without blocking the loop."""
+    kinds = Kinds(services.raft.state, wanted)
+    await Slices(services.clock).run(kinds.look())
+    return kinds
+
+
+async def page(
+    services: Services, wanted: JobFilter, before_id: int, limit: int
+) -> tuple[list[JobView], int]:
+    """Returns up to `limit` jobs with ids below `before_id` (0: all), newest first, and the
+    `before_id` of the next page (0 if there is none)."""
+    wanted = only_own(wanted)
+    kinds = await kinds_of(services, wanted)
+    found: list[JobView] = []
+    while True:
+        part, before_id = await _round(services, wanted, kinds, before_id, limit - len(found))
+        found += part
+        if not before_id or len(found) >= limit:
+            return found, before_id
+
+
+async def dead_ids(services: Services, wanted: JobFilter, before_id: int, limit: int) -> list[int]:
+    """Returns the ids of the next matching dead letters, newest first. It lets other tasks run,
+    because it may scan 100,000 dead letters without a match."""
+    found, slices = list[int](), Slices(services.clock)
+    is_plain = not (wanted.schedule_id or wanted.created_before_ms)
+
+    def fits(job_id: int) -> bool:
+        view = views.job(services.raft.state, job_id)
+        return view is not None and wanted.fits(view.created_ms, view.schedule_id)
+
+    for part in views.failures(services.raft.state, wanted, before_id):
+        ids = [each.id for each in part]
+        found += ids if is_plain else filter(fits, ids)
+        if len(found) >= limit:
+            break
+        await slices.step()
+    return found[:limit]
+
+
+async def live_ids(
+    services: Services, wanted: JobFilter, kinds: Kinds, before_id: int, limit: int
+) -> list[int]:
+    """Returns the ids of the next matching live jobs. A long scan lets other tasks run, so some of
+    the jobs may no longer match when it returns."""
+    asked = services.raft.state, wanted, before_id, limit, kinds
+    found = views.job_ids(*asked)
+    if found is None:
+        found = await Slices(services.clock).run(views.job_ids_in_steps(*asked))
+    return found
+
+
+async def _round(
+    services: Services, wanted: JobFilter, kinds: Kinds, before_id: int, limit: int
+) -> tuple[list[JobView], int]:
+    """Reads one page from each source (dead letters, live jobs, history) and merges them.
+
+    A source that filled its page may have more below its last id, so the result is complete only
+    from that id up. Jobs move from dead letters to live jobs to the history. The sources are read
+    in that order, and jobs that ended meanwhile are looked up, so no job is missed.
+    """
+    state, status = services.raft.state, wanted.status
+    found, past = list[list[int]](), dict[int, JobView | None]()
+    if status in DEAD_STATUSES:
+        found.append(await dead_ids(services, wanted, before_id, limit + 1))
+    if status in LIVE_STATUSES:
+        found.append(await live_ids(services, wanted, kinds, before_id, limit + 1))
+    if status in FINISHED_STATUSES:
+        past = await _past(services, wanted, before_id, limit + 1)
+        found.append([*past])
+        while ended := [i for i in chain(*found) if i not in past and views.is_over(state, i)]:
+            await services.raft.whole()
+            for job_id in ended:
+                row = await services.history.lookup(job_id)
+                past[job_id] = None if row is None else finished_view(row)
+    # There is no await from here on, so the page shows one consistent state.
+    by_id = past | views.known_of(state, {*chain(*found)}, wanted)  # some may have been retried
+    floor = max((ids[-1] for ids in found if len(ids) > limit), default=0)
+    complete = sorted((i for i, view in by_id.items() if view and i >= floor), reverse=True)
+    chosen = [view for i in complete[:limit] if (view := by_id[i])]
+    if len(complete) > limit:
+        return chosen, chosen[-1].id
+    return chosen, floor
+
+
+async def _past(
+    services: Services, wanted: JobFilter, before_id: int, limit: int
+) -> dict[int, JobView | None]:
+    await services.raft.whole()
+    rows = await services.history.list(
+        wanted.status or None,
+        wanted.queue or None,
+        wanted.name or None,
+        wanted.tag or None,
+        before_id or None,
+        limit,
+        wanted.queues,
+        wanted.notes,
+    )
+    return {row.job_id: finished_view(row) for row in rows}

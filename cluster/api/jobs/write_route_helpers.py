@@ -1,0 +1,325 @@
+"""Helpers for routes that write: proposing commands, idempotency keys and submitting jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any, NamedTuple, cast
+
+from aiohttp import web
+from msgspec import Meta
+
+from cluster.actors.proposals.audit_context import one_entry
+from cluster.actors.proposals.submission_merging import may_gather
+from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.follow_up_queue_scope import require_follow_ups
+from cluster.api.access.principals import WHO
+from cluster.api.access.queue_scope import apart, request_key_of
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.endpoint_framework import Header
+from cluster.api.errors import ProblemError, refusal
+from cluster.api.http.idempotency import idempotency_key
+from cluster.api.jobs.admission import admit, quotas_of, wanted_by
+from cluster.api.jobs.attach_keys_and_metadata import Said, key_and_note_commands
+from cluster.api.jobs.job_dependencies import submit_linked
+from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
+from cluster.machine.command_results import Rejected, Result, Submitted
+from cluster.machine.commands import (
+    CancelJobs,
+    Command,
+    JobGroup,
+    MixedGroup,
+    SubmitJobs,
+    SubmitMixed,
+)
+from cluster.machine.durable.step_journal import AdvanceFunctions
+from cluster.machine.feature_level_support import COMMAND_LEVELS, RELAYS
+from cluster.machine.jobs.keys.outbox_deduplication import COUNTED, counted_key
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
+from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
+from cluster.machine.jobs.storage import bulk_fast_paths
+from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
+
+IDEMPOTENCY_KEY = Header(
+    "Idempotency-Key",
+    "At most 255 characters. A repeated request with the same key and body changes "
+    "nothing and gets the first response again, with the header Idempotency-Replayed: "
+    "true.",
+    Annotated[str, Meta(min_length=1, max_length=KEY_CHARACTERS_MAX, pattern=PRINTABLE)],
+)
+KEY_TTL = Header(
+    "X-Quorate-Key-TTL",
+    "Seconds for which the key is remembered.",
+    Annotated[float, Meta(gt=0)],
+)
+KEY_NUMBER = Header(
+    "X-Quorate-Key-Number",
+    "Makes a batch atomic: all jobs are accepted or none. Idempotency-Key must be a "
+    "prefix, a dot and this number. The highest number of each prefix is remembered "
+    "forever, so use a new number only when you no longer need the responses to earlier "
+    "ones. If the response lacks this header, the key expires like any other.",
+    Annotated[int, Meta(ge=0, lt=2**53)],
+)
+PREFER = Header("Prefer", "With `return=minimal`, the response has only the first and last id.")
+
+
+class RequestKey(NamedTuple):
+    """An idempotency key with its request's fingerprint and its TTL. `key` is empty if absent."""
+
+    key: str = ""
+    fingerprint: int = 0
+    ttl_ms: int = 0
+
+
+class AtomicBatchKey(RequestKey):
+    """The idempotency key of an atomic batch."""
+
+    __slots__ = ()
+
+    @property
+    def is_counted(self) -> bool:
+        """Returns whether this is a numbered key, which never expires."""
+        return self.key.startswith(COUNTED)
+
+
+NO_KEY = RequestKey()
+NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
+PART_JOBS = 1_000
+# Jobs per second that a bulk request may change under full load: 2 % of what two slow cores can do.
+# In a block, a job with keys counts twice.
+ROWS_PER_S, IN_BULK_PER_S = 500, 1_000
+MANY_PATIENCE_S = 60.0  # the timeout of clients and forwarding nodes for a bulk request
+_NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
+
+
+def request_key(request: web.Request, raw: bytes, services: Services) -> RequestKey:
+    """The request's idempotency key. Raises ProblemError when a header is malformed."""
+    ttl_ms, key = _ttl_ms(request, services), idempotency_key(request)
+    if not key:
+        return NO_KEY
+    number = request.headers.get(KEY_NUMBER.name)
+    if number is not None:
+        return _numbered(key, number, ttl_ms, services)
+    fingerprint = fingerprint_of(f"{request.method} {request.path}", raw)
+    return RequestKey(request_key_of(key), fingerprint, ttl_ms)
+
+
+def fingerprint_of(place: str, raw: bytes) -> int:
+    """Returns a checksum of the body and of `place`, the request's method and path."""
+    return zlib.crc32(raw, zlib.crc32(f"{place} ".encode()))
+
+
+def _numbered(key: str, number: str, ttl_ms: int, services: Services) -> AtomicBatchKey:
+    """Parses a numbered key. It has no fingerprint, because a repeat may be encoded differently."""
+    found = _NUMBERED.fullmatch(key)
+    if found is None or found[2] != number:
+        raise ProblemError(
+            "validation",
+            f"with the header X-Quorate-Key-Number, Idempotency-Key must end in .{number}, "
+            "after letters and digits",
+        )
+    ordinary = AtomicBatchKey(request_key_of(key), 0, ttl_ms)
+    if services.raft.feature_level < RELAYS or answered_before(services, ordinary) is not None:
+        return ordinary  # The batch may predate the raise of the feature level.
+    return AtomicBatchKey(counted_key(own(found[1]), int(number)))
+
+
+def _ttl_ms(request: web.Request, services: Services) -> int:
+    maximum_s = services.settings.idempotency_ttl_seconds
+    text = request.headers.get("X-Quorate-Key-TTL")
+    if text is None:
+        return round(maximum_s * 1000)
+    try:
+        wanted_s = float(text)
+    except ValueError:
+        wanted_s = 0.0
+    if not 0 < wanted_s < float("inf"):
+        raise ProblemError("validation", "X-Quorate-Key-TTL takes a positive number of seconds")
+    return round(min(wanted_s, maximum_s) * 1000)
+
+
+async def propose(services: Services, command: Command) -> Any:
+    """Proposes a command and returns its result. Raises ProblemError if it is rejected entirely."""
+    require_follow_ups(services.raft.state, command)
+    result: Result = await services.proposer.propose(command)
+    if isinstance(result, Rejected):
+        raise refusal(result, about=command)
+    return result
+
+
+async def propose_in_parts(
+    services: Services, command: Callable[[list[int]], Command], job_ids: list[int]
+) -> list[int]:
+    """Proposes a command for PART_JOBS jobs at a time, and returns one result code per job.
+    Thousands of jobs in one entry would block the event loop of every node."""
+    codes: list[int] = []
+    asked = len(job_ids) if len(job_ids) > PART_JOBS else 0
+    with one_entry(asked, services.raft.feature_level) as record_audit:
+        for start in range(0, len(job_ids), PART_JOBS):
+            part = command(job_ids[start : start + PART_JOBS])
+            seconds, began_ms = _turn_s(services, part), services.clock.monotonic_ms()
+            try:
+                result = await propose(services, part)
+            except (NotLeader, Overloaded, ProblemError):
+                if not start:
+                    raise
+                raise OutcomeUnknown from None  # Earlier parts were already applied.
+            record_audit(result.codes)
+            codes += result.codes
+            if asked:
+                await throttle_bulk(services, seconds or len(result.codes) / ROWS_PER_S, began_ms)
+    return codes
+
+
+def _turn_s(services: Services, part: Command) -> float:
+    """Returns the seconds to allow under full load for cancelling jobs in bulk.
+    Returns 0 for any other command."""
+    state = services.raft.state
+    if type(part) is not CancelJobs or not bulk_fast_paths.can_cancel(state, part.job_ids):
+        return 0.0
+    keyed = sum(map(state.tables.job_keys.jobs.__contains__, part.job_ids))
+    return (len(part.job_ids) + keyed) / IN_BULK_PER_S
+
+
+async def throttle_bulk(services: Services, seconds: float, began_ms: int) -> None:
+    """Throttles a bulk request while the proposer is busy. Sleeps until `seconds`, scaled by the
+    event loop's load, have passed since `began_ms`."""
+    if services.proposer.is_busy:
+        past_s = (services.clock.monotonic_ms() - began_ms) / 1000
+        await asyncio.sleep(seconds * services.vitals.loop.load() - past_s)
+
+
+async def submit(
+    services: Services,
+    groups: list[JobGroup],
+    key: RequestKey,
+    keys: Sequence[Said] = (),
+    steps: AdvanceFunctions | None = None,
+) -> Submitted:
+    """Runs admission control and creates the jobs of all groups. `keys` has each job's keys and
+    notes. `steps` has the initial steps of a single cloned function. Raises ProblemError."""
+    admit(services, wanted_by(groups))
+    return await submit_admitted(services, groups, key, keys, steps)
+
+
+async def submit_admitted(
+    services: Services,
+    groups: list[JobGroup],
+    key: RequestKey,
+    keys: Sequence[Said] = (),
+    steps: AdvanceFunctions | None = None,
+) -> Submitted:
+    """Creates already admitted jobs in one command. Small submissions may share a command."""
+    wanted = wanted_by(groups)
+    if len(groups) > PART_JOBS:
+        await asyncio.sleep(0)  # Admission has just scanned the groups too, so yield.
+    quotas = quotas_of(services, sum(wanted.values()), wanted)
+    if not quotas and not WHO.get().queues:
+        return await _create(services, groups, key, keys, steps)
+    try:
+        async with services.under_way.reserved(quotas):
+            return await _create(services, [*map(apart, groups)], key, keys, steps)
+    except ProblemError as problem:
+        if (answered := await earlier_result_if_full(services, key, problem)) is None:
+            raise
+        return answered
+
+
+async def _create(
+    services: Services,
+    groups: list[JobGroup],
+    key: RequestKey,
+    keys: Sequence[Said],
+    steps: AdvanceFunctions | None,
+) -> Submitted:
+    attachments = (
+        await Slices(services.clock).run(key_and_note_commands(services, keys)) if any(keys) else []
+    )
+    if steps is not None:
+        attachments.append(steps)
+    if len(keys) > PART_JOBS:
+        await asyncio.sleep(0)  # Encoding the keys takes as long again, so yield.
+    result: Result
+    if any(group.unique_keys is not None for group in groups):
+        await scope_keys_to_tasks(services, groups)
+    kinds = set(map(type, groups))
+    is_linked = LinkedGroup in kinds or DatedGroup in kinds
+    if is_linked or services.raft.feature_level < COMMAND_LEVELS[SubmitMixed]:
+        groups = _by_priority(groups)
+    if is_linked:
+        result = await submit_linked(services, groups, key, attachments)
+    elif not (key.key or attachments) and len(groups) == 1 and may_gather(groups[0]):
+        result = await services.submissions.submit(groups[0])
+    else:
+        result = await services.submissions.submit_alone(command_of(groups, key), *attachments)
+    if isinstance(result, Rejected):
+        raise refusal(result)
+    assert isinstance(result, Submitted)
+    return result
+
+
+def command_of(groups: list[JobGroup], key: tuple[str, int, int]) -> SubmitJobs | SubmitMixed:
+    if any(type(group) is MixedGroup for group in groups):
+        return SubmitMixed(cast(list[MixedGroup], groups), *key)  # plain groups lack `priorities`
+    return SubmitJobs(groups, *key)
+
+
+def _by_priority(groups: list[JobGroup]) -> list[JobGroup]:
+    """Splits each `MixedGroup` into groups with a single priority."""
+    return [
+        part
+        for group in groups
+        for part in (group.by_priority() if isinstance(group, MixedGroup) else (group,))
+    ]
+
+
+async def earlier_result(services: Services, key: RequestKey) -> Submitted | None:
+    """Returns the earlier result for this idempotency key, or None.
+
+    A repeated request must get its first response even if its run_at has passed or the queue has
+    filled up. The lookup is an empty submission with a TTL of 0, so a new key is not retained.
+    """
+    if not key.key:
+        return None
+    if isinstance(key, AtomicBatchKey):  # An empty submission would use up this key.
+        return answered_before(services, key)
+    probe = SubmitJobs([], key.key, key.fingerprint, 0)
+    result: Result = await services.proposer.propose(probe)
+    if isinstance(result, Submitted) and result.replayed and result.count + len(result.ids or ()):
+        return result
+    return None
+
+
+def answered_before(services: Services, key: AtomicBatchKey) -> Submitted | None:
+    """Returns the earlier result for this key from the local state, without a proposal. This is
+    safe for clients that repeat the request until they get a response."""
+    found = find_request(services.raft.state, SubmitJobs([], key.key, key.fingerprint))
+    if isinstance(found, Rejected):
+        raise refusal(found)
+    return found
+
+
+async def earlier_result_if_full(
+    services: Services, key: RequestKey, problem: ProblemError
+) -> Submitted | None:
+    """Returns the earlier result for this key if `problem` is about a lack of capacity."""
+    return await earlier_result(services, key) if problem.code in NO_ROOM else None
+
+
+def ids_of(result: Submitted) -> Sequence[int]:
+    """The ids of a submission, in its order; 0 stands for a refused unique key."""
+    if result.ids is not None:
+        return result.ids
+    return range(result.first, result.first + result.count)
+
+
+def unique_conflict() -> ProblemError:
+    return ProblemError(
+        "conflict",
+        "this unique_key is taken, by a live job or by one that ended within its "
+        "unique_ttl_seconds",
+        pointer="/unique_key",
+    )

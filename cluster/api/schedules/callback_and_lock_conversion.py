@@ -1,0 +1,150 @@
+"""Converts a schedule's follow-up jobs and requirements (keys, locks, resources) from the request
+to the command, and back to a response that is also a valid request."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from cluster.actors.payloads.encryption_envelopes import literal
+from cluster.actors.services_for_api import Services
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.errors import require_level
+from cluster.api.job_rendering import retry_answer, seconds_or_none
+from cluster.api.jobs.lock_and_key_parsing import needs_of
+from cluster.api.jobs.request_to_job_groups import callback_of
+from cluster.machine.commands import PutLinkedSchedule, PutSchedule
+from cluster.machine.feature_level_support import SHARING
+from cluster.machine.jobs.created_by_tag import split_tags
+from cluster.machine.jobs.description_and_metadata import read_notes
+from cluster.machine.jobs.links.commands import Callback, Needs
+from cluster.machine.schedules.commands import PutPipelineSchedule, ScheduledWorkflow
+from cluster.machine.views import ScheduleView
+from cluster.machine.workers.job_requirements import PARTS, Wants
+from quorate.wire import schedules as wire
+
+Links = tuple[Callback | None, Callback | None, Needs | None]
+WithRunIndex = PutPipelineSchedule | ScheduleView
+NO_NEEDS = Needs()
+NEEDS_NOTHING: dict[str, None] = dict.fromkeys(
+    (
+        *("keys", "costs", "locks", "resources", "requires", "avoids", "prefers"),
+        *("description", "metadata"),
+    )
+)
+
+
+def links_of(definition: PutSchedule | ScheduleView) -> Links:
+    """Returns the definition's `on_success`, `on_failure` and requirements."""
+    if isinstance(definition, PutLinkedSchedule | ScheduleView):
+        return definition.on_success, definition.on_failure, definition.needs
+    return None, None, None
+
+
+def workflow_of(definition: PutSchedule | ScheduleView) -> ScheduledWorkflow | None:
+    return definition.workflow if isinstance(definition, WithRunIndex) else None
+
+
+def keep_runs_of(definition: PutSchedule | ScheduleView) -> int:
+    return definition.keep_runs if isinstance(definition, WithRunIndex) else 0
+
+
+def linked(
+    services: Services, put: PutSchedule, request: wire.ScheduleRequest, stored: ScheduleView | None
+) -> PutSchedule:
+    """Adds the request's follow-up jobs and requirements to the command. Raises ProblemError."""
+    settings = services.settings
+    on_success = callback_of(request.on_success, "/on_success", settings)
+    on_failure = callback_of(request.on_failure, "/on_failure", settings)
+    needs = needs_of(request)
+    if on_success is None and on_failure is None and needs is None:
+        return put
+    given = "schedules with follow-up jobs, keys, locks or other requirements need"
+    require_level(services.raft.feature_level, SHARING, given)
+    if stored is not None:
+        on_success = _keep_creator(on_success, stored.on_success)
+        on_failure = _keep_creator(on_failure, stored.on_failure)
+    fields: dict[str, Any] = {name: getattr(put, name) for name in PutSchedule.__struct_fields__}
+    return PutLinkedSchedule(**fields, on_success=on_success, on_failure=on_failure, needs=needs)
+
+
+def opened(services: Services, view: ScheduleView) -> ScheduleView:
+    """Decrypts the payloads of the schedule and its follow-up jobs in place, and returns the
+    view."""
+    if services.data_keys.is_on:
+        view.payload = plain(services, view.payload)
+        view.on_success = _opened(services, view.on_success)
+        view.on_failure = _opened(services, view.on_failure)
+    return view
+
+
+def _opened(services: Services, callback: Callback | None) -> Callback | None:
+    return callback and replace(
+        callback,
+        opening=plain(services, callback.opening),
+        on_success=_opened(services, callback.on_success),
+        on_failure=_opened(services, callback.on_failure),
+    )
+
+
+def _keep_creator(callback: Callback | None, stored: Callback | None) -> Callback | None:
+    """Returns the stored follow-up job if the new one differs only in its creator, else the new
+    one."""
+    return stored if _without_maker(callback) == _without_maker(stored) else callback
+
+
+def _without_maker(callback: Callback | None) -> Callback | None:
+    if callback is None:
+        return None
+    return replace(
+        callback,
+        spec=replace(callback.spec, tags=split_tags(callback.spec)[0]),
+        opening=literal(callback.opening),
+        on_success=_without_maker(callback.on_success),
+        on_failure=_without_maker(callback.on_failure),
+    )
+
+
+def callback_answer(callback: Callback | None) -> Any:
+    """Builds the response for a follow-up job. The public type of this field is `dict`."""
+    if callback is None:
+        return None
+    spec = callback.spec
+    return wire.CallbackAnswer(
+        name=spec.name,
+        payload=Raw(callback.opening.removesuffix(b",") + b"}"),
+        queue=shown(spec.queue),
+        priority=spec.priority,
+        max_retries=spec.max_retries,
+        retry=retry_answer(spec.retry),
+        timeout_seconds=spec.timeout_ms / 1000,
+        queue_timeout_seconds=seconds_or_none(callback.queue_timeout_ms),
+        total_timeout_seconds=seconds_or_none(callback.total_timeout_ms),
+        tags=split_tags(spec)[0],
+        **needs_answer(callback.needs),
+        on_success=callback_answer(callback.on_success),
+        on_failure=callback_answer(callback.on_failure),
+    )
+
+
+def needs_answer(needs: Needs | None) -> dict[str, Any]:
+    """Returns the requirements as request fields, without the empty fields."""
+    needs = needs or NO_NEEDS
+    keys = needs.keys.keys if needs.keys is not None else ()
+    wants = (needs.keys.wants if needs.keys is not None else None) or Wants()
+    notes = read_notes(needs.notes)
+    given: dict[str, Any] = {
+        "keys": {shown(key.name): key.value for key in keys},
+        "costs": {shown(key.name): key.cost for key in keys if key.cost != 1},
+        "locks": [*map(shown, needs.locks)],
+        "resources": {name: amount / PARTS for name, amount in wants.resources},
+        "requires": dict(wants.requires),
+        "avoids": dict(wants.avoids),
+        "prefers": dict(wants.prefers),
+        "description": notes.description,
+        "metadata": notes.metadata,
+    }
+    return {name: value for name, value in given.items() if value}

@@ -1,0 +1,314 @@
+"""/v1/schedules: creates, lists, changes, pauses and deletes schedules (recurring work)."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+from collections.abc import Iterator
+
+from aiohttp import web
+from msgspec import Raw
+
+from cluster.actors.proposals.audit_context import replacing
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.principals import WHO
+from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Also, Call, Empty, Header, Query, Routes, respond
+from cluster.api.errors import refusal
+from cluster.api.http.idempotency import REPLAYED
+from cluster.api.http.request_body_decoding import BodyDecoder
+from cluster.api.jobs.declared_task_defaults import declared_since
+from cluster.api.jobs.lookup_and_listing import beginning, fitting_answers
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, RequestKey, propose, request_key
+from cluster.api.schedules.callback_and_lock_conversion import opened
+from cluster.api.schedules.create_and_update import (
+    ETAG,
+    IF_MATCH,
+    Stored,
+    Wanted,
+    as_first_stored,
+    changed_request,
+    condition_of,
+    create,
+    draft,
+    find,
+    known,
+    named,
+    resume,
+    same,
+    update,
+    version_asked,
+    whole,
+)
+from cluster.api.schedules.query_parameters import SchedulesQuery
+from cluster.api.schedules.render import (
+    changed_answer,
+    resumed_answer,
+    schedule_answer,
+    whole_definition,
+)
+from cluster.api.schedules.request_to_plan import needs_final_id, plan_of, schedule_request
+from cluster.api.undo.begin_undoable_operation import UNDO, open_undo
+from cluster.machine import views
+from cluster.machine.command_results import Rejected
+from cluster.machine.commands import DeleteSchedule, PauseSchedule
+from cluster.machine.views import ScheduleView
+from quorate.wire import schedules as wire
+from quorate.wire.base import Page
+from quorate.wire.jobs import JobRequest
+from quorate.wire.parsing.schedule_fields import SCHEDULE_ID, SCHEDULE_ID_RULE
+
+routes = Routes("schedules")
+
+
+IF_NONE_MATCH = Header(
+    "If-None-Match", "With `*`, the request succeeds only if no schedule has this id."
+)
+
+_decode_fields: BodyDecoder[dict[str, Raw]] = BodyDecoder(
+    dict[str, Raw], False, wire.ScheduleRequest
+)
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules",
+    "Create a schedule",
+    need=SUBMIT_QUEUE,
+    answer=wire.ScheduleView,
+    status=201,
+    headers=(IDEMPOTENCY_KEY,),
+    tells=(ETAG,),
+    problems=("conflict", "idempotency_mismatch"),
+)
+async def create_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
+    key = request_key(call.request, call.raw, call.services)
+    return await create_once(call.services, call.body, key)
+
+
+async def create_from_job(
+    call: Call[JobRequest, Query], request: JobRequest, key: RequestKey
+) -> web.Response:
+    """Handles POST /v1/jobs with a `schedule` field by creating a schedule."""
+    return await create_once(call.services, schedule_request(request), key)
+
+
+async def create_once(
+    services: Services, request: wire.ScheduleRequest, key: RequestKey
+) -> web.Response:
+    view, replayed = await put(services, request, key)
+    headers = {"Location": f"/v1/schedules/{shown(view.id)}", **etag(view)}
+    return respond(schedule_answer(view), 201, {**headers, **(REPLAYED if replayed else {})})
+
+
+def etag(view: ScheduleView) -> dict[str, str]:
+    return {"ETag": f'"{view.version}"'}
+
+
+async def put(
+    services: Services, request: wire.ScheduleRequest, key: RequestKey
+) -> tuple[ScheduleView, bool]:
+    """Creates a schedule. Returns it, and whether the same request had already created it.
+
+    With an idempotency key, a retry finds the first request's schedule under the given id, or else
+    under an id derived from the key.
+    """
+    schedule_id = own(request.id or (_id_of(key.key) if key.key else ""))
+    if key.key and (known := await _made_before(services, request, schedule_id)):
+        return known, True
+    if not schedule_id and (WHO.get().tenant or needs_final_id(plan_of(request, 0))):
+        schedule_id = own("k-" + secrets.token_hex(9))
+    created = await create(services, request, schedule_id)
+    if isinstance(created, ScheduleView):
+        return created, False
+    if created is not Rejected.CONFLICT:
+        raise refusal(created)
+    if key.key and (known := await _made_before(services, request, schedule_id)):
+        return known, True  # A concurrent retry has just created it.
+    raise refusal(created, "/id") if request.id is not None else refusal(Rejected.KEY_MISMATCH)
+
+
+async def _made_before(
+    services: Services, request: wire.ScheduleRequest, schedule_id: str
+) -> ScheduleView | None:
+    """Returns the schedule if it exists and matches this request. Call this before validating
+    times, because they may have passed since the first request."""
+    existing = known(services, schedule_id)
+    if existing is None:
+        return None
+    command = await draft(services, whole(services, request).request, schedule_id, existing)
+    if not same(existing, command) and declared_since(services, request, existing.created_ms):
+        command = await draft(services, as_first_stored(request, existing), schedule_id, existing)
+    return existing if same(existing, command) else None
+
+
+def _id_of(key: str) -> str:
+    return "k-" + hashlib.blake2b(key.encode(), digest_size=9).hexdigest()
+
+
+@routes.add(
+    "GET", "/v1/schedules", "List schedules in order of id, or those that run next", need=READ_QUEUE
+)
+async def list_schedules(call: Call[None, SchedulesQuery]) -> Page[wire.ScheduleView]:
+    limit, seen = call.query.limit, WHO.get().seen
+    if call.query.order == "next_run":
+        if call.query.cursor:
+            raise refuse(
+                "/cursor",
+                "the order next_run has only one page: use a larger limit instead of a cursor",
+            )
+        search = views.next_schedules(call.services.raft.state, limit, seen)
+        soonest = await Slices(call.services.clock).run(search)
+        return Page(await fitting_answers(call.services, _answers(call, soonest)), None)
+    found = views.schedules(call.services.raft.state, call.query.cursor, limit + 1, seen)
+    shown = await fitting_answers(call.services, _answers(call, found[:limit]))
+    more = len(shown) < len(found)
+    return Page(shown, found[len(shown) - 1].id if more else None)
+
+
+def _answers(
+    call: Call[None, SchedulesQuery], found: list[ScheduleView]
+) -> Iterator[wire.ScheduleView]:
+    for each in found:
+        view = opened(call.services, each)
+        if call.query.preview and view.workflow is None:
+            view.payload = beginning(call.services, view.payload, call.query.preview)
+        yield schedule_answer(view)
+
+
+@routes.add(
+    "GET",
+    "/v1/schedules/{schedule_id}",
+    "Show a schedule",
+    need=READ_QUEUE,
+    tells=(ETAG,),
+    answer=wire.ScheduleView,
+)
+async def get_schedule(call: Call[None, Query]) -> web.Response:
+    view = find(call.services, call.path("schedule_id"))
+    return respond(schedule_answer(view), 200, etag(view))
+
+
+@routes.add(
+    "PUT",
+    "/v1/schedules/{schedule_id}",
+    "Create a schedule or replace its definition",
+    need=SUBMIT_QUEUE,
+    answer=wire.ScheduleChange,
+    also=(Also(201, wire.ScheduleChange, "The schedule was created"),),
+    headers=(IF_MATCH, IF_NONE_MATCH),
+    tells=(ETAG,),
+    places={"schedule_id": wire.ScheduleId},
+    problems=("conflict", "version_mismatch"),
+)
+async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
+    """Returns 201 for a new schedule. An existing schedule keeps its history and counts, and stays
+    paused unless `paused` is given. Sending the stored definition again changes nothing."""
+    schedule_id = call.path("schedule_id")
+    if not re.match(SCHEDULE_ID, schedule_id):
+        raise refuse(
+            "/id", f"{schedule_id!r:.130} is not a valid schedule id: write {SCHEDULE_ID_RULE}"
+        )
+    wanted = whole(call.services, named(call.body, schedule_id))
+    condition = condition_of(call.request)
+    return _changed(await update(call.services, schedule_id, lambda _: wanted, condition))
+
+
+@routes.add(
+    "PATCH",
+    "/v1/schedules/{schedule_id}",
+    "Change fields of a schedule",
+    need=SUBMIT_QUEUE,
+    body=wire.ScheduleRequest,
+    decodes=False,
+    changes=True,
+    answer=wire.ScheduleChange,
+    headers=(IF_MATCH,),
+    tells=(ETAG,),
+    problems=("version_mismatch",),
+)
+async def change_schedule(call: Call[None, Query]) -> web.Response:
+    """All fields are optional, and null resets a field to its default. A new `schedule`,
+    `every_seconds`, `at` or `any_of` replaces the previous trigger."""
+    schedule_id = call.path("schedule_id")
+    kind = call.request.headers.get("Content-Type")
+    fields = await _decode_fields.read(call.raw, kind, call.services.clock)
+
+    def build(before: ScheduleView | None) -> Wanted:
+        view = before or find(call.services, schedule_id)
+        return changed_request(call.services, view, fields)
+
+    return _changed(await update(call.services, schedule_id, build, condition_of(call.request)))
+
+
+def _changed(stored: Stored) -> web.Response:
+    headers = etag(stored.view)
+    if stored.outcome == "created":
+        headers["Location"] = f"/v1/schedules/{shown(stored.view.id)}"
+    answer: wire.ScheduleChange = changed_answer(stored.outcome, stored.view, stored.before)
+    return respond(answer, 201 if stored.outcome == "created" else 200, headers)
+
+
+@routes.add(
+    "DELETE",
+    "/v1/schedules/{schedule_id}",
+    "Delete a schedule; the jobs that it started are kept",
+    need=SUBMIT_QUEUE,
+    headers=(IF_MATCH,),
+    tells=(UNDO,),
+    status=204,
+    problems=("version_mismatch",),
+)
+async def delete_schedule(call: Call[None, Query]) -> web.Response:
+    schedule_id = call.path("schedule_id")
+    version = version_asked(call.services, call.request, schedule_id)
+    view = views.schedule(call.services.raft.state, schedule_id)
+    level = call.services.raft.feature_level
+    undo = await open_undo(call.services, "delete schedule", view is not None)
+    with replacing(lambda: whole_definition(view) if view is not None else b"", level):
+        await propose(call.services, DeleteSchedule(schedule_id, version, undo.id))
+    return web.Response(status=204, headers=undo.headers)
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/pause",
+    "Pause a schedule, so that it starts no runs until it is resumed",
+    need=SUBMIT_QUEUE,
+    answer=wire.ScheduleView,
+    headers=(IF_MATCH,),
+    tells=(ETAG,),
+    problems=("version_mismatch",),
+)
+async def pause_schedule(call: Call[wire.PauseRequest, Query]) -> web.Response:
+    schedule_id = call.path("schedule_id")
+    version = version_asked(call.services, call.request, schedule_id)
+    note = call.body.note
+    if note is None:
+        note = find(call.services, schedule_id).note  # empty unless it is paused already
+    await propose(call.services, PauseSchedule(schedule_id, note, version))
+    view = find(call.services, schedule_id)
+    return respond(schedule_answer(view), 200, etag(view))
+
+
+@routes.add(
+    "POST",
+    "/v1/schedules/{schedule_id}/resume",
+    "Resume a schedule with its next occurrence after now",
+    need=SUBMIT_QUEUE,
+    answer=wire.ScheduleResumed,
+    headers=(IF_MATCH,),
+    tells=(ETAG,),
+    problems=("version_mismatch",),
+)
+async def resume_schedule(call: Call[Empty, Query]) -> web.Response:
+    """The response says which occurrences the pause skipped. To run them, backfill that period."""
+    services, schedule_id = call.services, call.path("schedule_id")
+    version = version_asked(services, call.request, schedule_id)
+    missed = await resume(services, find(services, schedule_id), version)
+    view = find(services, schedule_id)
+    return respond(resumed_answer(view, missed), 200, etag(view))

@@ -1,0 +1,349 @@
+"""/v1/templates: stores, lists, tags and deletes templates, and submits work from them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from aiohttp import web
+from msgspec import Meta
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.payload_redaction import hidden_parameter, sees_choices
+from cluster.api.access.principals import WHO
+from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
+from cluster.api.access.role_permissions import (
+    DEFINE_TENANT,
+    OPERATE_TENANT,
+    READ_TENANT,
+    SUBMIT_JOBS,
+)
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Also, Call, Query, ReadQuery, Routes
+from cluster.api.errors import ProblemError, require_level
+from cluster.api.http.request_body_decoding import escape
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs import job_routes
+from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, KEY_TTL, propose
+from cluster.api.pagination import NamesQuery, page_by_name
+from cluster.api.schedules import schedule_routes as schedules
+from cluster.api.schedules.task_defaults_sync import follow_at_once
+from cluster.api.templates.lookup import (
+    find,
+    find_own,
+    is_mine,
+    owner_of,
+    require_free,
+    usable,
+    version_of,
+)
+from cluster.api.templates.validation_and_filling import (
+    check,
+    content_in,
+    filled_request,
+    kept,
+    off_loop,
+    read_content,
+    read_request,
+    tag_of,
+    try_request,
+)
+from cluster.api.workflows import workflow_routes as workflows
+from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.templates import (
+    BYTES_MAX,
+    DeleteTemplate,
+    StoreTemplate,
+    TagTemplate,
+    Template,
+    Templates,
+    TemplateVersion,
+    templates,
+)
+from quorate.wire import templates as wire
+from quorate.wire.base import Page
+from quorate.wire.jobs import JobView
+from quorate.wire.parsing.job_fields import Label, PrintableLabel
+from quorate.wire.parsing.size_limits import COUNT_MAX
+from quorate.wire.schedules import ScheduleView
+from quorate.wire.template_digest import digest_of
+from quorate.wire.template_parameters import NO_CHOICE, Unfit
+from quorate.wire.workflows import WorkflowView
+
+TENANT_BYTES_MAX = BYTES_MAX // 8
+NAMES = {"name": Label, "tag": Label}
+routes = Routes("templates", NAMES)
+ONE = "/v1/templates/{name}"
+
+
+class VersionQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+    """`version` is a version number or a tag. The default is the active version."""
+
+    version: Annotated[str, Meta(max_length=128)] = ""
+
+
+class DeleteQuery(Query, forbid_unknown_fields=True, frozen=True):
+    if_version: Annotated[
+        int,
+        Meta(ge=0, le=COUNT_MAX, description="Delete the template only if this version is active."),
+    ] = 0
+
+
+# -- answers -------------------------------------------------------------------------------------
+
+
+def view_of(services: Services, row: Template, version: TemplateVersion) -> wire.TemplateView:
+    content = content_in(services, row, version)
+    kind = wire.kind_of(content)
+    parameters = {name: _parameter_view(each) for name, each in content.parameters.items()}
+    is_own = is_mine(row)
+    return wire.TemplateView(
+        shown(row.name), kind, version.number, row.active, version.digest, content.description,
+        parameters, getattr(content, kind), _tags(row, version.number) if is_own else [],
+        [*row.shared] if is_own else [], time_field(row.changed_ms),
+        "" if is_own else owner_of(services, row),
+    )  # fmt: skip
+
+
+def _parameter_view(parameter: Any) -> dict[str, Any]:
+    from msgspec import to_builtins
+
+    wanted: dict[str, Any] = to_builtins(parameter)
+    return {"type": "string", **(wanted if WHO.get().sees_payloads else hidden_parameter(wanted))}
+
+
+def _tags(row: Template, number: int) -> list[str]:
+    return [tag for tag, tagged in row.tags.items() if tagged == number]
+
+
+@routes.add("GET", "/v1/templates", "List the templates by name", need=READ_TENANT)
+async def list_templates(call: Call[None, NamesQuery]) -> Page[wire.TemplateView]:
+    """The list includes templates that other tenants share. `shared_by` names their owner."""
+    services = call.services
+    return Page(
+        *await page_by_name(
+            services,
+            call.query,
+            lambda after, limit: usable(templates(services.raft.state), after, limit),
+            lambda row: row.name,
+            lambda row: view_of(services, row, version_of(row, None)),
+        )
+    )
+
+
+@routes.add("GET", ONE, "Show a version of a template", need=READ_TENANT)
+async def get_template(call: Call[None, VersionQuery]) -> wire.TemplateView:
+    row = find(call.services, call.path("name"))
+    return view_of(call.services, row, version_of(row, call.query.version))
+
+
+@routes.add(
+    "GET", f"{ONE}/history", "Show a template's versions and when each was activated",
+    need=READ_TENANT,
+)  # fmt: skip
+async def get_template_history(call: Call[None, ReadQuery]) -> wire.TemplateHistory:
+    row = find_own(call.services, call.path("name"))
+    return wire.TemplateHistory(
+        [
+            wire.TemplateVersionView(
+                each.number, each.digest, time_field(each.created_ms), each.created_by,
+                _tags(row, each.number), each.number == row.active,
+            )
+            for each in reversed(row.versions)
+        ],
+        [
+            wire.ActivationView(each.number, time_field(each.at_ms), each.by, each.reason)
+            for each in reversed(row.activations)
+        ],
+    )  # fmt: skip
+
+
+# -- changes -------------------------------------------------------------------------------------
+
+
+def _is_stored(row: Template, digest: str, wanted: wire.TemplateRequest) -> bool:
+    """Whether storing would change nothing. Applications send their templates at every start."""
+    number = next((each.number for each in row.versions if each.digest == digest), 0)
+    if wanted.source is not None:
+        return number != 0 and row.tags.get(wanted.source) == number
+    return number != 0 and (wanted.draft or number == row.active)
+
+
+def _require_share(table: Templates, size: int) -> None:
+    """Raises ProblemError if the tenant would exceed its share of the memory for templates."""
+    who = WHO.get()
+    if not who.tenant:
+        return
+    used = sum(row.size for row in table.page(who.prefix, "", ADDRESSES_MAX))
+    if used + size > TENANT_BYTES_MAX:
+        raise ProblemError(
+            "quota_exceeded",
+            f"the templates of {who.tenant} may have {TENANT_BYTES_MAX} bytes in total, counting "
+            "all versions: delete unused templates",
+        )
+
+
+async def change(services: Services, command: Any) -> None:
+    require_level(services.raft.feature_level, RELAYS, "templates need")
+    await propose(services, command)
+    if len(services.raft.state.tables.schedule_workflows):
+        await follow_at_once(services, [command.name])
+
+
+@routes.add(
+    "PUT", ONE, "Store a template version and activate it", need=DEFINE_TENANT,
+    problems=("version_mismatch", "feature_level"), places={"name": PrintableLabel},
+)  # fmt: skip
+async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.TemplateView:
+    """A draft is not activated. Content that is already stored keeps its version number."""
+    wanted, services, name = call.body, call.services, own(call.path("name"))
+    table = templates(services.raft.state)
+    require_free(services, call.path("name"))
+    require_below_count_limit("templates", name, table.by_name, ADDRESSES_MAX)
+    if table.find(name) is None:  # Earlier releases accepted any name.
+        check_label(call.path("name"), "/name")
+    if wanted.source is not None and (fault := wire.tag_fault(wanted.source)):
+        raise refuse("/source", fault)
+    content = await off_loop(len(call.raw), kept, wanted)
+    await check(services, read_content(content))
+    digest = await off_loop(len(content), digest_of, content)
+    row, expected = table.find(name), wanted.if_version or 0
+    if row is None or not _is_stored(row, digest, wanted) or expected not in (0, row.active):
+        _require_share(table, len(content))
+        await change(
+            services,
+            StoreTemplate(
+                name,
+                digest,
+                content,
+                WHO.get().label,
+                wanted.reason,
+                wanted.draft,
+                expected,
+                wanted.source or "",
+            ),
+        )
+    row = find_own(services, call.path("name"))
+    stored = next((one for one in row.versions if one.digest == digest), row.versions[-1])
+    return view_of(services, row, stored)
+
+
+@routes.add(
+    "PUT",
+    f"{ONE}/tags/{{tag}}",
+    "Point a tag at a version of a template",
+    need=OPERATE_TENANT,
+    places={**NAMES, "tag": wire.VersionTag},
+)
+async def tag_template(call: Call[wire.TagRequest, Query]) -> wire.TemplateView:
+    """A tagged version is never pruned."""
+    row, tag = find_own(call.services, call.path("name")), call.path("tag")
+    if fault := wire.tag_fault(tag):
+        raise refuse("/tag", fault)
+    version = version_of(row, call.body.version)
+    await change(call.services, TagTemplate(row.name, tag, version.number))
+    return view_of(call.services, find_own(call.services, call.path("name")), version)
+
+
+@routes.add("DELETE", f"{ONE}/tags/{{tag}}", "Remove a tag from a template", need=OPERATE_TENANT)
+async def untag_template(call: Call[None, Query]) -> None:
+    row = find_own(call.services, call.path("name"))
+    await change(call.services, TagTemplate(row.name, call.path("tag"), 0))
+
+
+@routes.add(
+    "DELETE", ONE, "Delete a template; its jobs and schedules are kept", need=OPERATE_TENANT
+)
+async def delete_template(call: Call[None, DeleteQuery]) -> None:
+    row = find_own(call.services, call.path("name"))
+    await change(call.services, DeleteTemplate(row.name, call.query.if_version))
+
+
+# -- use -----------------------------------------------------------------------------------------
+
+
+async def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
+    """Fills in the template and returns its kind, its version and the request. For a bad value,
+    raises ProblemError that names the parameter, its type and the version."""
+    wanted, services = call.body, call.services
+    row = find(services, call.path("name"))
+    version = version_of(row, wanted.version)
+    if wanted.version is None and not row.active:
+        detail = f"template {call.path('name')} has drafts only: activate one, or give `version`"
+        raise ProblemError("conflict", detail)
+    content = content_in(services, row, version)
+    kind, label = wire.kind_of(content), f"{call.path('name')}@{version.number}"
+    try:
+        size, tag = len(version.content) + len(call.raw), tag_of(call.path("name"), version.number)
+        made = await off_loop(
+            size, filled_request, content, wanted.parameters, tag, services.settings
+        )
+    except Unfit as error:
+        parameter = content.parameters.get(error.name)
+        about = f", a parameter of type {parameter.type}" if parameter is not None else ""
+        why = str(error)
+        if why.startswith(NO_CHOICE) and not sees_choices():
+            why = f"{NO_CHOICE} its choices, which this key may not see"
+        detail = f"{error.name:.64}{about} of template {label}: {why}"
+        pointer = f"/parameters/{escape(error.name)}"
+        raise ProblemError("validation", detail, pointer=pointer) from None
+    return kind, version.number, _with_options(kind, made, wanted)
+
+
+def _with_options(kind: str, made: dict[str, Any], wanted: wire.FillRequest) -> dict[str, Any]:
+    """Applies the options of this one submission: its key and its start time."""
+    if wanted.key is not None:
+        made[{"job": "unique_key", "schedule": "id", "workflow": "key"}[kind]] = wanted.key
+    given = {
+        name: value
+        for name in ("run_at", "delay_seconds")
+        if (value := getattr(wanted, name)) is not None
+    }
+    if given and kind != "job":
+        raise ProblemError(
+            "validation",
+            f"a {kind} template has no {next(iter(given))}: this option applies only to templates "
+            "of jobs",
+            pointer=f"/{next(iter(given))}",
+        )
+    return {
+        **{k: v for k, v in made.items() if not given or k not in ("run_at", "delay_seconds")},
+        **given,
+    }
+
+
+@routes.add(
+    "POST", f"{ONE}/preview", "Preview a template with parameter values", need=READ_TENANT,
+)  # fmt: skip
+async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAnswer:
+    """The request is validated as it would be when submitted."""
+    kind, version, made = await fill(call)
+    await try_request(call.services, kind, await read_request(call.services, kind, made))
+    return wire.FilledAnswer(kind, version, made)
+
+
+@routes.add(
+    "POST",
+    f"{ONE}/submit",
+    "Create a job, a schedule or a workflow from a template",
+    need=SUBMIT_JOBS,
+    answer=JobView,
+    status=201,
+    also=(
+        Also(201, ScheduleView, "The schedule, for a schedule template"),
+        Also(201, WorkflowView, "The workflow, for a workflow template"),
+        Also(200, JobView, "The existing job that already has this `key`"),
+    ),
+    headers=(IDEMPOTENCY_KEY, KEY_TTL),
+    problems=("queue_full", "conflict", "idempotency_mismatch"),
+)
+async def submit_template(call: Call[wire.FillRequest, Query]) -> web.StreamResponse:
+    kind, _, made = await fill(call)
+    request = await read_request(call.services, kind, made)
+    as_asked: Call[Any, Query] = Call(call.services, call.request, call.raw, request, call.query)
+    as_asked.proof = call.proof
+    if kind == "job":
+        return await job_routes.submit_job(as_asked)
+    if kind == "schedule":
+        return await schedules.create_schedule(as_asked)
+    return await workflows.submit_workflow(as_asked)

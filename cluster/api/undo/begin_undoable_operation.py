@@ -1,0 +1,90 @@
+"""Creates the undo record for a bulk operation before the operation starts."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Annotated, Any, NamedTuple
+
+from msgspec import Meta
+
+from cluster.actors.proposals.audit_context import SIGNER
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO
+from cluster.api.access.role_permissions import OPERATE_QUEUE, SUBMIT_QUEUE, Need
+from cluster.api.endpoint_framework import Call, Header
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.undo.log import BeginUndo, UndoEntry
+
+# Undoing an action needs the same rights as the action.
+NEEDS: dict[str, Need] = {
+    "cancel jobs": SUBMIT_QUEUE,
+    "retry jobs": SUBMIT_QUEUE,
+    "delete schedule": SUBMIT_QUEUE,
+    "replay dead letters": OPERATE_QUEUE,
+    "purge dead letters": OPERATE_QUEUE,
+    "purge queue": OPERATE_QUEUE,
+}
+
+
+UNDO = Header("X-Quorate-Undo", "For one hour, `POST /v1/undo/` with this id reverses the request.")
+ASKED = Header(
+    UNDO.name,
+    "Send 0 to make the request undoable, or the id from an earlier response to add to that undo.",
+    Annotated[str, Meta(pattern="^[0-9]{1,16}$")],
+)
+
+
+class Opened(NamedTuple):
+    """The id of an undo record, which commands refer to. 0 means that the operation cannot be
+    undone."""
+
+    id: int
+
+    def response_id(self, codes: Collection[int]) -> str | None:
+        """Returns the id for the response, or None if the operation changed nothing."""
+        return str(self.id) if self.id and 0 in codes else None
+
+    @property
+    def headers(self) -> dict[str, str] | None:
+        return {UNDO.name: str(self.id)} if self.id else None
+
+
+NOT_OPENED = Opened(0)
+
+
+def is_own(entry: UndoEntry) -> bool:
+    """Whether the caller may see this undo record. A tenant sees only its own records. A
+    queue-scoped key sees only the records that it created, because others may concern other
+    queues."""
+    who = WHO.get()
+    if who.tenant != entry.tenant and who.tenant:
+        return False
+    return not who.queues or who.has_tenant or entry.by == who.signature
+
+
+async def open_undo(
+    services: Services, action: str, jobs: int, before: str | None = None
+) -> Opened:
+    """Creates an undo record, unless `jobs` is 0. `before` is the id that an earlier request of the
+    same operation got; that record is reused."""
+    if not jobs or services.raft.feature_level < RELAYS:
+        return NOT_OPENED
+    known = services.raft.state.tables.undo_log.entries.get(int(before or 0))
+    if known is not None and known.action == action and is_own(known):
+        return Opened(known.id)
+    command = BeginUndo(action, SIGNER.get(), WHO.get().tenant)
+    return Opened((await propose(services, command)).number)
+
+
+async def open_undo_if_requested(call: Call[Any, Any], action: str) -> Opened:
+    """Creates an undo record for a single-job operation if the request's header asks for one. This
+    is opt-in, because it costs an extra log entry."""
+    asked = call.request.headers.get(UNDO.name)
+    if asked is not None and not (asked.isascii() and asked.isdigit() and len(asked) <= 16):
+        raise ProblemError(
+            "validation",
+            f"{UNDO.name} must be 0, or the value of this header in an earlier response",
+        )
+    return await open_undo(call.services, action, int(asked is not None), asked)

@@ -1,0 +1,354 @@
+"""The unversioned routes for the lab exercises: a thin translation to /v1.
+
+Every submission becomes an ordinary job or schedule of the task `simulate`. With a `name`,
+`job_type` says when the job runs. Without one, `job_type` may be any text and serves as the
+name.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Meta, Raw, Struct, UnsetType
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.role_permissions import READ, READ_PAYLOADS, SUBMIT
+from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes, respond
+from cluster.api.errors import ProblemError
+from cluster.api.http.idempotency import REPLAYED
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.job_rendering import NULL, time_field, worker_text
+from cluster.api.jobs.lookup_and_listing import find_job, page, parse_job_id
+from cluster.api.jobs.peer_lookup import AppliedButNotLocalError, NotInLocalHistoryError
+from cluster.api.jobs.request_to_job_groups import definition_payload, group_of
+from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, ids_of, request_key, submit
+from cluster.api.nodes.stats import stats_of
+from cluster.api.schedules import schedule_routes
+from cluster.api.workers.list_and_drain_routes import worker_answer
+from cluster.machine import views
+from cluster.machine.jobs import lifecycle
+from cluster.machine.views import JobFilter, JobView, ScheduleView
+from quorate.wire.base import JsonValue, Time
+from quorate.wire.cross_field_rules import (
+    ABSENT,
+    GIVEN,
+    Broken,
+    Rule,
+    Rules,
+    Schema,
+    any_given,
+    not_both,
+    unless,
+    with_fields,
+)
+from quorate.wire.cross_field_rules import NULL as LEFT_OUT
+from quorate.wire.jobs import Delay, JobRequest
+from quorate.wire.parsing.job_fields import Label, Priority, Retries, RetryRequest
+from quorate.wire.schedules import ScheduleRequest
+from quorate.wire.stats import StatsAnswer
+from quorate.wire.workers import WorkerView
+
+routes = Routes("lab")
+
+LIST_MAX = 500
+TASK = "simulate"
+TYPES = ("immediate", "delayed", "recurring")
+RETRY = RetryRequest(base_seconds=2, jitter=False)  # 2 to the power of the attempt
+
+
+NO_TYPE = "this field is required: immediate, delayed or recurring"
+
+
+def _misfit(request: Any) -> Broken | None:
+    """Returns the error if `job_type` contradicts the timing fields or lacks one, or else None."""
+    job_type, has_name = request.job_type, request.name is not UNSET
+    is_delayed = request.delay_seconds is not None
+    is_recurring = request.cron_expression is not None
+    if job_type is UNSET:
+        return None
+    if job_type == "delayed" and not is_delayed and not is_recurring:
+        return "/delay_seconds", "a delayed job needs this field"
+    if job_type == "recurring" and not is_recurring:
+        return "/cron_expression", "a recurring job needs this field"
+    if not has_name:
+        return None
+    if job_type not in TYPES:
+        return "/job_type", f"there is no job type {job_type!r}: use {', '.join(TYPES)}"
+    if is_delayed and job_type != "delayed":
+        return "/delay_seconds", (
+            f"only a delayed job may have this field, and this job's type is {job_type}"
+        )
+    if is_recurring and job_type != "recurring":
+        return "/cron_expression", (
+            f"only a recurring job may have this field, and this job's type is {job_type}"
+        )
+    return None
+
+
+def _of_type(name: str, **times: Schema) -> Schema:
+    """Returns the JSON schema of one job type with its timing fields."""
+    fields = dict.fromkeys(("delay_seconds", "cron_expression"), LEFT_OUT) | times
+    fields["job_type"] = {"const": name}
+    return with_fields(fields, *times, "job_type")
+
+
+FITS_TYPE: Schema = {
+    "anyOf": [
+        unless({"job_type": ABSENT}),
+        _of_type("immediate"),
+        _of_type("delayed", delay_seconds=GIVEN),
+        _of_type("recurring", cron_expression=GIVEN),
+        # Without a name, `job_type` serves as the name and may be any text.
+        unless({"name": ABSENT, "job_type": {"not": {"enum": ["delayed", "recurring"]}}}),
+    ]
+}
+
+
+class LabJobRequest(Struct, forbid_unknown_fields=True):
+    """A job of the lab: `immediate`, `delayed` (by `delay_seconds`) or `recurring` (by
+    `cron_expression`). Without a `name`, `job_type` may be any text, and what else is given says
+    when the job runs. A failed attempt is repeated after 2, 4, 8 ... seconds."""
+
+    RULES = Rules(
+        any_given("name", "job_type", told=NO_TYPE, at="/job_type"),
+        not_both("delay_seconds", "cron_expression"),
+        Rule(_misfit, lambda kind: FITS_TYPE),
+    )
+
+    name: Label | UnsetType = UNSET
+    job_type: Label | UnsetType = UNSET
+    execution_time_ms: Annotated[int, Meta(ge=0, le=86_400_000)] = 100
+    fail_rate: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    delay_seconds: Delay | None = None
+    cron_expression: str | None = None
+    priority: Priority = 5
+    max_retries: Retries = 3
+    payload: Annotated[Raw | UnsetType, Meta(description="Any JSON value, kept with the job.")] = (
+        UNSET
+    )
+
+
+class LabPayload(Struct):
+    """The payload of a `simulate` job, from which the lab's fields are read back."""
+
+    job_type: str = ""
+    execution_time_ms: Any = None
+    fail_rate: Any = None
+    payload: Raw | UnsetType = UNSET
+    name: str | UnsetType = UNSET
+
+
+class LabJob(Struct):
+    """A job as the lab's exercises read it."""
+
+    id: str
+    job_id: str
+    name: str
+    job_type: str
+    payload: JsonValue
+    status: str
+    priority: int
+    attempt: int
+    max_retries: int
+    worker_id: str | None
+    created_at: Time | None
+    scheduled_at: Time | None
+    next_run: Time | None
+    started_at: Time | None
+    finished_at: Time | None
+    error_message: str | None
+    execution_time_ms: Any
+    fail_rate: Any
+    cron_expression: str | None
+    run_count: int | None
+    last_job_id: str | None
+
+
+class LabQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+    status: Literal["", "pending", "running", "completed", "failed", "cancelled", "skipped"] = ""
+    limit: Annotated[int, Meta(ge=1, le=LIST_MAX)] = LIST_MAX
+
+
+_decode_payload = msgspec.json.Decoder(LabPayload).decode
+
+
+def _parts(payload: bytes, task: str) -> LabPayload:
+    """Reads the lab's fields from a payload. A job of another task shows its task name as its type,
+    and its whole payload."""
+    try:
+        parts = _decode_payload(payload)
+    except (msgspec.DecodeError, RecursionError):
+        parts = LabPayload()
+    if not parts.job_type:
+        return LabPayload(task, parts.execution_time_ms, parts.fail_rate, Raw(payload), task)
+    if parts.name is UNSET:
+        parts.name = parts.job_type
+    return parts
+
+
+def _shown(parts: LabPayload) -> Raw:
+    return parts.payload if isinstance(parts.payload, Raw) else NULL
+
+
+def _job(services: Services, view: JobView) -> LabJob:
+    parts = _parts(plain(services, view.payload), view.spec.name)
+    waits = view.state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
+    due = time_field(view.run_at_ms)
+    return LabJob(
+        id=str(view.id),
+        job_id=str(view.id),
+        name=str(parts.name),
+        job_type=parts.job_type,
+        payload=_shown(parts),
+        status=lifecycle.STATUS[view.state],
+        priority=view.spec.priority,
+        attempt=view.attempt,
+        max_retries=view.spec.max_retries,
+        worker_id=worker_text(view.worker_id),
+        created_at=time_field(view.created_ms),
+        scheduled_at=due,
+        next_run=due if waits else None,
+        started_at=time_field(view.started_ms),
+        finished_at=time_field(view.finished_ms),
+        error_message=view.error_message or None,
+        execution_time_ms=parts.execution_time_ms,
+        fail_rate=parts.fail_rate,
+        cron_expression=None,
+        run_count=None,
+        last_job_id=None,
+    )
+
+
+def _recurring(services: Services, view: ScheduleView) -> LabJob:
+    parts = _parts(plain(services, view.payload), view.spec.name)
+    return LabJob(
+        id=view.id,
+        job_id=view.id,
+        name=str(parts.name),
+        job_type=parts.job_type,
+        payload=_shown(parts),
+        status="paused" if view.paused else "pending",
+        priority=view.spec.priority,
+        attempt=0,
+        max_retries=view.spec.max_retries,
+        worker_id=None,
+        created_at=time_field(view.created_ms),
+        scheduled_at=time_field(view.next_fire_ms),
+        next_run=time_field(view.next_fire_ms),
+        started_at=time_field(view.last_fire_ms),
+        finished_at=None,
+        error_message=None,
+        execution_time_ms=parts.execution_time_ms,
+        fail_rate=parts.fail_rate,
+        cron_expression=view.plan.triggers[0].cron or None,
+        run_count=view.run_count,
+        last_job_id=str(view.last_job_id) if view.last_job_id else None,
+    )
+
+
+def _type_of(request: LabJobRequest) -> str:
+    if request.job_type is not UNSET:
+        return str(request.job_type)
+    if request.cron_expression is not None:
+        return "recurring"
+    return "immediate" if request.delay_seconds is None else "delayed"
+
+
+def _payload(request: LabJobRequest) -> Raw:
+    parts = LabPayload(
+        _type_of(request), request.execution_time_ms, request.fail_rate, request.payload,
+        request.name,
+    )  # fmt: skip
+    return Raw(encode_json(parts))
+
+
+@routes.add(
+    "POST",
+    "/jobs",
+    "Submit a simulated job",
+    need=SUBMIT,
+    answer=LabJob,
+    status=201,
+    headers=(IDEMPOTENCY_KEY,),
+    problems=("queue_full",),
+)
+async def submit_lab_job(call: Call[LabJobRequest, Query]) -> web.Response:
+    request, services = call.body, call.services
+    key = request_key(call.request, call.raw, services)
+    if request.cron_expression is not None:
+        return await _submit_recurring(call, request)
+    job = JobRequest(
+        name=TASK,
+        payload=_payload(request),
+        priority=request.priority,
+        delay_seconds=request.delay_seconds,
+        max_retries=request.max_retries,
+        retry=RETRY,
+    )
+    group = group_of(job, services.clock.now_ms(), services.settings)
+    group.payloads.append(definition_payload(job, services.settings))
+    result = await submit(services, [group], key)
+    job_id = ids_of(result)[0]
+    headers = {"Location": f"/jobs/{job_id}", **(REPLAYED if result.replayed else {})}
+    try:
+        shown = _job(services, await find_job(services, job_id))
+    except NotInLocalHistoryError:
+        raise AppliedButNotLocalError(headers["Location"], 201, headers) from None
+    if not result.replayed:
+        # The job may have started already, but the exercises expect a pending job.
+        shown.status, shown.attempt, shown.worker_id = "pending", 0, None
+        shown.started_at = shown.finished_at = shown.error_message = None
+    return respond(shown, 201, headers)
+
+
+async def _submit_recurring(
+    call: Call[LabJobRequest, Query], request: LabJobRequest
+) -> web.Response:
+    schedule = ScheduleRequest(
+        name=TASK,
+        schedule=request.cron_expression,
+        payload=_payload(request),
+        priority=request.priority,
+        max_retries=request.max_retries,
+        retry=RETRY,
+    )
+    key = request_key(call.request, call.raw, call.services)
+    try:
+        view, replayed = await schedule_routes.put(call.services, schedule, key)
+    except ProblemError as problem:
+        if problem.pointer == "/schedule":
+            problem.pointer = "/cron_expression"
+        raise
+    headers = {"Location": f"/jobs/{view.id}", **(REPLAYED if replayed else {})}
+    return respond(_recurring(call.services, view), 201, headers)
+
+
+@routes.add("GET", "/jobs", "List jobs, newest first", need=READ_PAYLOADS, past=True)
+async def list_lab_jobs(call: Call[None, LabQuery]) -> list[LabJob]:
+    wanted = JobFilter(call.query.status)
+    found, _ = await page(call.services, wanted, 0, call.query.limit)
+    return [_job(call.services, view) for view in found]
+
+
+@routes.add("GET", "/jobs/{job_id}", "Show a job or schedule", need=READ_PAYLOADS)
+async def get_lab_job(call: Call[None, Query]) -> LabJob:
+    job_id = call.path("job_id")
+    view = views.schedule(call.services.raft.state, job_id)
+    if view is not None:
+        return _recurring(call.services, view)
+    return _job(call.services, await find_job(call.services, parse_job_id(job_id)))
+
+
+@routes.add("GET", "/stats", "Count jobs, queues and workers", need=READ, answer=StatsAnswer)
+async def get_lab_stats(call: Call[None, Query]) -> bytes:
+    return await stats_of(call.services)
+
+
+@routes.add("GET", "/workers", "List workers", need=READ)
+async def list_lab_workers(call: Call[None, Query]) -> list[WorkerView]:
+    services: Services = call.services
+    found = views.workers(services.raft.state, 0, LIST_MAX)
+    return [worker_answer(services, view) for view in found]

@@ -1,0 +1,135 @@
+"""/v1/workers: the routes that list, show, drain and deregister workers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import WHO
+from cluster.api.access.queue_scope import sees_worker
+from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
+from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.endpoint_framework import Call, Empty, Query, Routes
+from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.lookup_and_listing import (
+    decode_cursor,
+    encode_cursor,
+    fitting_answers,
+    parse_worker_id,
+)
+from cluster.api.shared_query_types import WorkersQuery
+from cluster.machine import views
+from cluster.machine.views import WorkerView
+from quorate.wire import workers as wire
+
+RUNNING_SHOWN_MAX = 10_000  # job ids; a worker may hold twenty times as many
+
+routes = Routes("workers")
+
+
+def unknown_worker(worker_id: int) -> ProblemError:
+    return ProblemError(
+        "unknown_worker",
+        f"no worker has the id w{worker_id}; a worker that had it must register again",
+    )
+
+
+def is_without_key(services: Services, worker_id: int) -> bool:
+    """Returns whether API keys are required and this worker has none. Such a worker runs only until
+    the grace period ends."""
+    is_on = views.opening(services.raft.state) is not None
+    return is_on and services.registry.lacks_key(worker_id)
+
+
+def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
+    """Returns the API representation of a worker. Only the leader knows its liveness."""
+    text_id, spec = f"w{view.id}", view.spec
+    seen_ms = services.registry.last_seen_ms(view.id)
+    blocked_seconds = services.registry.blocked_seconds(view.id)
+    is_there = services.registry.is_connected(view.id) or blocked_seconds is not None
+    cpu_cores, memory_bytes = services.registry.usage(view.id)
+    if view.draining:
+        status = "draining"
+    elif seen_ms is not None and not is_there:
+        status = "lost"
+    else:
+        status = "active"
+    return wire.WorkerView(
+        worker_id=text_id,
+        id=text_id,
+        name=spec.name,
+        status=status,
+        slots=spec.slots,
+        running=len(view.running),
+        running_jobs=[*map(str, view.running[:RUNNING_SHOWN_MAX])],
+        queues=[*map(shown, spec.queues)],
+        tasks=spec.tasks,  # type: ignore[arg-type]  # a tuple is written like a list
+        labels=spec.labels,
+        last_seen_at=time_field(seen_ms or 0),
+        registered_at=time_field(view.registered_ms),
+        address=spec.address or None,
+        protocol=spec.protocol,
+        blocked_seconds=blocked_seconds,
+        overrunning_jobs=[str(job_id) for job_id in services.registry.overrunning_jobs(view.id)],
+        without_key=is_without_key(services, view.id),
+        cpu_cores=cpu_cores,
+        memory_bytes=memory_bytes,
+    )
+
+
+def parse_own(call: Call[Any, Any]) -> int:
+    """Returns the worker id in the URL. Raises unknown_worker if the caller may not see it."""
+    worker_id = parse_worker_id(call.path("worker_id"))
+    if WHO.get().queues and not sees_worker(call.services, worker_id):
+        raise unknown_worker(worker_id)
+    return worker_id
+
+
+def find_worker(services: Services, worker_id: int) -> WorkerView:
+    """Returns the worker with this id. Raises unknown_worker."""
+    view = views.worker(services.raft.state, worker_id)
+    if view is None:
+        raise unknown_worker(worker_id)
+    return view
+
+
+@routes.add("GET", "/v1/workers", "List workers in order of registration", need=READ_QUEUE)
+async def list_workers(call: Call[None, WorkersQuery]) -> wire.WorkersAnswer:
+    limit, after_id = call.query.limit, decode_cursor(call.query.cursor)
+    found = views.workers(call.services.raft.state, after_id, limit + 1, WHO.get().seen)
+    answers = (worker_answer(call.services, view) for view in found[:limit])
+    shown = await fitting_answers(call.services, answers)
+    more = len(shown) < len(found)
+    return wire.WorkersAnswer(shown, encode_cursor(found[len(shown) - 1].id) if more else None)
+
+
+@routes.add("GET", "/v1/workers/{worker_id}", "Show a worker", need=READ_QUEUE)
+async def get_worker(call: Call[None, Query]) -> wire.WorkerView:
+    view = find_worker(call.services, parse_own(call))
+    return worker_answer(call.services, view)
+
+
+@routes.add(
+    "POST",
+    "/v1/workers/{worker_id}/drain",
+    "Drain a worker: it gets no new jobs, finishes its running ones and exits",
+    need=LEAVE,
+)
+async def drain_worker(call: Call[Empty, Query]) -> wire.WorkerView:
+    worker_id = parse_own(call)
+    if not await call.services.registry.drain(worker_id):
+        raise unknown_worker(worker_id)
+    return worker_answer(call.services, find_worker(call.services, worker_id))
+
+
+@routes.add(
+    "DELETE",
+    "/v1/workers/{worker_id}",
+    "Deregister a worker; its running jobs go to other workers",
+    need=LEAVE,
+)
+async def remove_worker(call: Call[None, Query]) -> None:
+    worker_id = parse_own(call)
+    if not await call.services.registry.leave(worker_id):
+        raise unknown_worker(worker_id)

@@ -1,0 +1,43 @@
+"""PUT /v1/jobs/{job_id}/used: replaces a running job's estimated rate-limit costs with the actual
+ones."""
+
+from __future__ import annotations
+
+from cluster.api.access.role_permissions import REPORT
+from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.jobs.lookup_and_listing import unknown_job
+from cluster.api.workers.polling import report_of
+from cluster.machine import views
+from cluster.machine.command_results import Rejected
+from cluster.machine.feature_level_support import SHARING
+from cluster.machine.jobs.change_commands import CorrectCost
+from cluster.machine.jobs.keys.rate_limit_cost_correction import loses_places
+from quorate.wire.workers import UsedRequest
+
+routes = Routes("workers")
+
+
+@routes.add(
+    "PUT",
+    "/v1/jobs/{job_id}/used",
+    "Report a running job's actual cost under the rate limits of its keys",
+    need=REPORT,
+    problems=("stale_attempt", "feature_level"),
+)
+async def correct_costs(call: Call[UsedRequest, Query]) -> None:
+    services, (worker_id, job_id, attempt) = call.services, report_of(call)
+    require_level(services.raft.feature_level, SHARING, "costs of jobs need")
+    for name, cost in call.body.used.items():
+        if loses_places(services.raft.state, job_id):
+            return  # The estimate remains in effect.
+        command = CorrectCost(worker_id, job_id, attempt, own(name), cost)
+        result = await services.proposer.propose(command)
+        if result is Rejected.UNKNOWN_KEY:
+            text = "the job has no such key: name it in `keys` when you submit it"
+            raise ProblemError("validation", text, pointer=f"/used/{name}")
+        if result is Rejected.STALE_ATTEMPT and not views.is_known(services.raft.state, job_id):
+            raise unknown_job(job_id)
+        if isinstance(result, Rejected):
+            raise refusal(result)

@@ -1,0 +1,164 @@
+"""Converts a stored `SubmitWorkflow` back into the request that submits it again.
+
+The log has only the plans that `plans_of` built, so this module is the inverse of that and of
+`nested`. It checks its result by building the plans again. A workflow with a feature that this
+module does not know is therefore reported as not convertible, and never submitted with changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+from msgspec import Raw
+from msgspec.structs import replace
+
+from cluster.api.errors import ProblemError
+from cluster.api.job_rendering import seconds_or_none, time_text
+from cluster.api.schedules.callback_and_lock_conversion import callback_answer
+from cluster.api.workflows.validate_and_plan_steps import plans_of
+from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.jobs.created_by_tag import split_tags
+from cluster.machine.jobs.links.commands import Callback
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, SubmitWorkflow, Wait
+from cluster.settings import Settings
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
+from quorate.wire.parsing.trace_context_in_payload import split_origin
+from quorate.wire.workflows import WorkflowRequest
+
+Fields = dict[str, Any]
+Decrypt = Callable[[bytes], bytes]
+
+PAYLOAD_BYTES_MAX = 4 << 20  # The cluster applies its own limit when the request is submitted.
+_fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
+
+
+def request_of(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
+    """Return the request, or None if no request gives the same plans. Its JSON has no line breaks.
+    Names keep their tenant's prefix, so the request needs an API key without a tenant."""
+    plans = _comparable(command.steps, decrypt)
+    request = _given(
+        name=command.name,
+        steps=_steps(plans, ""),
+        key=command.key,
+        key_ttl_seconds=command.key and seconds_or_none(command.key_ttl_ms),
+        timeout_seconds=seconds_or_none(command.timeout_ms),
+    )
+    if (logical := getattr(command, "logical", None)) is not None:
+        request["logical_time"] = _given(
+            nominal_at=time_text(logical.nominal_ms), interval_start=time_text(logical.start_ms),
+            timezone=logical.timezone, schedule_id=logical.schedule_id,
+        )  # fmt: skip
+    try:
+        decoded = msgspec.json.decode(msgspec.json.encode(request), type=WorkflowRequest)
+        again = at_once(plans_of(decoded, Settings(payload_max_bytes=PAYLOAD_BYTES_MAX)))
+    except (ProblemError, msgspec.MsgspecError):
+        return None
+    return request if _comparable(again, lambda text: text) == plans else None
+
+
+def _given(**fields: Any) -> Fields:
+    return {name: value for name, value in fields.items() if value}
+
+
+# Plans in a form that can be compared -------------------------------------------------------------
+
+
+def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
+    """Return the plans with one decrypted text as their payload, and without their creator and
+    trace context, which belong to the first submission."""
+
+    def plain(text: bytes) -> bytes:
+        return split_origin(decrypt(text))[0].replace(b"\n", b" ").replace(b"\r", b" ")
+
+    def callback(stored: Callback | None) -> Callback | None:
+        return stored and replace(
+            stored, spec=_anonymous(stored.spec), opening=plain(stored.opening),
+            on_success=callback(stored.on_success), on_failure=callback(stored.on_failure),
+        )  # fmt: skip
+
+    return [
+        replace(
+            plan,
+            # The options of a step that stands for a nested workflow have no effect.
+            spec=JobSpec("") if plan.is_whole else _anonymous(plan.spec),
+            texts=(plain(_payload(plan, plans)),),
+            items=plain(plan.items),
+            undo=callback(plan.undo),
+            on_success=callback(plan.on_success),
+            on_failure=callback(plan.on_failure),
+        )
+        for plan in plans
+    ]
+
+
+def _anonymous(spec: JobSpec) -> JobSpec:
+    return replace(spec, tags=split_tags(spec)[0])
+
+
+def _payload(plan: StepPlan, plans: Sequence[StepPlan]) -> bytes:
+    parts = [plan.texts[0]]
+    for source, text in zip(plan.inputs, plan.texts[1:], strict=True):
+        if source == ITEM:
+            parts.append(b'{"$item":true}')
+        else:
+            kind, place = (b"output", source) if source >= 0 else (b"outcome", -2 - source)
+            parts.append(b'{"$%b":"%b"}' % (kind, plans[place].id.encode()))
+        parts.append(text)
+    return b"".join(parts)
+
+
+# Steps --------------------------------------------------------------------------------------------
+
+
+def _steps(plans: Sequence[StepPlan], prefix: str) -> list[Fields]:
+    """Return the steps of the nested workflow with this prefix, or of the outermost one for ""."""
+    inside = [plan for plan in plans if plan.id.startswith(prefix)]
+    nested = tuple(f"{plan.id}." for plan in inside if plan.is_whole)
+    steps = []
+    for plan in inside:
+        if plan.id.startswith(nested):
+            continue
+        if plan.is_whole:
+            fields: Fields = {"workflow": _steps(plans, f"{plan.id}.")}
+            # The first step of a nested workflow has inherited that workflow's dependencies.
+            waiting = next(each for each in inside if each.id.startswith(f"{plan.id}."))
+        else:
+            fields = _wait(plan, plan.wait) if plan.wait is not None else _job(plan, plans, prefix)
+            waiting = plan
+        after = [edge for edge in waiting.after if plans[edge.step].id.startswith(prefix)]
+        edges = [_edge(edge, plans[edge.step].id.removeprefix(prefix)) for edge in after]
+        links = _given(after=edges, join=edges and waiting.join)
+        steps.append({"id": plan.id.removeprefix(prefix), **fields, **links})
+    return steps
+
+
+def _edge(edge: Edge, step_id: str) -> Fields:
+    fields = _given(step=step_id, on=edge.on, at_least=edge.at_least)
+    if (when := edge.when) is not None:
+        fields["when"] = {"pointer": when.pointer, "op": when.comparison, "value": when.value}
+    return fields
+
+
+def _wait(plan: StepPlan, wait: Wait) -> Fields:
+    limit = {"timeout_seconds" if wait.event else "seconds": seconds_or_none(wait.limit_ms)}
+    wanted = _given(event=wait.event, consume=wait.takes, until=time_text(wait.until_ms), **limit)
+    return {"queue": plan.spec.queue, "wait_for": wanted}
+
+
+def _job(plan: StepPlan, plans: Sequence[StepPlan], prefix: str) -> Fields:
+    options = Callback(
+        plan.spec, b"{", plan.queue_timeout_ms, plan.total_timeout_ms, plan.on_success,
+        plan.on_failure, plan.needs,
+    )  # fmt: skip
+    fields: Fields = _fields_of(msgspec.json.encode(callback_answer(options)))
+    del fields["payload"]
+    if plan.texts[0] != ABSENT:
+        fields["payload"] = Raw(plan.texts[0])
+    if plan.each is not None:
+        fields["each"] = plans[plan.each].id.removeprefix(prefix)
+    elif plan.items:
+        fields["each"] = Raw(plan.items)
+    return fields | _given(max_parallel=plan.max_parallel, undo=callback_answer(plan.undo))

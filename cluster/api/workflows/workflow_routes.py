@@ -1,0 +1,475 @@
+"""/v1/workflows: submits, shows, cancels, retries, pauses and resumes workflows."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from typing import Annotated, Any, Literal
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from cluster.actors.payloads.tenant_key_cache import KeyMissing
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.error_redaction import shown_cause
+from cluster.api.access.follow_up_queue_scope import require_follow_ups
+from cluster.api.access.principals import WHO
+from cluster.api.access.queue_scope import key_as_given, stored_workflow_key
+from cluster.api.access.response_decryption import plain
+from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
+from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.endpoint_framework import Also, Call, Empty, Query, Routes, respond
+from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.http.client_disconnect import while_connected
+from cluster.api.http.idempotency import REPLAYED
+from cluster.api.job_rendering import output_json, reason_of, time_field
+from cluster.api.jobs.admission import admit, room_for_jobs
+from cluster.api.jobs.declared_task_defaults import with_defaults
+from cluster.api.jobs.job_dependencies import require_links
+from cluster.api.jobs.lookup_and_listing import beginning, decode_cursor, encode_cursor, find_job
+from cluster.api.jobs.request_to_job_groups import logical_time_of, ms
+from cluster.api.jobs.write_route_helpers import (
+    IDEMPOTENCY_KEY,
+    KEY_TTL,
+    earlier_result_if_full,
+    propose,
+    request_key,
+)
+from cluster.api.shared_query_types import PageQuery, WaitQuery
+from cluster.api.workflows.event_secret_escaping import quote_event_data
+from cluster.api.workflows.validate_and_plan_steps import plans_of
+from cluster.machine import views as job_views
+from cluster.machine.command_results import Rejected, Submitted
+from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, ISOLATION
+from cluster.machine.workflows import views
+from cluster.machine.workflows.commands import (
+    CancelWorkflow,
+    PauseWorkflow,
+    RetryWorkflow,
+    StepPlan,
+    SubmitDatedWorkflow,
+    SubmitWorkflow,
+)
+from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
+from quorate.wire import workflows as wire
+from quorate.wire.base import Page
+from quorate.wire.parsing.job_fields import Instant
+from quorate.wire.parsing.trace_context_in_payload import split_origin
+
+routes = Routes("workflows")
+
+LOOKUPS_MAX = 100  # The most outputs that one response reads from the history.
+LISTED_BYTES_MAX = 64 << 10  # A list neither shows nor searches a larger payload.
+PREVIEW_BYTES = 500
+
+
+class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
+    status: Literal["", wire.Status] = ""
+    name: str = ""
+    search: Annotated[
+        str,
+        Meta(max_length=1_000, description="Text in the name, key or `payload`, in any case."),
+    ] = ""
+    template: Annotated[str, Meta(description="A template's name, or name@version.")] = ""
+    since: Annotated[Instant | None, Meta(description="Started at or after this time.")] = None
+    until: Annotated[Instant | None, Meta(description="Started before this time.")] = None
+    schedule: Annotated[str, Meta(description="Only the runs of this schedule.")] = ""
+
+
+@routes.add(
+    "POST",
+    "/v1/workflows",
+    "Submit a workflow (a DAG of jobs)",
+    need=SUBMIT_JOBS,
+    answer=wire.WorkflowView,
+    status=201,
+    also=(Also(200, wire.WorkflowView, "The existing workflow that already has this `key`"),),
+    headers=(IDEMPOTENCY_KEY, KEY_TTL),
+    problems=("queue_full", "idempotency_mismatch", "feature_level"),
+)
+async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Response:
+    request, services = call.body, call.services
+    require_links(services)
+    key = request_key(call.request, call.raw, services)
+    quote_event_data(services, request)
+    fill = partial(with_defaults, services)
+    plans = await Slices(services.clock).run(plans_of(request, services.settings, fill))
+    require_supported_features(services, request, plans)
+    command = SubmitWorkflow(
+        request.name, plans, stored_workflow_key(request.key or ""), *key,
+        timeout_ms=ms(request.timeout_seconds or 0), key_ttl_ms=_key_ttl_ms(services, request),
+    )  # fmt: skip
+    if request.logical_time is not None:
+        logical = logical_time_of(request.logical_time)
+        command = SubmitDatedWorkflow(**msgspec.structs.asdict(command), logical=logical)
+    result: Submitted
+    try:
+        wanted = Counter(plan.spec.queue for plan in plans if plan.has_job)
+        admit(services, wanted)
+        async with room_for_jobs(services, len(plans), wanted):
+            result = await propose(services, command)
+    except ProblemError as problem:
+        if (answered := await earlier_result_if_full(services, key, problem)) is None:
+            raise
+        result = answered
+    headers = {"Location": f"/v1/workflows/{result.first}"}
+    if result.replayed:
+        headers.update(REPLAYED)
+    view = views.workflow(services.raft.state, result.first)
+    if view is None and views.end_of_key(services.raft.state, command.key)[0]:
+        return respond(await _forgotten(services, command, request, result.first), 200, headers)
+    answer = await workflow_answer(services, _seen(view, str(result.first)))
+    return respond(answer, 201 if result.count else 200, headers)
+
+
+def _key_ttl_ms(services: Services, request: wire.WorkflowRequest) -> int:
+    """Returns how long the workflow's key is kept. The default is `idempotency_ttl_seconds`."""
+    ttl_s = request.key_ttl_seconds
+    if request.key is None:
+        return 0
+    if ttl_s is not None:
+        require_level(services.raft.feature_level, HOLDS, "`key_ttl_seconds` needs")
+    elif services.raft.feature_level < HOLDS:
+        return 0
+    return ms(services.settings.idempotency_ttl_seconds if ttl_s is None else ttl_s)
+
+
+async def _forgotten(
+    services: Services, command: SubmitWorkflow, request: wire.WorkflowRequest, workflow_id: int
+) -> wire.WorkflowView:
+    """Builds the response for a pruned workflow whose key is still known, from the job history."""
+    end, results = views.end_of_key(services.raft.state, command.key)
+    status: Any = end
+    specs = {plan.id: plan.spec for plan in command.steps}
+    steps = []
+    for step_id, job_id in results:
+        spec = specs.get(step_id, command.steps[0].spec)
+        output = output_json(await _output(services, job_id) if job_id else None)
+        steps.append(wire.StepView(
+            step_id, spec.name, shown(spec.queue), "completed", None, [], 0, None,
+            str(job_id) if job_id else None, None, None, output, None, [], None,
+        ))  # fmt: skip
+    message = "the workflow has finished, and only the results of its final steps are kept"
+    head = (str(workflow_id), request.name, request.key, status, message)
+    return wire.WorkflowView(*head, created_at=None, deadline=None, finished_at=None, steps=steps)
+
+
+def require_supported_features(
+    services: Services, request: wire.WorkflowRequest, plans: Sequence[StepPlan]
+) -> None:
+    """Raises ProblemError if the workflow needs a higher feature level, or has a condition on an
+    encrypted output."""
+    judged = {edge.step for plan in plans for edge in plan.after if edge.when is not None}
+    if judged or request.timeout_seconds:
+        message = "conditions on outputs, and timeouts of workflows, need"
+        require_level(services.raft.feature_level, CORRECTIONS, message)
+    if request.logical_time is not None:
+        require_level(services.raft.feature_level, ISOLATION, "`logical_time` needs")
+    if any(plan.is_followed for plan in plans):
+        message = "steps with `on_success` or `on_failure` need"
+        require_level(services.raft.feature_level, HOLDS, message)
+    if any(plan.wait is not None and plan.wait.takes for plan in plans):
+        require_level(services.raft.feature_level, HOLDS, "steps that consume events need")
+    for step in map(plans.__getitem__, judged):
+        if services.data_keys.sealing(step.spec.queue) is not None:
+            raise ProblemError(
+                "validation",
+                f"the output of step {step.id!r} is encrypted, so a condition cannot read it: "
+                "check the output in a step instead, and let that step fail",
+            )
+
+
+@routes.add("GET", "/v1/workflows", "List workflows, newest first", need=READ_QUEUE)
+async def list_workflows(call: Call[None, WorkflowsQuery]) -> Page[wire.WorkflowSummary]:
+    query = call.query
+    items: list[wire.WorkflowSummary] = []
+    before_id, state = decode_cursor(query.cursor), call.services.raft.state
+    seen, slices = WHO.get().seen, Slices(call.services.clock)
+    since_ms = round(query.since.timestamp() * 1000) if query.since else 0
+    until_ms = round(query.until.timestamp() * 1000) if query.until else math.inf
+    for view in views.workflows(state, before_id, query.status, query.name, seen):
+        await slices.step()
+        if view is None or not since_ms <= view.created_ms < until_ms:
+            continue
+        if query.schedule and view.schedule_id != own(query.schedule):
+            continue
+        if (summary := _listed(call.services, view, query)) is None:
+            continue
+        if len(items) == query.limit:
+            return Page(items, encode_cursor(int(items[-1].id)))
+        items.append(summary)
+    return Page(items, None)
+
+
+def _listed(
+    services: Services, view: views.WorkflowSummary, query: WorkflowsQuery
+) -> wire.WorkflowSummary | None:
+    """Returns a workflow's entry in the list, or None if `template` or `search` excludes it."""
+    template = views.template_of(services.raft.state, view.id)
+    if query.template and query.template not in (template, template.rpartition("@")[0]):
+        return None
+    payload = _start_payload(services, view.id)
+    if view.logical is not None:
+        payload = view.logical.filled(payload)
+    if query.search:
+        texts = (view.name, key_as_given(view.key), payload.decode(errors="replace"))
+        if not any(query.search.casefold() in text.casefold() for text in texts):
+            return None
+    preview = output_json(beginning(services, payload, PREVIEW_BYTES) if payload else None)
+    return wire.WorkflowSummary(
+        **head(view), steps=view.steps, payload=preview, template=template or None
+    )
+
+
+def _start_payload(services: Services, workflow_id: int) -> bytes:
+    """Returns the decrypted arguments of a workflow, or b"" if the list cannot show them. A key
+    that may not see payloads gets b"", so that it cannot learn them by searching."""
+    payload = views.start_payload(services.raft.state, workflow_id)
+    if not WHO.get().sees_payloads or len(payload) > LISTED_BYTES_MAX:
+        return b""
+    try:
+        return split_origin(plain(services, payload))[0]
+    except KeyMissing:
+        return b""  # One tenant's missing key must not hide the workflows of all others.
+
+
+@routes.add(
+    "GET",
+    "/v1/workflows/{workflow_id}",
+    "Show a workflow; with `wait`, long-poll until it has finished",
+    need=READ_QUEUE,
+    patience_s=330.0,
+)
+async def get_workflow(call: Call[None, WaitQuery]) -> wire.WorkflowView:
+    services, text = call.services, call.path("workflow_id")
+    view = find_workflow(services, text)
+    if call.query.wait and not view.ended_ms:
+        async with while_connected(call.request):
+            await services.waiters.workflow_over(view.id, call.query.wait)
+        view = find_workflow(services, text)
+    return await workflow_answer(services, view)
+
+
+@routes.add(
+    "POST",
+    "/v1/workflows/{workflow_id}/cancel",
+    "Cancel a workflow: stop its jobs and run the undo jobs of its completed steps",
+    need=SUBMIT_QUEUE,
+    problems=("conflict",),
+)
+async def cancel_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
+    view = find_workflow(call.services, call.path("workflow_id"))
+    return await _change(call.services, view.id, CancelWorkflow(view.id, "cancelled by a client"))
+
+
+@routes.add(
+    "POST",
+    "/v1/workflows/{workflow_id}/retry",
+    "Retry the steps that did not complete, and the steps that depend on them",
+    need=SUBMIT_QUEUE,
+    once=True,
+    problems=("conflict",),
+)
+async def retry_workflow(call: Call[wire.WorkflowRetryRequest, Query]) -> wire.WorkflowView:
+    view = find_workflow(call.services, call.path("workflow_id"))
+    return await _change(call.services, view.id, RetryWorkflow(view.id, call.body.failed_only))
+
+
+@routes.add(
+    "POST",
+    "/v1/workflows/{workflow_id}/pause",
+    "Pause a workflow; jobs that it has already submitted continue",
+    need=SUBMIT_QUEUE,
+    problems=("conflict",),
+)
+async def pause_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
+    view = find_workflow(call.services, call.path("workflow_id"))
+    return await _change(call.services, view.id, PauseWorkflow(view.id))
+
+
+@routes.add(
+    "POST",
+    "/v1/workflows/{workflow_id}/resume",
+    "Resume a paused workflow",
+    need=SUBMIT_QUEUE,
+    problems=("conflict",),
+)
+async def resume_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
+    view = find_workflow(call.services, call.path("workflow_id"))
+    return await _change(call.services, view.id, PauseWorkflow(view.id, paused=False))
+
+
+REFUSALS = {
+    Rejected.CONFLICT: "another workflow now has this workflow's key",
+    Rejected.FINISHED: "the workflow has finished, or is being undone",
+    Rejected.NOT_READY: "the workflow has not finished yet: wait for it, or cancel it first",
+    Rejected.NOT_DEAD: "every step has completed: set failed_only to false to run them all again",
+}
+
+
+async def _change(
+    services: Services, workflow_id: int, command: CancelWorkflow | RetryWorkflow | PauseWorkflow
+) -> wire.WorkflowView:
+    require_follow_ups(services.raft.state, command)
+    result = await services.proposer.propose(command)
+    if result in REFUSALS:
+        raise ProblemError("conflict", REFUSALS[result])
+    if result is Rejected.STEPS_FOLLOWED or result is Rejected.CALLS_STOPPING:
+        message = (
+            f"A failed job of this workflow cannot simply be retried. {refusal(result).detail}"
+        )
+        raise ProblemError("conflict", message)
+    if result is Rejected.UNKNOWN_JOB:
+        raise _unknown(str(workflow_id))
+    return await workflow_answer(services, find_workflow(services, str(workflow_id)))
+
+
+def _unknown(text: str) -> ProblemError:
+    return ProblemError(
+        "unknown_workflow",
+        f"no workflow has the id {text:.40}: it never existed, or is no longer kept",
+    )
+
+
+def find_workflow(services: Services, text: str) -> WorkflowView:
+    known = text.isascii() and text.isdigit() and len(text) <= 18
+    return _seen(views.workflow(services.raft.state, int(text)) if known else None, text)
+
+
+def _seen(view: WorkflowView | None, text: str) -> WorkflowView:
+    if view is None or not _is_seen(view):
+        raise _unknown(text)
+    return view
+
+
+def _is_seen(view: WorkflowView) -> bool:
+    """Whether the caller may use the queues of all the workflow's steps."""
+    who = WHO.get()
+    return not who.queues or all(who.sees(step.queue) for step in view.steps)
+
+
+# -- answers -------------------------------------------------------------------------------------
+
+
+def head(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
+    logical = view.logical
+    return {
+        "schedule_id": shown(view.schedule_id) or None,
+        "run_date": logical and logical.texts()["run_date"],
+        "nominal_at": logical and time_field(logical.nominal_ms),
+        "interval_start": logical and time_field(logical.start_ms),
+        "id": str(view.id),
+        "name": view.name,
+        "key": key_as_given(view.key) or None,
+        "status": view.status,
+        "reason": explained(shown_cause(view.reason)) or None,
+        "created_at": time_field(view.created_ms),
+        "deadline": time_field(view.deadline_ms),
+        "finished_at": time_field(view.ended_ms),
+    }
+
+
+async def workflow_answer(services: Services, view: WorkflowView) -> wire.WorkflowView:
+    steps: list[wire.StepView] = []
+    lookups, slices = 0, Slices(services.clock)
+    for step in view.steps:
+        await slices.step()
+        output = step.output
+        if output is None and step.job_id and step.status == "completed" and lookups < LOOKUPS_MAX:
+            lookups += 1
+            output = await _output(services, step.job_id)
+        reason = explained(shown_cause(step.reason)) or _pending_reason(services, step)
+        steps.append(step_answer(step, reason, output_json(output)))
+    return wire.WorkflowView(**head(view), steps=steps)
+
+
+# The state machine stores these failures of steps, so their texts cannot change. Each pattern
+# matches the start of one, and the API appends the explanation.
+_EXPLANATIONS = {
+    r"the output of step \S+ is no list to go through": (
+        "a step with `each` runs once for each item of a list, so that step must return a list"
+    ),
+    r"nobody can go through what step \S+ returned": (
+        "the cluster cannot read a list for `each` from the store of large outputs"
+    ),
+    r"nobody can tell whether step \S+ returned": (
+        "the cluster cannot check a condition on an output in the store of large outputs"
+    ),
+    r"\d+ items are too many": "the list for `each` is too long, so put more values in each item",
+    r"its items have \d+ bytes": (
+        "the payloads of the jobs for `each` are too large in total, so pass ids instead of data"
+    ),
+    r"the outputs that it is given have": (
+        "the step's payload, which includes the outputs of earlier steps, is too large"
+    ),
+    r"the steps that begin with it are given": (
+        "the payloads of the steps that start at the same time are too large in total"
+    ),
+    r"what it is given is nested too deeply": (
+        "the step's payload includes the outputs of earlier steps, so return flatter values"
+    ),
+}
+
+
+def explained(reason: str) -> str:
+    """Appends an explanation if the reason is one of the state machine's terse step failures."""
+    if not reason:
+        return reason
+    cause = re.sub(r"^(step \S+ failed: )+", "", reason)
+    for pattern, explanation in _EXPLANATIONS.items():
+        if re.match(pattern, cause):
+            return f"{reason} ({explanation})"
+    return reason
+
+
+def _pending_reason(services: Services, step: StepView) -> str | None:
+    """Returns the reason why a step's job is not running yet, if any."""
+    job = job_views.job(services.raft.state, step.job_id) if step.status == "running" else None
+    return reason_of(job) if job is not None else None
+
+
+async def _output(services: Services, job_id: int) -> bytes | None:
+    try:
+        return (await find_job(services, job_id)).output
+    except ProblemError:
+        return None  # The job was pruned from the history, or is not in it yet.
+
+
+def _after(edge: EdgeView) -> wire.EdgeView:
+    condition = edge.when
+    when = (
+        None
+        if condition is None
+        else wire.Condition(condition.comparison, condition.value, condition.pointer)
+    )
+    return wire.EdgeView(edge.step, edge.on, edge.at_least or None, when)
+
+
+def step_answer(step: StepView, reason: str | None, output: msgspec.Raw) -> wire.StepView:
+    counts = step.counts
+    return wire.StepView(
+        step.id,
+        step.task,
+        shown(step.queue),
+        step.status,
+        reason,
+        [_after(edge) for edge in step.after],
+        step.join,
+        step.each or None,
+        str(step.job_id) if step.job_id else None,
+        time_field(step.started_ms),
+        time_field(step.ended_ms),
+        output,
+        wire.ItemCounts(
+            counts.total, counts.completed, counts.failed, counts.open,
+            counts.total - counts.completed - counts.failed - counts.open,
+        ) if counts is not None else None,
+        [wire.ItemError(str(job_id), shown_cause(text)) for job_id, text in step.errors],
+        wire.UndoView(step.undo, str(step.undo_job_id or "")) if step.undo else None,
+        marked=step.marked, reruns=step.reruns,
+    )  # fmt: skip

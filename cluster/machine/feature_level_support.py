@@ -1,0 +1,123 @@
+"""Feature levels: the version of the log and snapshot formats that the cluster may write.
+
+The level is part of the state. A release's new commands and fields are not proposed or written to a
+snapshot until the cluster reaches that release's level. The level is raised only when every member
+has announced support for it. Two releases can therefore serve one cluster, and a rollback is
+possible until the level is raised.
+
+A new command or field declares its level in its `Noun`, and a change of behaviour in
+`base.feature_levels`. `tests/machine/test_levels.py` enforces that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Self
+
+from cluster.machine.base.feature_levels import (
+    BASE_LEVEL,
+    BILLS,
+    BROUGHT,
+    CORRECTIONS,
+    HOLDS,
+    ISOLATION,
+    LINES,
+    MANY,
+    PROMPT,
+    RELAYS,
+    REPAIRS,
+    SHARING,
+)
+from cluster.machine.nouns import NOUNS
+
+# The level at which each command may be proposed. RaiseLevel is only proposed among releases that
+# announce levels, and all of those understand it.
+COMMAND_LEVELS: dict[type, int] = {
+    each: noun.level_of(each) for noun in NOUNS for each in (*noun.commands, *noun.audited)
+}
+# The level of each field that was appended to a command, or to a value in one, after level MANY.
+# Code that sets such a field must check the level, because older releases ignore the field.
+FIELDS: dict[str, int] = {
+    name: level
+    for noun in NOUNS
+    for level, names in noun.later.items()
+    for name in names
+    if isinstance(name, str)
+}
+# A description of each level that this release knows. A `Noun` may add a level of its own.
+LEVELS: dict[int, str] = {
+    **{noun.level: f"{noun.name}s" for noun in NOUNS},
+    **BROUGHT,
+}
+HIGHEST_LEVEL = max(LEVELS)
+
+
+def is_known(command: type, level: int) -> bool:
+    """Return whether a cluster at this level applies the command. A command of a higher level is
+    refused as undecodable, because an older member cannot decode it."""
+    return COMMAND_LEVELS.get(command, 0) <= level
+
+
+class Support(NamedTuple):
+    """The feature levels that a member's release supports. `held` is the operator's cap on the
+    level (0: none). `born` is the highest level supported when the data folder was created (0: the
+    member joined an existing cluster)."""
+
+    highest: int
+    lowest: int = BASE_LEVEL
+    held: int = 0
+    born: int = 0
+
+    @property
+    def willing(self) -> int:
+        return min(self.highest, self.held or self.highest)
+
+    @classmethod
+    def read(cls, meta: Mapping[str, str]) -> Self | None:
+        """Parse a member's announced metadata. Returns None if it has no levels."""
+        words = meta.get("levels", "").split()
+        if len(words) < len(cls._fields) or not all(map(str.isdecimal, words)):
+            return None
+        highest, lowest, held, born = map(int, words[: len(cls._fields)])
+        return cls(highest, lowest, held, born)
+
+    def meta(self) -> dict[str, str]:
+        """Return the metadata that this member announces, in the format that `read` parses."""
+        return {"levels": " ".join(map(str, self))}
+
+
+OWN = Support(HIGHEST_LEVEL)
+
+
+class MemberLevels(NamedTuple):
+    """The levels that one member supports. `support` is None while the member is not connected."""
+
+    id: str
+    support: Support | None
+
+
+class Common(NamedTuple):
+    """The levels that all members of a cluster support."""
+
+    willing: int  # the highest level that all members allow; 0: some have not announced theirs
+    is_new: bool  # no member ever ran an older release, so none could roll back
+
+    @classmethod
+    def of(cls, members: Sequence[MemberLevels]) -> Self:
+        supports = [member.support for member in members]
+        known = [support for support in supports if support is not None]
+        willing = 0
+        if known and len(known) == len(supports):
+            willing = min(support.willing for support in known)
+        return cls(willing, all(support.born >= willing for support in known))
+
+
+def refusal(level: int, highest: int) -> str:
+    """Return why a release that supports levels up to `highest` must stop, or "" if it may run."""
+    if level <= highest:
+        return ""
+    return (
+        f"the data is at feature level {level}, but this release knows levels up to "
+        f"{highest}. Use a release that knows level {level}, because a cluster never goes "
+        "back to a lower level"
+    )

@@ -1,0 +1,100 @@
+"""Encodes a job's outcome for the jobs that follow it or depend on it."""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+from msgspec import Struct
+
+from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.effects import Finished
+from cluster.machine.jobs import lifecycle
+from quorate.wire.parsing.stored_secret_references import quoted
+
+REASON_CHARACTERS_MAX = 500
+
+_ENVELOPE = re.compile(rb'("qbox-[vp]):')  # See `actors/payloads/encryption_envelopes`.
+
+_check_json = msgspec.json.Decoder(msgspec.Raw).decode
+_encode = msgspec.json.Encoder().encode
+
+
+class JobEnd(Struct):
+    """How a job ended, as JSON for the jobs that follow it."""
+
+    id: str
+    name: str
+    status: str
+    attempt: int
+    error_type: str | None
+    error_message: str | None
+    output: msgspec.Raw
+
+
+def as_json(output: bytes | None) -> bytes:
+    """Return a worker's output as JSON. Output that is not valid JSON becomes a string."""
+    if output is None:
+        return b"null"
+    try:
+        if not output.isascii():
+            str(output, "utf-8")
+        return bytes(_check_json(output))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return _encode(output.decode("utf-8", "replace"))
+
+
+def as_data(level: int, text: bytes) -> bytes:
+    """Escape an output, outcome or event for use in another job's payload, so that nothing in it
+    is resolved as a secret. The state machine cannot read encrypted data, so it escapes the
+    first colon of each envelope. That keeps the JSON value, and tells the node to quote what it
+    decrypts."""
+    if level < ISOLATION:
+        return text
+    return quoted(_ENVELOPE.sub(rb"\1\\u003a", text) if b"qbox-" in text else text)
+
+
+def encode_outcome(outcome: JobEnd) -> bytes:
+    """Encode an outcome into a tight copy. It may be kept for long, and the encoder
+    overallocates."""
+    return bytes(memoryview(_encode(outcome)))
+
+
+def outcome_json(finished: Finished) -> bytes:
+    job = finished.job
+    return encode_outcome(
+        JobEnd(
+            str(job.id),
+            job.kind.spec.name,
+            lifecycle.STATUS[job.state],
+            job.attempt,
+            finished.error_type or None,
+            finished.error_message or None,
+            msgspec.Raw(as_json(finished.output)),
+        )
+    )
+
+
+def status_in(outcome: bytes) -> str:
+    """Return the status in the output of `outcome_json`, or "" for any other data."""
+    try:
+        return msgspec.json.decode(outcome, type=JobEnd).status
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return ""
+
+
+def root_cause(finished: Finished) -> str:
+    """Return why the dependents of this job are skipped. A skipped job passes on its own reason, so
+    the message names the root cause however long the chain is."""
+    job = finished.job
+    if job.state == lifecycle.SKIPPED:
+        return finished.error_message
+    return cause_text(
+        job.id, lifecycle.STATUS[job.state], finished.error_type, finished.error_message
+    )
+
+
+def cause_text(job_id: int, status: str, error_type: str, message: str) -> str:
+    error = f"{error_type}: {message}" if error_type and error_type != status else message
+    text = f"job {job_id} {'was ' if status == 'cancelled' else ''}{status}"
+    return f"{text}: {error}"[:REASON_CHARACTERS_MAX] if error else text

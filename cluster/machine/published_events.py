@@ -1,0 +1,155 @@
+"""Named events that clients publish and that workflow steps wait for.
+
+Waiting steps are notified in the event's own log entry. The last event of each name is kept until
+it expires, for steps that start waiting later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from cluster.machine.base.feature_levels import ISOLATION, SHARING
+from cluster.machine.base.named_resources import forget_named
+from cluster.machine.base.noun import Noun
+from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
+from cluster.machine.command_results import Rejected
+from cluster.schedule_timing_types import Count, Id, Ms
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+    from cluster.machine.time.timestamp_shift import Shift
+
+EVENTS_MAX = 100_000
+BYTES_MAX = 64 << 20  # total size of the kept payloads
+EVENTS_SHARE, BYTES_SHARE = 1_000, 1 << 20  # guaranteed to each tenant
+NAME_CHARACTERS_MAX = 200
+PREFIX = "e:"  # prefix of this table's expiry timers
+
+Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
+
+
+class Event(Struct, array_like=True, frozen=True, gc=False):
+    name: Name
+    payload: bytes
+    sent_ms: Ms
+    expires_ms: Ms
+
+
+class SendEvent(Struct, array_like=True, frozen=True, gc=False, tag=84):
+    """Deliver an event to its waiters, and keep it for `ttl_ms` for those that start waiting
+    later."""
+
+    name: Name
+    payload: bytes
+    ttl_ms: Ms
+
+
+class PublishEvent(SendEvent, array_like=True, frozen=True, gc=False, tag=210):
+    """An event that takes effect once for its `request_key`, if it has one.
+
+    `job_ids` are the jobs that rules have started for it. An event that has started jobs is never
+    refused for lack of room: the sender has checked the room before, and cannot take the jobs back.
+    """
+
+    request_key: str = ""
+    fingerprint: Id = 0
+    request_ttl_ms: Ms = 0
+    job_ids: list[Id] = []
+
+
+class MakeRoomForEvent(Struct, array_like=True, frozen=True, gc=False, tag=211):
+    """Free space for an event before its rules start their jobs. If the event would be refused,
+    this command is refused in the same way."""
+
+    name: Name
+    payload_bytes: Count
+
+
+class Events(Rows[str, Event]):
+    """The last event of each name, until it expires."""
+
+    section = "events"
+    row = Event
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_name = self._rows
+        self._names, self._bytes = Usage(), Usage()
+
+    def has_room(self, state: State, name: str, size: int) -> bool:
+        if not self.has_room_for_name(state, name):
+            return False
+        old = self.by_name.get(name)
+        more = size - (len(old.payload) if old is not None else 0)
+        return more <= 0 or self._bytes.has_room(
+            state, prefix_owner(name), more, limit=BYTES_MAX, share=BYTES_SHARE
+        )
+
+    def has_room_for_name(self, state: State, name: str) -> bool:
+        return name in self.by_name or self._names.has_room(
+            state, prefix_owner(name), 1, limit=EVENTS_MAX, share=EVENTS_SHARE
+        )
+
+    def put(self, row: Event) -> None:
+        self.drop(row.name)
+        self.by_name[row.name] = row
+        self._count(row, +1)
+
+    def drop(self, name: str) -> None:
+        old = self.by_name.pop(name, None)
+        if old is not None:
+            self._count(old, -1)
+
+    def _count(self, row: Event, step: int) -> None:
+        owner = prefix_owner(row.name)
+        self._names.add(owner, step)
+        self._bytes.add(owner, step * len(row.payload))
+
+    def expiries(self) -> Iterator[tuple[str, int]]:
+        return ((PREFIX + row.name, row.expires_ms) for row in self.by_name.values())
+
+    def set_back(self, shift: Shift) -> None:
+        for row in list(self.by_name.values()):
+            expires_ms = shift.due(row.expires_ms, shift.from_ms)
+            self.by_name[row.name] = replace(
+                row, sent_ms=shift.past(row.sent_ms), expires_ms=expires_ms
+            )
+
+    def check(self) -> None:
+        kept = sum(len(row.payload) for row in self.by_name.values())
+        assert kept == self._bytes.total, "the size of kept events is wrong"
+        assert len(self.by_name) == self._names.total, "the count of kept events is wrong"
+
+
+NOUN = Noun(
+    name="event",
+    level=SHARING,
+    tables=(Events,),
+    later={ISOLATION: (PublishEvent, MakeRoomForEvent)},
+    commands=(SendEvent, PublishEvent, MakeRoomForEvent),
+    sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},
+    reducers=("workflows.event_delivery",),
+    forget=forget_named(Events),
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            "The cluster has no room to keep more events for later steps. Send the event "
+            "with a shorter ttl, or with ttl 0 if no later step needs it.",
+        ),
+        Rejected.BACKLOG_FULL: (
+            "conflict",
+            "Too many events of this name have not yet been received by the durable functions "
+            "that wait for them.",
+        ),
+        Rejected.BACKLOGS_FULL: (
+            "conflict",
+            "Too many events have not yet been received by the durable functions that wait for "
+            "them.",
+        ),
+    },
+)

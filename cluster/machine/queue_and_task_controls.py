@@ -1,0 +1,212 @@
+"""Operator controls for queues and tasks: pauses, and limits on the number of pending jobs.
+
+This module has their row, command and table. Only a queue or task with a setting has a row, and the
+row stays when its jobs are gone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
+
+from msgspec import Meta, Struct
+
+from cluster.machine.access.tenant_task_names import (
+    OF_TENANT,
+    all_tasks,
+    audited_name,
+    own_task,
+    task_owner,
+)
+from cluster.machine.base.feature_levels import REPAIRS
+from cluster.machine.base.noun import Noun
+from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.sorted_dict import Ordered
+from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.schedule_timing_types import Count
+
+if TYPE_CHECKING:
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+
+CONTROLS_MAX, CONTROLS_SHARE = 10_000, 1_000
+NAME_CHARACTERS_MAX = 200
+EVERY = "*"  # pausing this queue pauses all queues, from level SHARING on
+# The queue and task of alert notifications, which still run when everything is paused.
+MESSAGES = ("notifications", "quorate.notify")
+
+Kind = Literal["queue", "task"]
+Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
+
+
+class SomeQueues(NamedTuple):
+    """A set of queues, given by exact names and by prefixes. Tenant `red` has the prefix `red.`."""
+
+    names: frozenset[str] = frozenset()
+    beginnings: tuple[str, ...] = ()
+
+    def have(self, queue: str) -> bool:
+        return queue in self.names or queue.startswith(self.beginnings)
+
+
+class Control(Struct, array_like=True, frozen=True, gc=False):
+    """The settings of one queue or task. `jobs_max` limits a queue's pending jobs; with 0 only the
+    cluster-wide limit applies."""
+
+    kind: Kind
+    name: Name
+    paused_ms: int = 0  # when it was paused; 0: not paused
+    note: str = ""
+    jobs_max: Count = 0
+
+    @property
+    def owner(self) -> str:
+        return prefix_owner(self.name) if self.kind == "queue" else task_owner(self.name)
+
+    @property
+    def says_nothing(self) -> bool:
+        return not (self.paused_ms or self.jobs_max or self.note)
+
+
+class SetControl(Struct, array_like=True, frozen=True, gc=False, tag=31):
+    """Change the settings of one queue or task. None leaves a setting unchanged."""
+
+    kind: Kind
+    name: Name
+    paused: bool | None = None
+    note: str | None = None
+    jobs_max: Count | None = None
+
+
+class Controls(Rows[tuple[str, str], Control]):
+    """The table of controls, with sets of the paused names for a quick check at every
+    assignment."""
+
+    section = "controls"
+    row = Control
+    moments = ("paused_ms",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.queues, self.tasks = Ordered[str, Control](), Ordered[str, Control]()
+        self.paused_queues: set[str] = set()
+        self.paused_tasks: set[str] = set()
+        self.paused_own: set[str] = set()  # the paused tasks that belong to a tenant
+        self.knows_tenants = True  # False before HOLDS
+        self.usage = Usage()
+
+    def find(self, kind: Kind, name: str) -> Control:
+        return self._rows.get((kind, name)) or Control(kind, name)
+
+    def put(self, row: Control) -> None:
+        paused = self.paused_queues if row.kind == "queue" else self.paused_tasks
+        is_own = row.kind == "task" and OF_TENANT in row.name
+        for names in (paused, self.paused_own) if is_own else (paused,):
+            if row.paused_ms:
+                names.add(row.name)
+            else:
+                names.discard(row.name)
+        named = self.queues if row.kind == "queue" else self.tasks
+        self.usage.add(row.owner, (not row.says_nothing) - (row.name in named))
+        if row.says_nothing:
+            self._rows.pop((row.kind, row.name), None)
+            named.pop(row.name, None)
+        else:
+            self._rows[row.kind, row.name] = named[row.name] = row
+
+    @property
+    def holds_any(self) -> bool:
+        return bool(self.paused_queues or self.paused_tasks)
+
+    def holds(self, lane: tuple[str, str]) -> bool:
+        """Return whether the lane's queue or task is paused."""
+        return lane[0] in self.paused_queues or self.holds_task(lane)
+
+    def holds_task(self, lane: tuple[str, str]) -> bool:
+        """Return whether the lane's task is paused, globally or for the queue's tenant."""
+        return lane[1] in self.paused_tasks or (
+            self.knows_tenants and bool(self.paused_own) and own_task(lane) in self.paused_own
+        )
+
+    def stops(self, lane: tuple[str, str]) -> bool:
+        """Return whether the pause of all queues applies to this lane."""
+        return EVERY in self.paused_queues and lane != MESSAGES
+
+    def pauses(self, queue: str, name: str) -> tuple[bool, bool]:
+        """Return whether the queue is paused, alone or with all queues, and whether the task is."""
+        is_stopped = self.stops((queue, name))
+        return is_stopped or queue in self.paused_queues, self.holds_task((queue, name))
+
+    def check(self) -> None:
+        for kind, paused in (("queue", self.paused_queues), ("task", self.paused_tasks)):
+            rows = [row for row in self._rows.values() if row.kind == kind]
+            assert {row.name for row in rows if row.paused_ms} == paused, (
+                f"{kind}s: the index of pauses is wrong"
+            )
+            named = self.queues if kind == "queue" else self.tasks
+            assert kind == "queue" or self.paused_own == {n for n in paused if OF_TENANT in n}
+            assert {row.name: row for row in rows} == named, f"the index of {kind}s is wrong"
+        assert not any(row.says_nothing for row in self._rows.values()), (
+            "an empty control is stored"
+        )
+
+
+@reduces(SetControl)
+def set_control(state: State, command: SetControl, effects: Effects) -> Result:
+    table = state.tables.controls
+    old = table.find(command.kind, command.name)
+    if old.says_nothing and not table.usage.has_room(
+        state, old.owner, 1, limit=CONTROLS_MAX, share=CONTROLS_SHARE
+    ):
+        return Rejected.FULL
+    paused_ms, note = old.paused_ms, old.note
+    if command.paused is not None:
+        paused_ms = (paused_ms or state.now_ms) if command.paused else 0
+        note = note if command.paused else ""
+    note = note if command.note is None else command.note
+    jobs_max = old.jobs_max if command.jobs_max is None else command.jobs_max
+    row = Control(command.kind, command.name, paused_ms, note, jobs_max)
+    table.put(row)
+    effects.controls_changed.append(row)
+    return DONE
+
+
+def _audit_view(state: State, command: SetControl) -> tuple[str, Any]:
+    row = state.tables.controls.find(command.kind, command.name)
+    shown = {name: getattr(row, name) for name in row.__struct_fields__[2:]}
+    return (
+        f"{command.kind} {audited_name(state, command.name)}",
+        None if row.says_nothing else shown,
+    )
+
+
+def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
+    own: dict[Kind, str] = {"queue": f"{tenant}.", "task": all_tasks(state, tenant)}
+    for row in [*state.tables.controls.rows()]:
+        if row.name.startswith(own[row.kind]):
+            nothing = SetControl(row.kind, row.name, paused=False, note="", jobs_max=0)
+            set_control(state, nothing, effects)
+            yield
+
+
+NOUN = Noun(
+    name="queue",
+    level=REPAIRS,
+    tables=(Controls,),
+    audited={SetControl: "change"},
+    look=_audit_view,
+    of_tenants=("queue", "task"),
+    forget=_forget,
+    refusals={
+        Rejected.FULL: (
+            "conflict",
+            full_text(
+                "paused or bounded queues and tasks",
+                CONTROLS_MAX,
+                CONTROLS_SHARE,
+                "Resume one, or remove its bound, first.",
+            ),
+        )
+    },
+)

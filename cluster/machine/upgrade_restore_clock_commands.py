@@ -1,0 +1,81 @@
+"""Commands for the cluster as a whole: raise the feature level, start after a restore, set time
+back."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+from msgspec import Meta, Struct
+
+from cluster.machine.access.api_keys import EndGrace
+from cluster.machine.base.feature_levels import BASE_LEVEL, ISOLATION, REPAIRS, SHARING
+from cluster.machine.base.noun import Noun
+from cluster.schedule_timing_types import Count, Id, Ms
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+IDS_SKIPPED_MAX = 1 << 40
+
+
+class RaiseLevel(Struct, array_like=True, frozen=True, gc=False, tag=28):
+    """Raise the feature level. The leader proposes this once all members support the level."""
+
+    level: Count
+
+
+class BeginLife(Struct, array_like=True, frozen=True, gc=False, tag=29):
+    """Start a new incarnation after a restore, with numbers that differ from those of the old
+    cluster and of other restores. Job and worker ids skip ahead by `ids`. Versions, and the attempt
+    numbers of jobs from the backup, skip ahead by `counts`."""
+
+    ids: Annotated[int, Meta(ge=0, le=IDS_SKIPPED_MAX)]
+    counts: Count
+
+
+class BeginFencedLife(Struct, array_like=True, frozen=True, gc=False, tag=223):
+    """`BeginLife` with fencing tokens that grow from one restore to the next. Lock tokens start at
+    `tokens_from`, and the attempts of jobs that came with the backup continue after
+    `attempts_from`. `counts` applies to versions only."""
+
+    ids: Annotated[int, Meta(ge=0, le=IDS_SKIPPED_MAX)]
+    counts: Count
+    attempts_from: Count
+    tokens_from: Id
+
+
+class BeginGeneration(BeginFencedLife, array_like=True, frozen=True, gc=False, tag=290):
+    """`BeginFencedLife` after a failover to a standby region, whose state was not restored."""
+
+
+class SetTimeBack(Struct, array_like=True, frozen=True, gc=False, tag=30):
+    """Set replicated time back to `to_ms` after it ran ahead of real time. `setbacks` is the number
+    of earlier corrections, so a repeated command takes effect only once."""
+
+    to_ms: Ms
+    setbacks: Count
+
+
+def _audit_view(state: State, command: Any) -> tuple[str, Any]:
+    opening = state.tables.access.opening
+    grace_ms = opening.grace_until_ms if opening is not None else 0
+    return "cluster", {"level": state.level, "now_ms": state.now_ms, "grace_until_ms": grace_ms}
+
+
+NOUN = Noun(
+    name="cluster",
+    level=BASE_LEVEL,
+    later={
+        REPAIRS: (BeginLife, SetTimeBack),
+        SHARING: (EndGrace,),
+        ISOLATION: (BeginFencedLife, BeginGeneration),
+    },
+    commands=(BeginLife, BeginFencedLife, BeginGeneration),
+    audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},
+    reducers=(
+        "incarnation.advance_ids_and_tokens",
+        "time.set_back_reducer",
+        "feature_level_upgrade",
+    ),
+    look=_audit_view,
+)

@@ -1,0 +1,52 @@
+"""Runs commands that need the server's code but no running node, each in a subprocess."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import subprocess
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from ..run_installed_module import command_of
+from .output import wants_json
+
+CLEANUP_SECONDS = 10.0
+
+
+def offline(
+    args: argparse.Namespace, module: str, show: Callable[[Any], None], *arguments: str
+) -> int:
+    """Runs `python -m module arguments` and returns its exit code. The subprocess prints JSON,
+    which is passed through in JSON mode and otherwise formatted by `show`."""
+    return _run(not wants_json(args), module, show, *arguments)
+
+
+def answer(module: str, *arguments: str) -> tuple[int, Any]:
+    """Runs the module and returns its exit code and its parsed output, or None for no output."""
+    printed: list[Any] = []
+    return _run(True, module, printed.append, *arguments), printed[0] if printed else None
+
+
+def _run(captures_output: bool, module: str, show: Callable[[Any], None], *arguments: str) -> int:
+    command = command_of("quorate.cli.processes.run_server_module", module, *arguments)
+    started = (
+        partial(subprocess.Popen, stdout=subprocess.PIPE) if captures_output else subprocess.Popen
+    )
+    with started(command) as process:
+        try:
+            printed = (
+                process.stdout.read() if captures_output and process.stdout is not None else b""
+            )
+            code: int = process.wait()
+            if captures_output and printed:
+                show(json.loads(printed))
+            return code
+        except KeyboardInterrupt:  # The subprocess got Ctrl-C too. Let it clean up.
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(CLEANUP_SECONDS)
+            raise
+        finally:
+            process.kill()  # No effect if it has exited.

@@ -1,0 +1,833 @@
+"""The cluster behind `eager` and `submitted`: a real node in memory, and a worker in the test.
+
+The client's requests go to a `MemoryNode`. After each request, the caller acts as the worker: it
+asks the node for one job at a time, runs it and reports the result, until no job is left. A job
+that is submitted by another job runs inside that call to `submit`, up to `NESTED_MAX` jobs deep.
+
+Durable functions are the exception. Their steps, waits and questions stay in memory
+(`eager_attempt_runner.py`), and the node sees a waiting function as a postponed job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import re
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from urllib.parse import unquote
+
+import msgspec
+
+from ..application.attempts.exception_reports import text_of
+from ..application.durable.calls_from_sync_functions import in_thread
+from ..application.find_scheduler_in_app import FrameworkScheduler
+from ..clients import payloads, secret
+from ..clients.batching import submit_all
+from ..clients.client import Client
+from ..clients.connection.url_paths import path_of
+from ..clients.durations import Duration, to_seconds
+from ..clients.response_types import FINISHED, EndedJob
+from ..clients.texts.secret_masking import Mask
+from ..clients.transport import Response, refuse
+from ..errors import BatchRefused, NonRetryable, QuorateError
+from ..wire.bulk_operations import TAKES_HEADER
+from ..wire.locks import TTL_SECONDS_MAX
+from ..wire.parsing.stored_secret_references import EXPLICIT, named_in
+from ..wire.parsing.trace_context_in_payload import split_origin
+from . import fake_questions
+from .eager_attempt_runner import Completed, Failed, Outcome, Run, has_loop
+from .user_code_locations import note_submission
+
+if TYPE_CHECKING:
+    from ..application.app import Scheduler
+    from ..application.durable.child_calls import PreparedCall
+    from ..clients.handle import Handle
+    from ..clients.job_request_builder import JobRequest
+    from ..wire.frames.from_node import Assignment
+    from .memory_node import MemoryNode
+
+T = TypeVar("T")
+POLL_SECONDS = 0.01  # while another thread or asyncio task of the test does something
+NESTED_MAX = 20  # attempts inside each other; each takes a dozen or more frames of the stack
+BYTES_MAX = 64 << 20  # the highest limit that a node takes for payloads and outputs
+OUTPUT_BYTES_DEFAULT = 64 << 10
+# The other resources need real workers, real time or several nodes.
+RESOURCES = frozenset(
+    (
+        *("jobs", "dlq", "workflows", "events", "questions", "locks", "limits", "queues", "tasks"),
+        *("rules", "hooks", "templates", "schedules", "calendars", "secrets", "store", "undo"),
+        "messages",
+    )
+)
+USE_A_NODE = "use `local_node` or the fixture `quorate_worker`"
+RAN_EARLY = (
+    "job %s has already run, because `eager` skips delays. To keep it pending, submit it inside "
+    "`with jobs.held():`"
+)
+TEXT_REFERENCE = (
+    "job %s (%s) gets its secret:// text unchanged. On a real cluster it would fail: %s"
+)
+JSON = {"Content-Type": "application/json"}
+LARGE_OUTPUT = (
+    "job %s (%s) returned %d bytes. On a real cluster it fails, unless its worker has a store for "
+    "large outputs or the nodes have a higher output_max_bytes"
+)
+
+logger = logging.getLogger("quorate.testing")
+# The attempts that the current code runs inside of, outermost first.
+_INSIDE: ContextVar[tuple[Run, ...]] = ContextVar("quorate_eager_inside", default=())
+# True while a request must not run jobs, because its caller runs them afterwards.
+_DEFERRED: ContextVar[bool] = ContextVar("quorate_eager_deferred", default=False)
+
+
+class SubmittedJob(msgspec.Struct, kw_only=True):
+    """A job or a workflow. `options` are those of its request, named as in the HTTP API
+    (`delay_seconds`). The other fields follow the job as it changes."""
+
+    id: str
+    name: str
+    payload: Any = None
+    options: dict[str, Any] = {}
+    status: str = "pending"
+    attempt: int = 0
+    output: Any = None
+    error_type: str | None = None
+    error_message: str | None = None
+
+    def view(self) -> dict[str, Any]:
+        """These fields under the names that the API uses."""
+        fields = {name: getattr(self, name) for name in self.__struct_fields__}
+        key = self.options.get("unique_key")
+        queue = self.options.get("queue", "default")
+        return {**fields, "job_id": self.id, "unique_key": key, "queue": queue}
+
+
+class SubmittedJobs(list[SubmittedJob]):
+    """The jobs and workflows of a test, oldest first, and the controls of its worker and clock."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.clusters: list[FakeCluster] = []
+        self.holds = 0
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Inside the block, no job starts and no delay is skipped, as if all workers were busy. At
+        its end the waiting jobs run, in the order that a node would choose."""
+        self.holds += 1
+        try:
+            yield
+        finally:
+            self.holds -= 1
+        for cluster in self.clusters:
+            cluster.work_here()
+
+    def advance(self, duration: Duration) -> None:
+        """Moves the cluster's clock forward. Jobs, keys and events expire, waits time out, rate
+        limits refill and schedules fire. The test's own clock does not move."""
+        seconds = to_seconds(duration)
+        if seconds < 0:
+            raise ValueError(f"advance() moves the clock forward only, but got {duration!r}")
+        for cluster in self.clusters:
+            cluster.advance(round(seconds * 1000))
+
+
+class InlineLoop:
+    """Replaces the thread that serves blocking calls, so that jobs run in the caller's thread."""
+
+    is_alive = True
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        if not has_loop():
+            return asyncio.run(work)
+        with ThreadPoolExecutor(1) as other:  # an async test that calls blocking code
+            return other.submit(copy_context().run, asyncio.run, work).result()
+
+    call = run
+
+    def stop(self) -> None:
+        """There is no thread to stop."""
+
+
+class DirectSubmitter:
+    """Sends each job from its caller's asyncio task, instead of gathering jobs in another one."""
+
+    def __init__(self, client: Client) -> None:
+        self._transport = client.transport
+
+    def get(self) -> DirectSubmitter:
+        return self
+
+    async def submit(self, request: JobRequest) -> str:
+        try:
+            (job_id,) = await submit_all(self._transport, [request])
+        except BatchRefused as refused:
+            raise refused.errors[0] from None
+        return job_id
+
+
+class FakeCluster:
+    """An in-memory cluster for one application. `results` holds mocked job results by task name.
+    Other jobs run only if `runs` is true. The node starts with the first request."""
+
+    def __init__(
+        self,
+        app: Scheduler,
+        results: Mapping[str, Any],
+        *,
+        runs: bool,
+        jobs: SubmittedJobs | None = None,
+    ) -> None:
+        self.jobs = SubmittedJobs() if jobs is None else jobs
+        self.jobs.clusters.append(self)
+        self._app = app
+        self._results = results
+        self._runs_tasks = runs
+        # Large values go to the node itself, so that a test never writes to the real store.
+        self._has_store = bool(app.client.large_outputs.address)
+        self._lock = threading.RLock()  # guards the node and what follows; not held while jobs run
+        self._started: MemoryNode | None = None
+        self._is_closed = False
+        self._offered: tuple[str, ...] = ()
+        self._declared = (0, 0, 0)
+        self._known: dict[int, SubmittedJob] = {}
+        self._next_id = 1  # Invariant: all jobs and workflows with lower ids are in `_known`.
+        self._pending: dict[int, None] = {}  # unfinished jobs
+        self._workflows: dict[int, None] = {}
+        self._runs: dict[int, Run] = {}  # of jobs that have started and may run again
+        self._active: dict[Run, int] = {}  # attempts in progress, with the next id at their start
+        self._taken: set[int] = set()  # jobs that a caller has taken and not yet reported
+        self._backlog: list[Assignment] = []  # assigned while an inner call looked for newer jobs
+        self._events: dict[str, tuple[int, str, Any]] = {}  # by request: next id, name and payload
+        self._fences: dict[bytes, int] = {}
+        self._ran_early: set[int] = set()
+        self._cancelled_late: set[int] = set()
+        self.client = self._connect()
+
+    def _connect(self) -> Client:
+        client = Client("http://in.memory", follow_members=False, large_outputs="")
+        client.has_outbox = False
+        replaced = (
+            (client.transport, "_ask", self._ask),
+            (client.transport, "close", lambda: _ready(None)),  # it has no connections
+            (client.transport, "session", self._refuse_stream),
+            (client, "submit_request", self._submit_request),
+            (client, "submit_many", self._submit_many),
+            (client, "_submitters", DirectSubmitter(client)),
+        )
+        for owner, name, value in replaced:
+            setattr(owner, name, value)
+        return client
+
+    @property
+    def _node(self) -> MemoryNode:
+        with self._lock:
+            if self._is_closed:
+                raise QuorateError(
+                    "the in-memory cluster has ended: use handles inside the `with` block of "
+                    "`eager` or `submitted`"
+                )
+            if self._started is None:
+                from .memory_node import MemoryNode  # importing the server takes about a second
+
+                limits = {"output_max_bytes": BYTES_MAX}
+                if self._has_store:
+                    limits |= {"payload_max_bytes": BYTES_MAX, "request_max_bytes": 2 * BYTES_MAX}
+                self._started = MemoryNode(encryption_key=os.urandom(32).hex(), **limits)
+            return self._started
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            self.jobs.clusters.remove(self)
+            if self._started is not None:
+                self._started.close()
+                self._started = None
+
+    # -- the client ------------------------------------------------------------------------------
+
+    def _submit_request(self, request: JobRequest) -> Coroutine[Any, Any, Handle[Any]]:
+        """A caller without an event loop runs the job here, outside of any loop, because the
+        database transaction of its test is bound to its thread and context."""
+        _note_submissions([request])
+        submitting = Client.submit_request(self.client, request)
+        if has_loop():
+            return submitting
+        with self._lock:  # so that no other thread takes this job
+            handle = asyncio.run(_deferred(submitting))
+            job = self._take(self._first_id(), skips=True)
+        if job is not None:
+            _finish(self._attempt(job))
+            self.work_here()
+        return _ready(handle)
+
+    def _submit_many(self, requests: Sequence[JobRequest]) -> Coroutine[Any, Any, Any]:
+        _note_submissions(requests)
+        return Client.submit_many(self.client, requests)
+
+    def _refuse_stream(self) -> NoReturn:
+        raise QuorateError("the in-memory cluster does not support streams: use `local_node`")
+
+    async def _ask(
+        self,
+        node: str,
+        method: str,
+        path: str,
+        *,
+        body: bytes | None,
+        query: Mapping[str, Any],
+        head: Mapping[str, str],
+        timeout: object,
+    ) -> Response:
+        """Replaces one HTTP exchange of the client's transport."""
+        parts = [unquote(part) for part in path.split("/")[2:]]
+        _require_supported(method, path, parts, body or b"")
+        await self._declare()
+        query = dict(query)
+        waits = method == "GET" and float(query.pop("wait", 0)) > 0
+
+        def send(body: bytes | None = body) -> Response:
+            return self._send(method, path, parts, query, head, body or b"")
+
+        match method, parts:
+            case "GET", ["jobs", job_id, "messages" | "state", _] if waits:
+                response = await self._wait_for_function(job_id, send)
+            case "POST", ["messages"] | ["jobs", _, "messages"]:
+                response = await self._send_message(send)
+            case "GET", ["jobs" | "workflows", _, *_] if waits:
+                response = await self._wait(parts[0], parts[1], send)
+            case "POST" | "PUT", ["locks", name]:
+                response = await self._take_lock(name, body or b"", send)
+            case _, ["locks", *_]:
+                response = self._count_fences(send())
+            case "POST", ["events", name]:
+                response = self._deliver(name, body or b"", head, send())
+            case _, ["questions", *rest]:
+                response = fake_questions.respond([*self._runs.values()], rest, body or b"", send)
+            case _, ["jobs", job_id, *rest] if job_id.isdecimal():
+                response = self._allow_for_skipped_delay(int(job_id), method, rest, send())
+            case _:
+                response = send()
+        if response.status >= 400:
+            raise refuse(response)
+        if method != "GET" and not _DEFERRED.get():
+            await self._work()
+            # The answer shows how far the workflow has come.
+            if parts[0] == "workflows" and parts[-1] != "rerun":
+                now = self._get("workflows", response.json()["id"])
+                return response._replace(body=now.body)
+        return response
+
+    def _get(self, *parts: str) -> Response:
+        return self._send("GET", path_of(*parts), [*parts], {}, {}, b"")
+
+    def _send(
+        self,
+        method: str,
+        path: str,
+        parts: list[str],
+        query: Mapping[str, Any],
+        head: Mapping[str, str],
+        body: bytes,
+    ) -> Response:
+        with self._lock:
+            node = self._node
+            response = node.call(node.request(method, path, query, head, body))
+            # Without this header the client sends every batch as a plain list of requests.
+            headers = {name: v for name, v in response.headers.items() if name != TAKES_HEADER}
+            requests = _requests_by_id(method, parts, body, response)
+            changes_jobs = method != "GET" and not requests and parts[0] != "locks"
+            self._refresh([*self._known] if changes_jobs else requests, requests)
+            if requests and parts[0] == "jobs":  # no warning that a worker is missing
+                body = msgspec.json.encode({**response.json(), "warnings": []})
+                response = response._replace(body=body)
+            return response._replace(headers=headers)
+
+    async def _declare(self) -> None:
+        """Tells the node what a worker would tell it, also of tasks that are defined later."""
+        app = self._app
+        if self._runs_tasks and isinstance(app, FrameworkScheduler):
+            app.load_tasks()
+        declared = len(app.tasks) + len(self._results), len(app.reactions), len(app.templates)
+        with self._lock:
+            if declared == self._declared:
+                return
+            self._declared = declared
+            self._offered = tuple({*(app.tasks if self._runs_tasks else ()), *self._results})
+            self._node.call(self._node.offer(self._offered))
+        from .declaration_sync import declare
+
+        await _deferred(declare(app, self.client))
+
+    # -- requests that need more than the node ---------------------------------------------------
+
+    async def _wait(self, resource: str, wanted: str, send: Callable[[], Response]) -> Response:
+        """Answers a request that waits for the end of a job or workflow. Raises QuorateError if
+        nothing in the test can bring that end about."""
+        found = self._known.get(int(wanted)) if wanted.isdecimal() else None
+        if found is None:
+            return send()
+        await self._work(until=lambda: found.status in FINISHED)
+        with self._lock:
+            response = send()
+            others_run = self._taken - {run.assignment.job_id for run in _INSIDE.get()}
+        if found.status in FINISHED or response.status >= 400:
+            return self._allow_for_skipped_delay(int(wanted), "GET", [], response)
+        if others_run:
+            await asyncio.sleep(POLL_SECONDS)  # the client asks again
+            return response
+        if resource == "jobs":
+            raise QuorateError(f"job {found.id} ({found.name}) {self._obstacle(found)}")
+        steps = [step for step in response.json()["steps"] if step["status"] == "running"]
+        reasons = "; ".join(f"{step['id']} waits: {self._step_obstacle(step)}" for step in steps)
+        raise QuorateError(
+            f"workflow {wanted} has not finished: {reasons or f'it is {found.status}'}"
+        )
+
+    async def _send_message(self, send: Callable[[], Response]) -> Response:
+        response = send()
+        if response.status < 400 and (run := self._runs.get(int(response.json()["job_id"]))):
+            run.check_mailbox()
+        return response
+
+    async def _wait_for_function(self, job_id: str, send: Callable[[], Response]) -> Response:
+        """Answers a request that waits for a reply or a state. Raises QuorateError if nothing in
+        the test can bring it about."""
+
+        def has_come(response: Response) -> bool:
+            view = response.json()
+            if response.status >= 400 or view.get("is_final") or view.get("published_at"):
+                return True
+            return view.get("status", "unread") not in ("unread", "received")
+
+        await self._work(until=lambda: has_come(send()))
+        with self._lock:
+            response = send()
+            others_run = self._taken - {run.assignment.job_id for run in _INSIDE.get()}
+        if has_come(response):
+            return response
+        if others_run:
+            await asyncio.sleep(POLL_SECONDS)  # the client asks again
+            return response
+        job = self._known[int(job_id)]
+        raise QuorateError(
+            f"job {job.id} ({job.name}) has not replied or published yet. It {self._obstacle(job)}"
+        )
+
+    def _step_obstacle(self, step: Mapping[str, Any]) -> str:
+        job = self._known.get(int(step.get("job_id") or 0))
+        return f"its job {self._obstacle(job)}" if job else step.get("reason") or "for its items"
+
+    def _obstacle(self, job: SubmittedJob) -> str:
+        """Why a job does not end, as the rest of a sentence about it."""
+        run = self._runs.get(int(job.id))
+        if run is not None and run.is_away:
+            return (
+                f"waits for {run.waits_for}: provide it with `app.client.events.send`, "
+                "`handle.send` or `app.client.questions.answer`, or let the wait time "
+                "out with `jobs.advance`"
+            )
+        if run is not None and run.is_parked:
+            return (
+                f"was postponed {job.attempt} times: what it waits for never happens in this test"
+            )
+        if job.name not in self._offered and not self._runs_tasks:
+            return (
+                "was only recorded, because `submitted` runs no jobs: use `eager`, or give "
+                "its result in `results`"
+            )
+        if job.name not in self._offered:
+            return (
+                "was only recorded, because the application has no task of this name: "
+                f"give its result in `results`, or {USE_A_NODE}"
+            )
+        if self.jobs.holds:
+            return "cannot start inside `with jobs.held():`. Wait for it after that block"
+        why = self._get("jobs", job.id, "why").json()["explanation"]
+        return f"cannot end in this test: {why}. Time passes only with `jobs.advance`"
+
+    async def _take_lock(
+        self, name: str, body: bytes, send: Callable[[bytes], Response]
+    ) -> Response:
+        """A blocking `with app.lock()` has no thread here that could renew the lock, so a lock
+        lasts as long as a node allows. Waiting for a lock is done by polling."""
+        asked = msgspec.json.decode(body)
+        wait_seconds = asked.pop("wait_seconds", 0)
+        if 0 < asked.get("ttl_seconds", 1) <= TTL_SECONDS_MAX:
+            asked["ttl_seconds"] = TTL_SECONDS_MAX
+        loop = asyncio.get_running_loop()
+        give_up_at = loop.time() + wait_seconds
+        while (response := send(msgspec.json.encode(asked))).status == 409:
+            if loop.time() >= give_up_at:
+                break
+            await asyncio.sleep(POLL_SECONDS)
+        return self._count_fences(response)
+
+    def _count_fences(self, response: Response) -> Response:
+        """Renumbers fencing tokens as 1, 2, 3, so that a test can predict them."""
+
+        def counted(found: re.Match[bytes]) -> bytes:
+            return b"%d" % self._fences.setdefault(found[0], len(self._fences) + 1)
+
+        return response._replace(body=_FENCE.sub(counted, response.body))
+
+    def _deliver(
+        self, name: str, body: bytes, head: Mapping[str, str], response: Response
+    ) -> Response:
+        """Passes an event that the node has accepted on to durable functions."""
+        request_key = head["Idempotency-Key"]
+        if response.status >= 400 or request_key in self._events:
+            return response
+        payload = _fields_of(body or b"{}").get("payload")
+        self._events[request_key] = self._node.state.next_job_id, name, payload
+        woken = sum(run.hear(name, payload) for run in [*self._runs.values()])
+        answer = response.json()
+        answer["delivered"] += woken
+        return response._replace(body=msgspec.json.encode(answer))
+
+    def _allow_for_skipped_delay(
+        self, job_id: int, method: str, rest: list[str], response: Response
+    ) -> Response:
+        """On a real node a delayed job would still be pending. Cancelling it therefore succeeds,
+        with a warning, and other refusals say why the job has ended."""
+        if job_id not in self._ran_early or self._known[job_id].status not in FINISHED:
+            return response
+        if response.status == 409 and rest == ["cancel"] and job_id not in self._cancelled_late:
+            logger.warning(RAN_EARLY, job_id)
+            self._cancelled_late.add(job_id)
+            self._known[job_id].status = "cancelled"
+            response = self._get("jobs", str(job_id))
+        elif response.status == 409 and method == "PATCH":
+            problem = {**response.json(), "detail": RAN_EARLY % job_id}
+            return response._replace(body=msgspec.json.encode(problem))
+        elif rest:
+            return response
+        if job_id in self._cancelled_late and response.status == 200:
+            view = {**response.json(), "status": "cancelled"}
+            return response._replace(body=msgspec.json.encode(view))
+        return response
+
+    # -- the list of jobs ------------------------------------------------------------------------
+
+    def _refresh(
+        self, changed: Iterable[int] = (), requests: Mapping[int, dict[str, Any]] = {}
+    ) -> None:
+        """Brings the list up to date with these jobs, and with those that are new or have ended."""
+        node = self._node
+        new = range(self._next_id, node.state.next_job_id)
+        self._next_id = new.stop
+        job_ids = sorted({*changed, *new, *node.ended_ids} - self._cancelled_late)
+        node.ended_ids.clear()
+        views = {view.id: view for view in node.call(node.views(job_ids))} if job_ids else {}
+        for job_id in job_ids:
+            if (view := views.get(job_id)) is not None:
+                spec = view.spec
+                usual = {"queue": spec.queue, "max_retries": spec.max_retries, "tags": [*spec.tags]}
+                usual |= {"priority": spec.priority} if spec.priority != 5 else {}
+                self._update(self._listed(job_id, spec.name, requests.get(job_id, usual)), view)
+            elif (workflow := node.workflow(job_id)) is not None:
+                self._listed(job_id, workflow[0], requests.get(job_id, {}))
+                self._workflows[job_id] = None
+        for workflow_id in [*self._workflows]:
+            workflow = node.workflow(workflow_id)
+            if workflow is not None:
+                self._known[workflow_id].status = workflow[1]
+            if workflow is None or workflow[1] in FINISHED:
+                del self._workflows[workflow_id]
+        stopped, node.inbox.stopped = {*node.inbox.stopped}, []
+        for run in [*self._active]:
+            if (run.assignment.job_id, run.assignment.attempt) in stopped:
+                run.stop()
+        for job in [job for job in self._backlog if (job.job_id, job.attempt) in stopped]:
+            self._backlog.remove(job)
+            node.call(node.release(job))
+            self._refresh()
+
+    def _listed(self, job_id: int, name: str, options: dict[str, Any]) -> SubmittedJob:
+        if job_id not in self._known:
+            self._known[job_id] = SubmittedJob(id=str(job_id), name=name, options=options)
+            self.jobs.append(self._known[job_id])
+        return self._known[job_id]
+
+    def _update(self, job: SubmittedJob, view: Any) -> None:
+        from cluster.machine.jobs.lifecycle import STATUS
+
+        job.status = STATUS[view.state]
+        job.attempt = 0 if job.name in self._results else view.attempt  # the task has not run
+        request = b'{"payload":%b}' % (split_origin(view.payload)[0] or b"null")
+        job.payload = msgspec.json.decode(secret.adopted(request))["payload"]
+        job.error_type, job.error_message = view.error_type or None, view.error_message or None
+        if job.status == "completed":
+            job.error_type = job.error_message = None
+            job.output = self._results.get(job.name, msgspec.json.decode(view.output or b"null"))
+        if job.status not in FINISHED:
+            self._pending[view.id] = None
+            return
+        self._pending.pop(view.id, None)
+        run = self._runs.pop(view.id, None)
+        if run is not None and run.undos and job.status != "completed":
+            self._undo_calls(run)
+        elif run is not None and job.status == "failed":
+            run.end()
+            self._runs[view.id] = run  # a retry of the dead letter keeps its completed steps
+
+    # -- the worker ------------------------------------------------------------------------------
+
+    def work_here(self, *, skips: bool = True) -> None:
+        """Runs the jobs that can run, for a caller that does not await."""
+        if self._started is None or self.jobs.holds:
+            return
+        work = self._work(skips=skips)
+        if has_loop():
+            InlineLoop().run(work)
+        else:
+            _finish(work)
+
+    def advance(self, duration_ms: int) -> None:
+        """Moves the clock from timer to timer, so that things happen in their order."""
+        if self._started is None:
+            return
+        node = self._node
+        end_ms = node.raft.now_ms + duration_ms
+        while (now_ms := node.raft.now_ms) < end_ms:
+            with self._lock:
+                next_ms = max(node.next_timer_ms() or end_ms, now_ms + 1)
+                node.call(node.move_clock(min(next_ms, end_ms)))
+                self._refresh()
+            self.work_here(skips=False)
+        self.work_here()
+
+    async def _work(self, until: Callable[[], bool] | None = None, *, skips: bool = True) -> None:
+        """Runs jobs until none is left, or `until` is true."""
+        first_id = self._first_id() if until is None else 0
+        while not (until is not None and until()) and (job := self._take(first_id, skips=skips)):
+            await self._attempt(job)
+
+    def _first_id(self) -> int:
+        """Inside a job, only jobs that are newer than its attempt run, unless the job waits for
+        another one. Otherwise a batch of jobs that each submit a job would run inside each other,
+        and overflow the stack. For the same reason, the innermost job of a long chain runs no job
+        at all: its successor runs when it has ended."""
+        if len(_INSIDE.get()) >= NESTED_MAX:
+            return sys.maxsize
+        return max((self._active.get(run, 0) for run in _INSIDE.get()), default=0)
+
+    def _take(self, first_id: int, *, skips: bool) -> Assignment | None:
+        with self._lock:
+            job = None if self.jobs.holds else self._next(first_id, skips)
+            if job is not None:
+                self._taken.add(job.job_id)
+            return job
+
+    def _next(self, first_id: int, skips: bool) -> Assignment | None:
+        """The next job with this id or a higher one. If none is ready, a delay is skipped."""
+        node, tried = self._node, set[int]()
+        for job in self._backlog:
+            if job.job_id >= first_id:
+                self._backlog.remove(job)
+                return job
+        while True:
+            ours = [
+                job_id
+                for job_id in (self._pending if self._offered else ())
+                if job_id >= first_id and self._known[job_id].name in self._offered
+            ]
+            while ours and (taken := node.take(ours)) is not None:
+                self._refresh([taken.job_id])
+                if taken.job_id >= first_id:
+                    return taken
+                self._backlog.append(taken)
+            self._refresh()
+            if not skips:
+                return None
+            parked = {job_id for job_id, run in [*self._runs.items()] if run.is_parked}
+            if delayed := node.delayed(n for n in ours if n not in parked and n not in tried):
+                tried.update(delayed)
+                self._ran_early.update(n for n in delayed if not self._known[n].attempt)
+                node.call(node.make_due(delayed))
+            elif not node.call(node.skip_sleep([n for n in self._workflows if n >= first_id])):
+                return None
+            self._refresh()
+
+    async def _attempt(self, job: Assignment) -> None:
+        outcome: Outcome
+        try:
+            if job.name in self._results:
+                outcome = Completed(payloads.encode_result(self._results[job.name]), None)
+            else:
+                outcome = await self._run(job)
+        except BaseException as error:  # the test is interrupted, or the task calls `pytest.fail`
+            self._report(job, Failed(type(error).__name__, text_of(error), False, None))
+            raise
+        self._report(job, outcome)
+
+    async def _run(self, job: Assignment) -> Outcome:
+        try:
+            payload = await self._with_secrets(job)
+        except NonRetryable as error:
+            return Failed(type(error).__name__, text_of(error), False, None)
+        run = self._runs.get(job.job_id)
+        if run is None or run.assignment.payload != job.payload:
+            events = [(name, p) for sent, name, p in [*self._events.values()] if job.job_id < sent]
+            from .eager_mailbox import NodeMailbox
+
+            task, mailbox = (
+                self._app.tasks[job.name],
+                NodeMailbox(self._node, self._lock, job.job_id),
+            )
+            run = self._runs[job.job_id] = Run(task, job, events, self._call, mailbox)
+        run.assignment, self._active[run] = job, self._next_id
+        token = _INSIDE.set((*_INSIDE.get(), run))
+        try:
+            return await run.attempt(payload)
+        finally:
+            _INSIDE.reset(token)
+            del self._active[run]
+
+    async def _with_secrets(self, job: Assignment) -> bytes:
+        """Raises SecretMissing if the test has not set a `Secret` that the payload refers to."""
+        payload = split_origin(job.payload)[0]
+        if not named_in(payload):
+            return payload
+        from ..worker.secrets import SecretMissing, SecretReader
+
+        transport = self.client.transport
+        reader = SecretReader(transport.nodes, transport.credentials, Mask())
+        reader.transport = transport
+        filling = _deferred(reader.fill((job.job_id, job.attempt), payload))
+        try:
+            return await filling if has_loop() else asyncio.run(filling)
+        except SecretMissing as error:
+            if payload.find(EXPLICIT) >= 0:
+                raise
+            logger.warning(TEXT_REFERENCE, job.job_id, job.name, error)
+            return payload
+
+    async def _call(self, caller: Run, asked: PreparedCall) -> Any:
+        """Runs the job of a `ctx.call` to its end, inside a step of the caller."""
+        request, submitted = self._inheriting(caller, asked.request), list["Handle[Any]"]()
+        if asked.task is not None and asked.task.kind == "async":
+            submitted.append(await self._submit_request(request))
+        else:  # a plain task runs in the thread of a plain caller
+            await in_thread(lambda: submitted.append(asyncio.run(self._submit_request(request))))
+        (handle,) = submitted
+        job = self._known[int(handle.id)]
+        await self._work(until=lambda: job.status in FINISHED)
+        if job.status not in FINISHED:
+            raise NonRetryable(
+                f"the called job {job.id} ({job.name}) cannot end at once, and `eager` cannot "
+                f"suspend a `ctx.call`: say what the job returns with `results`, or {USE_A_NODE}"
+            )
+        output = await handle.result()
+        if asked.undo is not None:
+            caller.undos.append((asked.undo, job.id))
+        return output if asked.task is None else asked.task._convert()(output)
+
+    def _inheriting(self, caller: Run, request: JobRequest) -> JobRequest:
+        """The request with the metadata and keys that a real node would add."""
+        from ..application.durable.child_calls import INHERITED
+
+        view = self._get("jobs", str(caller.assignment.job_id)).json()
+        merged = {
+            name: {**view[name], **(getattr(request, name) or {})}
+            for name in INHERITED.get()
+            if view.get(name)
+        }
+        return msgspec.structs.replace(request, **merged) if merged else request
+
+    def _undo_calls(self, run: Run) -> None:
+        """Submits the undo of each call of a job that has failed or was cancelled, latest first."""
+        undos, run.undos = run.undos, []
+        for request, job_id in reversed(undos):
+            view = self._get("jobs", job_id).json()
+            ended = {name: view[name] for name in EndedJob.__struct_fields__ if name in view}
+            fields = msgspec.json.decode(secret.resolved(request.to_json()))
+            fields["payload"] = {**(fields.get("payload") or {}), "job": ended}
+            self._send("POST", "/v1/jobs", ["jobs"], {}, JSON, msgspec.json.encode(fields))
+
+    def _report(self, job: Assignment, outcome: Outcome) -> None:
+        with self._lock:
+            self._taken.discard(job.job_id)
+            if self._is_closed:
+                return
+            node = self._node
+            if isinstance(outcome, Completed):
+                if len(outcome.output) > OUTPUT_BYTES_DEFAULT and not self._has_store:
+                    logger.warning(LARGE_OUTPUT, job.job_id, job.name, len(outcome.output))
+                node.call(node.complete(job, *outcome))
+            elif isinstance(outcome, Failed):
+                node.call(node.fail(job, *outcome))
+            else:
+                node.call(node.release(job))
+            self._refresh([job.job_id])
+
+
+_FENCE = re.compile(rb'(?<="fence":)[1-9][0-9]*')
+_fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def _require_supported(method: str, path: str, parts: list[str], body: bytes) -> None:
+    if not parts or parts[0] not in RESOURCES:
+        raise QuorateError(f"the in-memory cluster does not support {method} {path}: {USE_A_NODE}")
+    repeats = parts[-1] in ("retry", "clone", "replay") and body
+    if parts[::2] == ["jobs", "steps"] or (repeats and msgspec.json.decode(body).get("from_step")):
+        raise QuorateError(
+            "the in-memory cluster cannot list the steps of a durable function or repeat it from "
+            f"a step: {USE_A_NODE}"
+        )
+
+
+def _requests_by_id(
+    method: str, parts: list[str], body: bytes, response: Response
+) -> dict[int, dict[str, Any]]:
+    """The options of each job or workflow that a request has submitted."""
+    if method != "POST" or response.status >= 400:
+        return {}
+    if parts == ["workflows"]:
+        return {int(response.json()["id"]): msgspec.json.decode(body)}
+    if parts != ["jobs", "batch"] or not body.startswith(b"["):
+        return {}
+    found: dict[int, dict[str, Any]] = {}
+    for job_id, request in zip(response.json()["ids"], msgspec.json.decode(body), strict=True):
+        if job_id is not None:
+            others = request.keys() - {"name", "payload", "traceparent"}
+            found.setdefault(int(job_id), {name: request[name] for name in others})
+    return found
+
+
+def _note_submissions(requests: Iterable[JobRequest]) -> None:
+    """Records jobs without a key, which a replay would submit again, for
+    `survives_interruptions`."""
+    for request in requests:
+        if request.unique_key is None:
+            note_submission(request.name)
+
+
+def _finish(work: Coroutine[Any, Any, None]) -> None:
+    """Runs the worker without an event loop. It then starts a loop for each async task."""
+    with suppress(StopIteration):
+        work.send(None)
+        raise AssertionError(
+            "internal error in the in-memory cluster: a job awaited something outside of its own "
+            "event loop"
+        )
+
+
+async def _deferred(work: Coroutine[Any, Any, T]) -> T:
+    """The requests of `work` run no jobs."""
+    token = _DEFERRED.set(True)
+    try:
+        return await work
+    finally:
+        _DEFERRED.reset(token)
+
+
+async def _ready(value: T) -> T:
+    return value

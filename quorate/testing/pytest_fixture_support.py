@@ -1,0 +1,81 @@
+"""Implements the pytest fixtures, which apply the test kit to all applications of a program at
+once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import TYPE_CHECKING
+
+from ..application.app import MADE, ON_MADE, Scheduler
+from ..application.find_scheduler_in_app import FrameworkScheduler
+from ..worker import Worker
+from . import faked
+from .eager_cluster import FakeCluster, SubmittedJobs
+
+if TYPE_CHECKING:
+    from ..clients.sync import LoopThread
+
+
+@contextmanager
+def _each(enter: Callable[[Scheduler, ExitStack], None]) -> Iterator[None]:
+    """Calls `enter` for every existing application, and for each one created inside the block."""
+    with ExitStack() as stack:
+
+        def begin(app: Scheduler) -> None:
+            enter(app, stack)
+
+        for app in list(MADE):
+            begin(app)
+        ON_MADE.append(begin)
+        try:
+            yield
+        finally:
+            ON_MADE.remove(begin)
+
+
+@contextmanager
+def _faked(*, runs: bool) -> Iterator[SubmittedJobs]:
+    jobs = SubmittedJobs()
+
+    def enter(app: Scheduler, stack: ExitStack) -> None:
+        stack.enter_context(faked(app, FakeCluster(app, {}, runs=runs, jobs=jobs)))
+
+    with _each(enter):
+        yield jobs
+
+
+def submitted() -> AbstractContextManager[SubmittedJobs]:
+    """Applies `quorate.testing.submitted` to all applications."""
+    return _faked(runs=False)
+
+
+def eager() -> AbstractContextManager[SubmittedJobs]:
+    """Applies `quorate.testing.eager` to all applications."""
+    return _faked(runs=True)
+
+
+@contextmanager
+def working(url: str, thread: LoopThread) -> Iterator[None]:
+    """Connects all applications to the node at `url`. Each application that has tasks gets a
+    worker, which runs on the event loop of `thread`."""
+
+    def enter(app: Scheduler, stack: ExitStack) -> None:
+        stack.callback(app.use_nodes, app.nodes)
+        app.use_nodes(url)
+        stack.callback(lambda client: thread.run(client.close()), app.client)
+        if isinstance(app, FrameworkScheduler):
+            app.load_tasks()
+        if not app.tasks:
+            return
+
+        async def begin() -> Worker:
+            worker = await Worker(app, grace=0).__aenter__()
+            await worker.registered.wait()
+            return worker
+
+        worker = thread.run(begin())
+        stack.callback(lambda: thread.run(worker.__aexit__(None, None, None)))
+
+    with _each(enter):
+        yield
