@@ -9,6 +9,7 @@ import os
 import sys
 import threading
 from collections.abc import Generator, Iterator
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from unittest.mock import patch
@@ -77,11 +78,11 @@ def repeatable_examples() -> Iterator[None]:
     seed, it mixes in constants from all imported modules, and those depend on the earlier tests."""
     with pytest.MonkeyPatch.context() as patch:
         if (hypothesis := sys.modules.get("hypothesis")) and hypothesis.settings().derandomize:
-            from hypothesis.internal.constants_ast import Constants
+            with suppress(ImportError, AttributeError):  # Hypothesis may change these internals.
+                from hypothesis.internal.conjecture import providers
+                from hypothesis.internal.constants_ast import Constants
 
-            patch.setattr(
-                "hypothesis.internal.conjecture.providers._get_local_constants", Constants
-            )
+                patch.setattr(providers, "_get_local_constants", Constants)
         yield
 
 
