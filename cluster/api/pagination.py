@@ -1,4 +1,4 @@
-"""Helpers that look up and page resources by name. Without `limit`, a list is returned whole."""
+"""Helpers that look up resources by name and return lists of them in pages."""
 
 from __future__ import annotations
 

@@ -103,7 +103,7 @@ class PeerClocks:
     def votes(
         self, node_id: str, voters: tuple[str, ...], elapsed_ms: int, since_ms: int = 0
     ) -> Votes:
-        """Return the votes of voters' recent samples that were requested at `since_ms` or later.
+        """Return the voters' recent clock readings that were requested at `since_ms` or later.
         Nodes on one host share a clock, so only their latest sample counts."""
         hosts = {self._host_of(peer_id, node_id) for peer_id in voters}
         own = self._host_of(node_id, node_id)

@@ -165,7 +165,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
         )
 
     @property
-    def is_own_task(self) -> bool:
+    def is_tenant_task_limit(self) -> bool:
         """Whether this limit applies to a task of one tenant."""
         return self.kind == "task" and OF_TENANT in self.name
 
@@ -274,7 +274,7 @@ class Limits(Rows[Subject, Limit]):
         self.odd_keys += row.has_key_rate_or_pause - old.has_key_rate_or_pause
         self._put(row)
         self.usage.add(row.subject.owner, len(self._rows) - before)
-        if row.is_own_task:
+        if row.is_tenant_task_limit:
             self.own_tasks.pop(row.name, None)
             if not row.says_nothing:
                 self.own_tasks[row.name] = row
@@ -323,7 +323,9 @@ class Limits(Rows[Subject, Limit]):
         assert each == self._each, "the index of limits for all values is wrong"
         names = Counter(row.name for row in self._rows.values() if row.kind == "key")
         assert names == self.keys, "the index of limited keys is wrong"
-        assert self.own_tasks == {r.name: r for r in self._rows.values() if r.is_own_task}, "own"
+        assert self.own_tasks == {
+            r.name: r for r in self._rows.values() if r.is_tenant_task_limit
+        }, "own"
         assert self.most == {name: self._most_of(name) for name in names}, "wrong key maxima"
         for kind, named in self._named().items():
             rows = {row.name: row for row in self._rows.values() if row.kind == kind}
@@ -363,7 +365,7 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     )  # fmt: skip
     table.put(row)
     counted = row.name in state.tables.tenants_running
-    if row.kind == "tenant" or (row.is_own_task and counted == row.says_nothing):
+    if row.kind == "tenant" or (row.is_tenant_task_limit and counted == row.says_nothing):
         state.tables.count_tenants()
     effects.limits_changed.append(row)
     return DONE
