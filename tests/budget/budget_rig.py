@@ -1,7 +1,8 @@
 """Three real nodes, a worker and a client in one event loop, and counters over all of them.
 
-Real sockets, disks and threads, so a round may need a frame or an entry more than the one before:
-whoever counts takes the cheapest of several rounds.
+Sockets, disks and threads are real, but the clock is stopped once the cluster is up. Each round
+moves the clock by two milliseconds, however long it really takes. A timer can therefore fall into
+one round but not into all of them, and a test takes the cheapest of several rounds.
 """
 
 from __future__ import annotations
@@ -10,13 +11,12 @@ import asyncio
 import contextlib
 import os
 import sqlite3
-import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextvars import ContextVar
 from pathlib import Path
 from types import FrameType, MappingProxyType
-from typing import Any
+from typing import Any, cast
 
 import aiohttp
 import pytest
@@ -26,15 +26,17 @@ from steps import Steps
 from bench.harness import varied_body
 from bench.tasks import app
 from cluster import Node, Settings
-from cluster.consensus import pysyncobj_patches as library
 from cluster.consensus.raft_protocol import Core
 from cluster.consensus.replication.commit_announcer import ANNOUNCE_AFTER_S
 from cluster.machine.effects import Effects
 from quorate.testing import free_port
 from quorate.worker import Worker
+from quorate.worker.watchdog import Watchdog
+from tests.stopped_clock import StoppedClock, stopped_clock
 
 PAYLOAD_BYTES = 100
 GIVE_UP_S = 60.0
+POLL_S = 0.01
 AT_WORK: ContextVar[Node | None] = ContextVar("AT_WORK", default=None)
 
 
@@ -44,7 +46,7 @@ class FrameCounter:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.frames: Counter[str] = Counter()
         self.bytes: Counter[str] = Counter()
-        self.heartbeats = 0  # of leaders; the slower the machine, the more of them
+        self.heartbeats = 0  # of leaders
         heartbeat_due = Core.heartbeat_due
 
         def beat(core: Core) -> None:
@@ -77,33 +79,26 @@ class StepsOf(Steps):
         return super()._enter(frame, event, argument) if AT_WORK.get() is self._node else None
 
 
-class StillClock(library.RealTimeAndRandomness):
-    """The loop and consensus see no time pass but by `forward`: what it brings would count, too."""
+class NoWatchdog(Watchdog):
+    """The watchdog process reads the real clock. It would take the stopped loop for a blocked one
+    and send heartbeats of its own."""
 
-    def __init__(self) -> None:
-        self._forward_s = 0.0
+    def _start(self) -> None:
+        pass
 
-    def forward(self, seconds: float) -> None:
-        self._forward_s += seconds
 
-    @contextlib.contextmanager
-    def stopped(self) -> Iterator[None]:
-        loop = asyncio.get_running_loop()
-        at_s, before = time.monotonic(), library.surround(self)
-        self.monotonic = lambda: at_s + self._forward_s  # type: ignore[method-assign]
-        loop.time, going = self.monotonic, loop.time  # type: ignore[method-assign]
-        try:
-            yield
-        finally:
-            loop.time = going  # type: ignore[method-assign]
-            library.surround(before)
+class UnwatchedWorker(Worker):
+    make_watchdog = NoWatchdog
 
 
 class Rig:
     """The leader is `nodes[0]` or not; `leader` tells."""
 
-    def __init__(self, nodes: list[Node], session: aiohttp.ClientSession) -> None:
+    def __init__(
+        self, nodes: list[Node], session: aiohttp.ClientSession, clock: StoppedClock
+    ) -> None:
         self.nodes = nodes
+        self._clock = clock
         self._session = session
         self._submitted = 0
         self._applied = asyncio.Event()
@@ -124,20 +119,22 @@ class Rig:
     async def run(self, jobs: int) -> None:
         """One batch, until it is completed on every node and written into every history."""
         await self._submit(jobs)
-        await self.until(self._is_done)
+        await self._completed()
         await self._settled()
 
     async def run_one(self, node: Node) -> StepsOf:
         """What a lone job costs one of the nodes, from its request until all know of its end. It is
         submitted as the SDK does, with a key of its own."""
-        steps, clock = StepsOf(node), StillClock()
-        with clock.stopped(), steps.counting():
+        with (steps := StepsOf(node)).counting():
             await self._submit(1, {"Idempotency-Key": os.urandom(16).hex()})
-            await self.until(lambda: self.leader.raft.state.totals.completed == self._submitted)
-            clock.forward(ANNOUNCE_AFTER_S)  # followers hear that it has ended
-            await self.until(self._is_done)
+            await self._completed()
         await self._settled()
         return steps
+
+    async def _completed(self) -> None:
+        await self.until(lambda: self.leader.raft.state.totals.completed == self._submitted)
+        self._clock.forward(ANNOUNCE_AFTER_S)  # The followers learn of the last commit.
+        await self.until(self._is_done)
 
     async def _submit(self, jobs: int, said: Mapping[str, str] = MappingProxyType({})) -> None:
         self._submitted += jobs
@@ -167,30 +164,48 @@ class Rig:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Looked at whenever a node has applied something."""
-        async with asyncio.timeout(GIVE_UP_S):
-            while not condition():
-                self._applied.clear()
-                await self._applied.wait()
+        while not condition():
+            self._applied.clear()
+            await self._applied.wait()
+
+
+def _is_at_rest(nodes: list[Node]) -> bool:
+    """Whether all nodes are at the highest feature level and have applied the whole log."""
+    last = max(cast(int, node.raft.consensus.status()["last_index"]) for node in nodes)
+    return all(
+        node.raft.feature_level == node.raft.support.willing and node.raft.applied_index == last
+        for node in nodes
+    )
 
 
 @contextlib.asynccontextmanager
 async def three_nodes(folder: Path) -> AsyncIterator[Rig]:
     """Heartbeats are rare, so that time is not counted; elections are in time all the same."""
     rafts = [f"127.0.0.1:{free_port()}" for _ in range(3)]
-    nodes = [
-        Node(
-            Settings(
-                listen=raft,
-                http=f"127.0.0.1:{free_port()}",
-                peers=tuple(rafts),
-                data=folder / f"n{number}",
-                heartbeat_ms=400,
-                election_min_ms=1_300,
-                election_max_ms=2_600,
+    with stopped_clock() as clock:
+        nodes = [
+            Node(
+                Settings(
+                    listen=raft,
+                    http=f"127.0.0.1:{free_port()}",
+                    peers=tuple(rafts),
+                    data=folder / f"n{number}",
+                    heartbeat_ms=400,
+                    election_min_ms=1_300,
+                    election_max_ms=2_600,
+                    loop_stall_warn_ms=0,  # The watchdog reads the real clock.
+                )
             )
-        )
-        for number, raft in enumerate(rafts)
-    ]
+            for number, raft in enumerate(rafts)
+        ]
+        async with clock.stopped_inside(_running(nodes)) as session:
+            rig = Rig(nodes, session, clock)
+            await rig.run(10)
+            yield rig
+
+
+@contextlib.asynccontextmanager
+async def _running(nodes: list[Node]) -> AsyncIterator[aiohttp.ClientSession]:
     async with contextlib.AsyncExitStack() as stack:
         session = await stack.enter_async_context(aiohttp.ClientSession())
         for node in nodes:
@@ -198,15 +213,14 @@ async def three_nodes(folder: Path) -> AsyncIterator[Rig]:
             await node.start()
             AT_WORK.set(None)
             stack.push_async_callback(node.stop)
-        async with asyncio.timeout(GIVE_UP_S):
-            await asyncio.gather(*(node.ready(GIVE_UP_S) for node in nodes))
+        await asyncio.gather(*(node.ready(GIVE_UP_S) for node in nodes))
         urls = [f"http://{node.settings.http}" for node in nodes]
-        worker = Worker(app, nodes=urls, slots=2_000, name="w1")
+        worker = UnwatchedWorker(app, nodes=urls, slots=2_000, name="w1")
         await stack.enter_async_context(worker)
         await worker.registered.wait()
-        rig = Rig(nodes, session)
-        await rig.run(10)
-        yield rig
+        while not _is_at_rest(nodes):  # noqa: ASYNC110  (no single event tells it)
+            await asyncio.sleep(POLL_S)
+        yield session
 
 
 @contextlib.contextmanager

@@ -1,8 +1,8 @@
 """Counts executed bytecode instructions: what a step costs, without a clock.
 
 Unlike time, the count is the same on a busy machine, as long as what is counted does not look at a
-clock itself. It leaves out what C code does, and differs between releases of Python. Turns of the
-event loop do not count: how many there are depends on the moment.
+clock itself (see `tests.stopped_clock`). It leaves out what C code does, and differs between
+releases of Python. Turns of the event loop do not count: how many there are depends on the moment.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from api_fakes import ScriptedNode
 from steps import Steps
 
 from cluster.api.access import quota_enforcement
+from tests.stopped_clock import stopped_clock
 
 BATCH = msgspec.json.encode([{"name": "t", "payload": {"n": n}} for n in range(1_000)])
 
@@ -49,10 +50,10 @@ async def measured(
             client.send(post(body, *head, *own, path=path))
             assert (await client.answer())[0] == 201
 
-    await submit(2)
-    taken = Steps()
-    with taken.counting():
-        await submit(5)
+    with stopped_clock():
+        await submit(2)
+        with (taken := Steps()).counting():
+            await submit(5)
     for each in served.clients:
         each.close()
     await served.acceptor.close(1.0)

@@ -33,7 +33,8 @@ from cluster.machine.commands import (
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.projections.metrics import Metrics
 from cluster.raft_state import RaftState
-from quorate.worker import job_asyncio_tasks, runner
+from tests.own_process import in_own_process
+from tests.stopped_clock import stopped_clock
 
 ROUND_JOBS = 1_000
 ROUNDS = 5
@@ -88,8 +89,6 @@ async def measure(folder: Path, frames: FrameCounter) -> dict[str, float]:
 def test_a_job_costs_no_more_frames_and_bytes_than_its_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # On a busy machine jobs take longer than a slice, and their results would come in two frames.
-    monkeypatch.setattr(job_asyncio_tasks, "SLICE_SECONDS", 3_600)
     measured = asyncio.run(measure(tmp_path, FrameCounter(monkeypatch)))
     print(measured)
     assert overruns(measured, COUNTS) == {}, "per 1,000 jobs"
@@ -109,9 +108,9 @@ def counted(work: Callable[[], object]) -> Steps:
     return taken
 
 
+@stopped_clock()
 def count_instructions(folder: Path) -> dict[str, tuple[float, object]]:
     """Returns the instructions of each step, and where most of them are."""
-    runner.SWEEP_SECONDS = job_asyncio_tasks.SLICE_SECONDS = 3_600  # They look at the clock.
     found = {}
     for part in PARTS:
         (folder / part).mkdir()
@@ -125,6 +124,7 @@ def count_instructions(folder: Path) -> dict[str, tuple[float, object]]:
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
+@pytest.mark.timeout(600)  # Counting takes most of a minute on a busy machine.
 def test_a_step_takes_no_more_instructions_than_its_budget(tmp_path: Path) -> None:
     """It counts in a new process, because the tasks and observers of other tests would count."""
     root, result = Path(__file__).parents[2], tmp_path / "counts.json"
@@ -190,6 +190,7 @@ def _blocks() -> int:
     return sys.getallocatedblocks()
 
 
+@in_own_process  # The threads and the garbage of other tests would count.
 def test_a_job_holds_no_more_memory_than_its_budget() -> None:
     replica, jobs = Replica(), BATCHES * ROUND_JOBS
     blocks = [_blocks()]

@@ -20,6 +20,7 @@ from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitL
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
+from tests.stopped_clock import stopped_clock
 
 MOST = 1.5
 ROUNDS = 3
@@ -48,7 +49,8 @@ def test_ten_times_as_many_cost_an_operation_no_more(
 ) -> None:
     monkeypatch.setattr(growth, "ROUNDS", ROUNDS)
     monkeypatch.setattr(growth, "timed", counted)
-    few, many = asyncio.run(subject(size)), asyncio.run(subject(10 * size))
+    with stopped_clock():
+        few, many = asyncio.run(subject(size)), asyncio.run(subject(10 * size))
     gc.unfreeze()
     ratios = {what: min(many[what]) / min(few[what]) for what in few}
     assert max(ratios.values()) <= MOST, ratios
@@ -61,7 +63,7 @@ def test_keys_locks_and_dependencies_of_a_few_cost_a_forecast_no_step_for_the_ot
         tell(state, jobs("api", 1), KeyColumns(("customer",), [["ann"]]))
         behind = LinkedGroup(JobSpec("send", "etl"), [b"1"], depends_on=(Dependency(500),))
         tell(state, SubmitLinked([behind, LinkedGroup(behind.spec, [b"1"], locks=("db",))]))
-        with (steps := Steps()).counting():
+        with stopped_clock(), (steps := Steps()).counting():
             told = forecast(state, PAST, NOW_MS, ForecastParameters(HOUR_MS))
         assert {each.queue: each.waiting for each in told.queues}["shut"] == count
         return steps.total

@@ -16,9 +16,10 @@ from steps import Steps
 from test_budgets import cheapest, overruns
 
 from cluster.consensus.log import disk_writer_thread
-from cluster.consensus.replication import commit_announcer as announcer
 from quorate import Client
 from quorate.testing import local_node
+from tests.own_process import in_own_process
+from tests.stopped_clock import stopped_clock
 
 ROUNDS = 30
 ROUNDS_IN_STEPS = 6
@@ -72,7 +73,6 @@ def test_a_lone_job_takes_no_more_turns_than_its_budget(
     monkeypatch.setattr(
         disk_writer_thread, "BLOCKING_WAIT_S", 3_600
     )  # the disk of a busy machine is slow
-    monkeypatch.setattr(announcer, "ANNOUNCE_AFTER_S", 0.05)  # so is the worker
     measured = asyncio.run(measure(tmp_path, FrameCounter(monkeypatch), told))
     print(measured)
     assert overruns(measured, LONE) == {}
@@ -94,6 +94,7 @@ async def measure_steps(folder: Path) -> tuple[dict[str, float], dict[str, Any]]
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
+@in_own_process
 def test_a_lone_job_takes_no_more_instructions_than_its_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,17 +107,21 @@ def test_a_lone_job_takes_no_more_instructions_than_its_budget(
 
 async def submitted_alone() -> Steps:
     """What a client does for a job, once it knows the node."""
-    async with local_node() as url, Client(url, follow_members=False) as client:
-        for _ in range(3):
-            await client.submit("t")
-        steps = Steps()
-        with steps.counting():
-            for _ in range(SUBMITTED):
+    with stopped_clock() as clock:
+        async with (
+            clock.stopped_inside(local_node(loop_stall_warn_ms=0)) as url,
+            Client(url, follow_members=False) as client,
+        ):
+            for _ in range(3):
                 await client.submit("t")
+            with (steps := Steps()).counting():
+                for _ in range(SUBMITTED):
+                    await client.submit("t")
     return steps
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
+@in_own_process
 def test_a_client_submits_a_lone_job_within_its_budget() -> None:
     steps = asyncio.run(submitted_alone())
     taken = {"client": steps.within(*CLIENT) / SUBMITTED}

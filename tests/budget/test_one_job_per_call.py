@@ -16,8 +16,11 @@ from budget_table import ONE_JOB_PER_CALL_STEPS
 from steps import Steps
 from test_budgets import overruns
 
+from cluster.consensus.log import disk_writer_thread
 from quorate import Client, Scheduler
 from quorate.testing import local_node
+from tests.own_process import in_own_process
+from tests.stopped_clock import StoppedClock, stopped_clock
 
 pytestmark = pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of 3.11")
 
@@ -25,7 +28,7 @@ CALLS = 10
 EDGE = ("cluster/api/", "proposals/under_way", "proposals/result_waiters")
 
 
-async def measure() -> dict[str, tuple[int, Steps]]:
+async def measure(clock: StoppedClock) -> dict[str, tuple[int, Steps]]:
     """The cheapest call of each kind. The node runs in this thread, the producer in another."""
     found: dict[str, tuple[int, Steps]] = {}
 
@@ -48,7 +51,8 @@ async def measure() -> dict[str, tuple[int, Steps]]:
 
     def order(number: int, text: str) -> None: ...
 
-    async with local_node(feature_level_delay_seconds=0) as url:
+    node = local_node(feature_level_delay_seconds=0, loop_stall_warn_ms=0)
+    async with clock.stopped_inside(node) as url:
         async with Client(url, follow_members=False) as anybody:
             key = (await anybody.transport.json("POST", "/v1/access/init", {}))["key"]
         app = Scheduler(url, key=key, retry_seconds=30)
@@ -65,8 +69,11 @@ async def measure() -> dict[str, tuple[int, Steps]]:
     return found
 
 
-def test_one_job_per_call_stays_within_its_budget() -> None:
-    found = asyncio.run(measure())
+@in_own_process
+def test_one_job_per_call_stays_within_its_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_writer_thread, "BLOCKING_WAIT_S", 3_600)  # A disk may be slow.
+    with stopped_clock() as clock:
+        found = asyncio.run(measure(clock))
     measured = {name: float(total) for name, (total, _) in found.items()}
     print(measured)
     grown = overruns(measured, ONE_JOB_PER_CALL_STEPS)

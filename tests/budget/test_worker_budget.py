@@ -20,10 +20,12 @@ from quorate import Scheduler
 from quorate.executors import Tools, executors_for
 from quorate.utils.minimal_thread_pool import JobThreads
 from quorate.wire.frames.from_node import Assignment
-from quorate.worker import job_asyncio_tasks, runner
+from quorate.worker import runner
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.running_attempt import RunningAttempt
 from quorate.worker.watchdog import ThreadCalls
+from tests.own_process import in_own_process
+from tests.stopped_clock import stopped_clock
 
 GROUP = 4
 ROUNDS = 10
@@ -87,12 +89,10 @@ async def steps_per_job(name: str) -> Steps:
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
-def test_an_ordinary_job_takes_no_more_instructions_than_its_budget(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(runner, "SWEEP_SECONDS", 3_600)
-    monkeypatch.setattr(job_asyncio_tasks, "SLICE_SECONDS", 3_600)
-    found = {name: asyncio.run(steps_per_job(name)) for name in app.tasks}
+@in_own_process
+def test_an_ordinary_job_takes_no_more_instructions_than_its_budget() -> None:
+    with stopped_clock():
+        found = {name: asyncio.run(steps_per_job(name)) for name in app.tasks}
     measured = {name: steps.within(*WORKER) / GROUP for name, steps in found.items()}
     print(measured)
     grown = overruns(measured, WORKER_STEPS)
