@@ -4,7 +4,7 @@ With a real clock, a slow machine has more heartbeats, more timers and shorter t
 the same piece of work, and all of them are counted. With a stopped clock no timer becomes due
 unless the test moves the clock. Sockets, files and threads stay real.
 
-Timeouts do not expire either, so code that waits for a timer hangs until pytest's own timeout.
+Code that waits for a timer hangs, unless it runs in `StoppedClock.stopped_inside`.
 """
 
 from __future__ import annotations
@@ -23,9 +23,11 @@ from functools import partial
 from typing import Any, TypeVar
 from unittest.mock import patch
 
+from cluster.clock import elapsed_ms
 from cluster.consensus import pysyncobj_patches
 
 CLOCKS = ("monotonic", "perf_counter", "time")
+STUCK_S = 2.0
 
 T = TypeVar("T")
 
@@ -35,36 +37,39 @@ class StoppedClock:
 
     def __init__(self) -> None:
         self._ns: dict[str, int] = {name: getattr(time, f"{name}_ns")() for name in CLOCKS}
+        self._ns["clock_gettime"] = elapsed_ms() * 1_000_000  # A node reads the time since boot.
         self.readings: dict[str, float] = {}
         self.forward(0)
 
     def forward(self, seconds: float) -> None:
-        for name in CLOCKS:
+        for name in self._ns:
             # The extra microsecond keeps rounding from leaving a timer just short of due.
             ns = self._ns[name] = self._ns[name] + round(seconds * 1e9) + 1_000
             self.readings.update({name: ns / 1e9, f"{name}_ns": ns})
 
     @asynccontextmanager
     async def stopped_inside(self, service: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
-        """Lets time pass while `service` starts and stops, but not in between."""
+        """Lets time pass while `service` starts and stops. In between, the clock moves to the next
+        timer only if the loop has been idle for so long that it must be waiting for that timer."""
         async with AsyncExitStack() as stack:
-            with self.running_while_idle():
+            with self._running_while_idle():
                 started = await stack.enter_async_context(service)
             try:
-                yield started
+                with self._running_while_idle(STUCK_S):
+                    yield started
             finally:
-                with self.running_while_idle():
+                with self._running_while_idle():
                     await stack.aclose()
 
     @contextmanager
-    def running_while_idle(self) -> Iterator[None]:
-        """Lets timers fire, as a cluster needs them to start. Time passes only while the running
-        loop waits for its next timer, so a paused process does not miss a deadline."""
+    def _running_while_idle(self, idle_min_s: float = 0.0) -> Iterator[None]:
+        """Time passes only while the running loop waits for its next timer, so a paused process
+        does not miss a deadline."""
         selector = asyncio.get_running_loop()._selector  # type: ignore[attr-defined]
         select = selector.select
 
         def wait(timeout: float | None) -> Any:
-            events = select(timeout)
+            events = select(timeout and max(timeout, idle_min_s))
             if timeout and not events:
                 self.forward(timeout)
             return events
@@ -79,11 +84,9 @@ def stopped_clock() -> Iterator[StoppedClock]:
     and the like, in all threads. Reading a stopped clock executes no bytecode."""
     clock = StoppedClock()
     with ExitStack() as stack:
-        # A node compares the wall clock with `clock_gettime_ns(id)` to detect jumps. The id arrives
-        # as the default of `get`, and so is ignored.
-        sources = {name: name for name in clock.readings} | {"clock_gettime_ns": "monotonic_ns"}
-        for name, source in sources.items():
-            read: Any = partial(clock.readings.get, source)
+        for name in clock.readings.keys() - {"clock_gettime"}:  # That one serves CPU clocks.
+            # The argument of `clock_gettime_ns` arrives as the default of `get`, which ignores it.
+            read: Any = partial(clock.readings.get, name)
             # A module that is first imported in the block may keep `read`, which must then become
             # the real clock again.
             stack.callback(read.__setstate__, (getattr(time, name), (), None, None))

@@ -267,7 +267,7 @@ async def test_a_client_that_ends_is_reported_with_its_log(tmp_path: Path) -> No
 
 
 async def test_cpu_time_counts_children_that_are_gone_already(tmp_path: Path) -> None:
-    burn = "sum(range(6_000_000))"
+    burn = "import time\\nwhile time.process_time() < 0.1: pass"
     program = (
         "import subprocess, sys, json\n"
         f"subprocess.run([sys.executable, '-c', '{burn}'], check=True)\n"
@@ -282,5 +282,5 @@ async def test_cpu_time_counts_children_that_are_gone_already(tmp_path: Path) ->
     finally:
         await driver.end()
     assert alone == [driver.pid]
-    assert spent >= 0.05  # starting two interpreters and the child's sum
+    assert spent >= 0.05  # The child has used twice as much.
     assert memory > 1

@@ -1,7 +1,7 @@
 """Three real nodes, a worker and a client in one event loop, and counters over all of them.
 
 Sockets, disks and threads are real, but the clock is stopped once the cluster is up. Each round
-moves the clock by two milliseconds, however long it really takes. A timer can therefore fall into
+moves the clock by a few milliseconds, however long it really takes. A timer can therefore fall into
 one round but not into all of them, and a test takes the cheapest of several rounds.
 """
 
@@ -127,6 +127,9 @@ class Rig:
         submitted as the SDK does, with a key of its own."""
         with (steps := StepsOf(node)).counting():
             await self._submit(1, {"Idempotency-Key": os.urandom(16).hex()})
+            # The job ends in a later millisecond than it began. Otherwise the timer wheel would not
+            # advance, and would be searched again for every entry.
+            self._clock.forward(0.001)
             await self._completed()
         await self._settled()
         return steps

@@ -35,7 +35,7 @@ COUNTS = {
     "entries sent": exactly(2),  # to each follower: once, whatever the acknowledgements do
     "fsyncs": exactly(2),  # one per entry while nobody else submits
     "fsyncs of followers": exactly(2),
-    "frames to followers": about(4),  # entries and commit index; heartbeats do not count
+    "frames to followers": about(3),  # entries and commit index; heartbeats do not count
     "frames to the worker": exactly(2),  # the jobs, an acknowledgement
     "frames of the worker": exactly(1),  # results and credit
     "bytes to followers": about(105_900, 0.1),

@@ -131,6 +131,7 @@ def checked_routes(resource: str) -> list[Route]:
     return [route for route in ROUTES if route.resource == resource and route.name not in EXEMPT]
 
 
+@pytest.mark.timeout(600)  # Tracing the routes of jobs can take minutes on a busy machine.
 @pytest.mark.parametrize("resource", RESOURCES)
 async def test_no_input_breaks_a_route(resource: str, tmp_path: Path, meter: Meter) -> None:
     findings = await findings_of(checked_routes(resource), tmp_path, meter)

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from quorate.utils.minimal_thread_pool import JobThreads
+from quorate.utils.minimal_thread_pool import JobThread, JobThreads
 
 
 async def test_there_are_as_many_threads_as_functions_at_a_time() -> None:
@@ -47,7 +47,7 @@ async def test_a_function_whose_end_nobody_awaits_does_no_harm() -> None:
     given_up = threads.run(may_end.wait)
     given_up.cancel()
     threads.close()
+    (thread,) = [each for each in {*threading.enumerate()} - others if isinstance(each, JobThread)]
     may_end.set()
-    (thread,) = [each for each in threading.enumerate() if each not in others]
     thread.join(60)
     assert not thread.is_alive()

@@ -8,6 +8,7 @@ import importlib
 import json
 import logging
 import sys
+import threading
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, ClassVar
@@ -398,11 +399,14 @@ def test_decoding_a_large_value_waits_for_no_garbage_collection() -> None:
     phases: list[str] = []
 
     def note(phase: str, _: dict[str, int]) -> None:
-        phases.append(phase)
+        if threading.get_ident() == this_thread:
+            phases.append(phase)
 
+    decode, this_thread = decoder_for(list[dict[str, list[int]]], "task"), threading.get_ident()
+    gc.collect()  # Otherwise a collection may become due just before decoding starts.
     gc.callbacks.append(note)
     try:
-        value = decoder_for(list[dict[str, list[int]]], "task")(text)
+        value = decode(text)
         count = len(phases)  # what is made after this may lead to a collection
     finally:
         gc.callbacks.remove(note)

@@ -17,6 +17,7 @@ from quorate.clients.transport import Transport
 from quorate.errors import ValidationError
 from quorate.executors import cpu_and_memory_metering
 from quorate.testing import local_node
+from tests.own_process import in_own_process
 
 HUNGRY = """
 import sys, time
@@ -30,6 +31,7 @@ sys.stdin.read()
 @pytest.mark.skipif(
     not any(Path("/proc/self/task").glob("*/children")), reason="/proc does not list children"
 )
+@in_own_process  # The children and the garbage of other tests may go away between two readings.
 def test_a_running_grandchild_counts() -> None:
     cpu_s, memory = cpu_and_memory_metering._tree_usage()
     command = ["sh", "-c", '"$0" -S -c "$1"; true', sys.executable, HUNGRY]

@@ -11,6 +11,7 @@ import pytest
 from cluster.vitals import Vitals, file_descriptors, malloc_tuning, memory
 from cluster.vitals.memory import Bound, bound_of, rss_bytes, used_bytes
 from cluster.vitals.vitals import Level
+from tests.own_process import in_own_process
 
 GIB = 1 << 30
 
@@ -66,10 +67,14 @@ def test_the_first_version_of_groups_is_understood(tmp_path: Path) -> None:
     [{}, {"memory.max": "max\n"}, {"memory/memory.limit_in_bytes": "9223372036854771712\n"}],
     ids=["no groups", "unlimited", "unlimited in the first version"],
 )
-def test_without_a_limit_there_is_none(tmp_path: Path, files: dict[str, str]) -> None:
+def test_without_a_limit_there_is_none(
+    tmp_path: Path, files: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     bound = bound_of(0, *groups(tmp_path, "4:memory:/\n0::/\n", files))
     assert bound.limit == 0
-    assert used_bytes(bound) == rss_bytes() > 1 << 20
+    resident = rss_bytes()  # A second reading may differ.
+    monkeypatch.setattr(memory, "rss_bytes", lambda: resident)
+    assert used_bytes(bound) == resident > 1 << 20
 
 
 def test_what_the_heap_keeps_is_not_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,6 +165,7 @@ def test_too_few_files_for_what_is_expected_is_said_with_the_fix(
     assert "1024 files" in line and "connections_expected" in line and "3128" in line
 
 
+@in_own_process  # The threads and the garbage of other tests close files at any time.
 def test_what_is_open_is_counted(tmp_path: Path) -> None:
     before = file_descriptors.count()
     with (tmp_path / "x").open("w"), (tmp_path / "y").open("w"):

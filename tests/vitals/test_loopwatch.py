@@ -160,15 +160,21 @@ async def test_the_thread_sees_where_a_real_loop_stands(caplog: pytest.LogCaptur
     logger = logging.getLogger("quorate.vitals")
     listener = Listener()
     logger.addHandler(listener)
-    watch = LoopWatch(lambda late_ms: None, 20, 0.0, None)
+    now_s = [100.0]  # With a real clock, a busy machine could stall the loop in another place.
+    watch = LoopWatch(lambda late_ms: None, 20, 0.0, None, clock=lambda: now_s[0])
+
+    def block_the_loop() -> None:
+        now_s[0] += 0.025
+        stand_still_until(seen)
+
     watch.start()
     try:
         await asyncio.sleep(0)
-        stand_still_until(seen)
+        block_the_loop()
     finally:
         watch.stop()
         logger.removeHandler(listener)
-    assert "in stand_still_until < " in caplog.text
+    assert "in block_the_loop < " in caplog.text
     assert watch.stalls_total == 1
 
 

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 import threading
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ from cluster.consensus.replication import applier
 from quorate.node import Node, Settings
 from quorate.testing import free_port
 from quorate.wire.frames import from_worker
+from tests.stopped_clock import stopped_clock
 
 SIZE = 1_000
 
@@ -75,11 +77,13 @@ class Turns:
             self._calls += event in ("call", "c_call")
 
         asyncio.Handle._run = counting  # type: ignore[method-assign]
+        gc.disable()  # The collector would run the finalizers of unrelated objects.
         sys.setprofile(count)
         try:
             yield
         finally:
             sys.setprofile(None)
+            gc.enable()
             asyncio.Handle._run = run  # type: ignore[method-assign]
 
 
@@ -103,12 +107,13 @@ async def test_no_request_goes_through_thousands_in_one_turn(
     async with Node(settings) as node:
         await node.ready()
         await fill(node, 0.05)
-        for path in [*CROWDED, *CROWDED]:  # twice, as the node now and then has work of its own
-            turns = Turns()
-            with turns.counted():
-                status = await asyncio.to_thread(send, port, Ask("", "GET", path))
-            assert status == 200
-            found[path] = min(turns.longest, found.get(path, turns.longest))
+        with stopped_clock():  # The node's periodic work would count.
+            for path in [*CROWDED, *CROWDED]:  # The first request imports code and builds indexes.
+                turns = Turns()
+                with turns.counted():
+                    status = await asyncio.to_thread(send, port, Ask("", "GET", path))
+                assert status == 200
+                found[path] = min(turns.longest, found.get(path, turns.longest))
     assert max(found.values()) <= 3_500, found
 
 
@@ -116,6 +121,7 @@ async def test_no_request_does_everything_in_one_turn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(applier, "SLICE_S", -1.0)  # every step of an entry ends a slice
+    monkeypatch.setattr(slices, "SLICE_MS", 0)  # A fast machine fits more steps into a slice.
     monkeypatch.setattr(bench.loop, "QUIET_SECONDS", 0.3)
     port, found = free_port(), dict[str, int]()
     settings = Settings(
