@@ -79,7 +79,10 @@ class Supervisor:
                 crashes.popleft()
             if len(crashes) > RESTARTS_MAX:
                 log.critical(
-                    "the background task %s crashed %d times; giving up", actor.name, len(crashes)
+                    "the node's background task %s crashed %d times; giving up and not "
+                    "restarting it again",
+                    actor.name,
+                    len(crashes),
                 )
                 self._on_give_up(actor.name)
                 return

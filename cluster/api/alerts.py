@@ -218,7 +218,9 @@ async def acknowledge_incident(call: Call[Empty, Query]) -> IncidentView:
         row = _find_incident(call)
     if not _is_acknowledged(services, row):
         why = "is already resolved" if row.over_ms else "has not fired yet"
-        raise ProblemError("conflict", f"incident {row.id} {why}, so it cannot be acknowledged")
+        raise ProblemError(
+            "conflict", f"alert incident {row.id} {why}, so it cannot be acknowledged"
+        )
     return _incident(services, row)
 
 
@@ -232,7 +234,7 @@ def _find_incident(call: Call[Any, Any]) -> Incident:
     if row is None or not row.alert.startswith(WHO.get().prefix):
         raise ProblemError(
             "unknown_incident",
-            f"no incident has the id {text:.40}; `quorate alerts incidents` lists the ids",
+            f"no alert incident has the id {text:.40}; `quorate alerts incidents` lists the ids",
         )
     return row
 
@@ -249,7 +251,8 @@ def _row(services: Services, name: str, request: AlertRequest) -> Alert:
     if not watch.least <= request.limit <= watch.most:
         raise refuse(
             "/limit",
-            f"the limit of an alert on {request.watch} must be {watch.least:g} to {watch.most:g}",
+            f"the threshold (`limit`) of an alert on {request.watch} must be {watch.least:g} to "
+            f"{watch.most:g}",
         )
     if request.window_seconds is not None and not watch.window_ms:
         names = ", ".join(name for name, each in WATCHES.items() if each.window_ms)
@@ -313,7 +316,7 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
             raise refuse(
                 f"/{scope}",
                 f"the alert metric {request.watch} can be watched for only one {scope} at a time: "
-                "name it",
+                "give its name instead of `*`",
             )
     elif scope == "schedule" and views.schedule(services.raft.state, own(subject)) is None:
         raise refuse("/schedule", f"there is no schedule {subject!r}")
@@ -323,8 +326,8 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
         if request.watch in ("workers", "workers_lost"):
             raise refuse(
                 "/task",
-                "workers are counted for all tenants together, so a tenant's alert must watch a "
-                "queue, not a task",
+                "workers are counted for all tenants together, so a tenant's alert on workers "
+                "must watch a queue, not a task",
             )
         require_level(services.raft.feature_level, HOLDS, "alerts on tasks of one tenant need")
         scope = TENANT_TASK

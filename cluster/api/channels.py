@@ -152,7 +152,7 @@ def _check_url(request: ChannelRequest) -> None:
     is_mail = request.kind == "email"
     if not re.search(SMTP if is_mail else HTTP, request.url):
         start = "smtp:// or smtps://" if is_mail else "http:// or https://"
-        raise refuse("/url", f"the URL must begin with {start}, or be secret://name")
+        raise refuse("/url", f"the channel's URL must begin with {start}, or be secret://name")
     if is_mail and not request.url.startswith("secret:"):
         try:
             MailAddress.parse(request.url, lambda name: name)

@@ -124,8 +124,8 @@ def _left_out(text: str) -> tuple[str, str]:
         kinds = ", ".join(LEFT_OUT)
         raise ProblemError(
             "validation",
-            f"`without` must start with one of {kinds}, followed by a colon and a name, "
-            "as in queue:mail",
+            f"the forecast's parameter `without` must start with one of {kinds}, followed by a "
+            "colon and a name, as in queue:mail",
         )
     if kind == "task":
         tenant = WHO.get().tenant

@@ -170,7 +170,7 @@ def subject_of(call: Call[Any, Any]) -> Subject:
         if len(text) > LABEL_CHARACTERS_MAX:
             raise refuse(
                 "",
-                "the name or value of a limit's key is too long: each may have at most "
+                "the name or value of a limit key is too long: each may have at most "
                 f"{LABEL_CHARACTERS_MAX} characters",
             )
     return Subject("key", own(key), value)

@@ -149,7 +149,7 @@ def _locked(row: Lock | None) -> ProblemError:
         )
     if not holder.ttl_ms:
         return ProblemError(
-            "locked", f"the lock is taken: {holder.owner} has it for as long as it runs"
+            "locked", f"the lock is taken: {holder.owner} has it for as long as that job runs"
         )
     until = time_text(holder.expires_ms)
     return ProblemError(

@@ -174,7 +174,8 @@ def _parser() -> argparse.ArgumentParser:
         "--fence-above",
         type=int,
         default=0,
-        help="issue only lock tokens above this one, whatever the clock says",
+        help="make the restored cluster's fencing tokens for locks larger than this number, even "
+        "if its clock is wrong",
     )
     return parser
 

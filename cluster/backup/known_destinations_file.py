@@ -50,7 +50,9 @@ def note(data: Path, places: Places) -> None:
         write_file(FILES, data / FILE, msgspec.json.encode(places) + b"\n")
     except OSError as error:
         log.warning(
-            "Cannot record the backup destinations in %s: %s. The previous record is kept.",
+            "Cannot record the backup destinations in %s: %s. The previous record is kept. "
+            "Backups are not affected: the node uses this file only to recognize changed backup "
+            "settings when it starts.",
             data / FILE,
             error.strerror,
         )

@@ -399,7 +399,7 @@ def follows(state: State, entry: bytes, digest: int) -> bool:
     if os.waitpid(child, 0)[1]:
         message = answer.decode(errors="replace")
         raise BackupError(
-            "the first entry after the restore target cannot be checked: "
+            "the archived log could not be checked for missing entries at the restore target: "
             f"{message or 'the child process was killed'}"
         )
     return answer == FOLLOWS

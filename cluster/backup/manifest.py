@@ -70,7 +70,8 @@ def decode_manifest(data: bytes) -> Manifest:
     digest = hashlib.sha256(CHECK.sub(NO_CHECK, data)).hexdigest()
     if manifest.check != digest:
         raise ValueError(
-            f"{MANIFEST} has a wrong checksum, so the backup is damaged: take another backup"
+            f"{MANIFEST} has a wrong checksum, so the backup is damaged: use an undamaged copy or "
+            "a different backup"
         )
     return manifest
 

@@ -167,7 +167,7 @@ def unpack_log(path: Path, into: Path) -> None:
                 part = tar.extractfile(member) if NAME.fullmatch(member.name) else None
                 if not isinstance(part, io.BufferedIOBase):
                     raise BackupError(
-                        f"the file {path} is not the log of a node: it contains the "
+                        f"the file {path} is not a Raft log that a node exported: it contains the "
                         f"unexpected entry {member.name!r}"
                     )
                 target = into / member.name
@@ -177,5 +177,5 @@ def unpack_log(path: Path, into: Path) -> None:
                         file.write(piece)
     except (tarfile.TarError, EOFError) as error:
         raise BackupError(
-            f"the file {path} is not the log of a node, or is cut off: {error}"
+            f"the file {path} is not a Raft log that a node exported, or is cut off: {error}"
         ) from error

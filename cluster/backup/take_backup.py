@@ -44,7 +44,10 @@ async def take(source: Source, state: State, now_ms: int, *, with_history: bool)
     try:
         return await _take(source, state, now_ms, with_history)
     except OSError as error:  # Closing a file on a full disk also raises this.
-        raise BackupError(f"no backup can be made from {source.scratch}: {error}") from error
+        raise BackupError(
+            "no backup can be made, because a file operation failed (its temporary files go to "
+            f"{source.scratch}): {error}"
+        ) from error
 
 
 async def _take(source: Source, state: State, now_ms: int, with_history: bool) -> Taken:

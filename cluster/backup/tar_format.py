@@ -151,7 +151,8 @@ class Bundle:
             if found != part:
                 raise BackupError(
                     f"the backup {self.path}: {name} is damaged ({found.bytes} bytes, sha256 "
-                    f"{found.sha256}; it had {part.bytes}, {part.sha256}): take another backup"
+                    f"{found.sha256}; it had {part.bytes}, {part.sha256}): use an undamaged copy "
+                    "or a different backup"
                 )
         self._check_end()
 

@@ -99,8 +99,8 @@ class Publisher:
         if row.name == HOME or row.number != claimed.number:
             raise ProblemError(
                 "conflict",
-                f"Another cluster has become the cell {row.name}, so this cluster cannot act as "
-                "that cell.",
+                f"Another cluster has become the cell {row.name}, so the home cell refuses to "
+                "sync with this cluster under that name.",
             )
         if row.urls and not set(row.urls).intersection(request.urls):
             raise ProblemError(

@@ -95,7 +95,11 @@ def _is_active(services: Services, name: str) -> bool:
 def _require_possible(services: Services, command: BeginSplit) -> None:
     raft = services.raft
     if command.cell in (HOME, "all") or _is_active(services, command.cell):
-        raise refuse("/into", f"The name {command.cell} is taken. A split makes a new cell.")
+        raise refuse(
+            "/into",
+            f"The cell name {command.cell} is taken. A split makes a new cell, so choose an "
+            "unused name.",
+        )
     if len(tables.cells(raft.state).active()) >= CELLS_MAX:
         raise refusal(Rejected.FULL, about=PutCell(command.cell, ()))
     if others := strangers(raft.state, command.tenants):
@@ -110,7 +114,9 @@ def _require_possible(services: Services, command: BeginSplit) -> None:
             raise refuse("/members", str(error)) from None
         if raft.consensus.members().find(member) is not None:
             raise refuse(
-                "/members", f"{member} is a member of this cell. A new cell needs new nodes."
+                "/members",
+                f"{member} is already a member of the cell that is being split. A new cell needs "
+                "new nodes.",
             )
 
 

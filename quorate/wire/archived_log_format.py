@@ -42,7 +42,10 @@ class Reached:
         rest += piece
         if not self._has_begun and len(rest) >= len(MAGIC):
             if not rest.startswith(MAGIC):
-                raise ValueError("the downloaded data is not the log of a node")
+                raise ValueError(
+                    "the downloaded data is not a stream of Raft log entries: check that the "
+                    "address belongs to a Quorate node"
+                )
             self._has_begun, start = True, len(MAGIC)
         while self._has_begun and len(rest) >= start + HEAD.size:
             index, _, length, _ = HEAD.unpack_from(rest, start)

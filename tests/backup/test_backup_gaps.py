@@ -53,5 +53,5 @@ def test_an_entry_that_cannot_be_tried_is_no_gap(
         raise MemoryError("no room")
 
     monkeypatch.setattr(kept_log, "apply", fail)
-    with pytest.raises(BackupError, match=r"cannot be checked: .*no room"):
+    with pytest.raises(BackupError, match=r"could not be checked .*: .*no room"):
         follows(replayed(2), encode_batch(batches(3)[-1]), 0)

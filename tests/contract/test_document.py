@@ -46,9 +46,14 @@ BEYOND_TEXTS = (
     *("a time zone applies only to minimums", "a lease must last"),
     *("is not an address", "is not a host name", "given twice", "both added and removed"),
     *("printable characters", "nested too", "is not a JWT"),
-    *("the URL has the schedule id", "the job has no such key", "`join` is too large"),
+    *(
+        "the URL has the schedule id",
+        "the job has no such key",
+        "the job has no such limit key",
+        "`join` is too large",
+    ),
     *("has to look like smtp://", "secret is not base64", "belongs to a task"),
-    *("there is no word in this", "gives the same name with two values"),
+    *("the search text contains no word", "gives the same name with two values"),
     "has no step",
 )
 TAKEN = {200, 201, 202, 204, 207, 404, 409, 412, 429}

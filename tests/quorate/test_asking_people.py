@@ -127,7 +127,7 @@ async def test_people_answer_by_a_link_once(app: Scheduler) -> None:
         link = f"/v1/answers/{secret}"
         ask = app.client.transport.json
         assert (await ask("GET", link))["note"] == "a & b"  # and nothing has changed
-        with pytest.raises(NotFound, match="this link is incomplete"):
+        with pytest.raises(NotFound, match="question is incomplete or wrong"):
             await ask("GET", link[:-1])
         assert [view.told > 1 for view in await opened(app)] == [True]
         answered = await ask("POST", link, {"value": True, "name": "Ann"})

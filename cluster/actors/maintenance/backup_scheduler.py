@@ -247,7 +247,10 @@ class BackupScheduler(Actor):
         except OSError as error:  # a TimeoutError, if the folder hangs
             why = str(error) or f"no answer within {STOP_S:.0f} s"
             log.error(
-                "the last log entries could not be archived in %s: %s", self._habits.folder, why
+                "while the node was stopping, its last Raft log entries could not be archived in "
+                "%s: %s",
+                self._habits.folder,
+                why,
             )
 
     async def _finish_log(self) -> None:

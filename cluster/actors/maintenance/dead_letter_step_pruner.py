@@ -65,8 +65,9 @@ class DeadStepPruner(Actor):
                 return  # The next job that starts causes another check.
             self.purged_total += len(job_ids)
             log.warning(
-                "Dropped the %d oldest dead letters of durable functions (jobs %s), because live "
-                "functions need the room of their step results. They can be cloned, not retried.",
+                "Dropped the %d oldest dead letters of durable functions (jobs %s), to free the "
+                "storage of their saved steps for running functions. They can be cloned, not "
+                "retried.",
                 len(job_ids), ", ".join(map(str, islice(job_ids, 10))),
             )  # fmt: skip
 

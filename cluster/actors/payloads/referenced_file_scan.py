@@ -47,7 +47,10 @@ async def used_files(
     output, status = await asyncio.to_thread(partial(_read_result, reader, child))
     if status or not output.endswith(END):
         why = output[-ERROR_BYTES:].decode(errors="replace") or f"it ended with status {status}"
-        raise StateScanError(f"the cluster's state could not be scanned for file references: {why}")
+        raise StateScanError(
+            "the cluster's state could not be scanned to find which files of the external store "
+            f"are in use: {why}"
+        )
     text = output[: -len(END)].decode()
     return {text[start : start + ID_BYTES] for start in range(0, len(text), ID_BYTES)}
 

@@ -250,7 +250,12 @@ class Detector(Actor):
                 self._held[attempt] = since_ms, worker_id
         if begun:
             named = ", ".join(map(str, begun[:NAMED_MAX]))
-            log.warning("%d jobs may still be running after their timeout: %s", len(begun), named)
+            log.warning(
+                "%d jobs may still be running after their timeout, so their retries wait for "
+                "their workers to stop them: %s",
+                len(begun),
+                named,
+            )
 
     def _is_at_deadline(self, job: Job) -> bool:
         """Return whether the job has passed its deadline on a connected worker, which is about to

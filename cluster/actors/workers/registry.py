@@ -229,7 +229,11 @@ class WorkerRegistry:
             return worker_id in self._raft.state.tables.workers
         if not session.blocked_seconds:
             log.warning(
-                "a task has blocked the event loop of worker w%d for %.0f s", worker_id, seconds
+                "a task has blocked the event loop of worker w%d for %.0f s, which stalls the "
+                "worker's other jobs: move the blocking call into asyncio.to_thread, or define "
+                "the task with `def`",
+                worker_id,
+                seconds,
             )
         # A blocked worker cannot reconnect.
         session.seen_ms = session.gone_since_ms = self._clock.monotonic_ms()

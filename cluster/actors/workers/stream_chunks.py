@@ -369,10 +369,10 @@ def check(item: PiecesItem) -> None:
     texts = [*item.pieces, item.step] if item.step else item.pieces
     joined = b",".join(texts)
     if b"\n" in joined or b"\r" in joined:
-        raise ValueError("a stream piece must be JSON text without line breaks")
+        raise ValueError("a piece of a job's streamed output must be JSON text without line breaks")
     try:
         is_good = not texts or len(_decode_many(b"[%b]" % joined)) == len(texts)
     except msgspec.DecodeError:
         is_good = False
     if not is_good:
-        raise ValueError("each stream piece must be exactly one JSON value")
+        raise ValueError("each piece of a job's streamed output must be exactly one JSON value")

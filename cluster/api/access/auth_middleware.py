@@ -76,8 +76,8 @@ class Guesses:
             self._failures.popitem(last=False)
         if count == FREE_GUESSES + 1:
             log.warning(
-                "many requests were refused (%s from %s): further attempts are slowed down and "
-                "counted",
+                "many requests failed authentication (%s from %s): further attempts are slowed "
+                "down and counted",
                 self._what,
                 address,
             )

@@ -107,7 +107,8 @@ def _require_private(request: web.Request) -> None:
         pass
     raise ProblemError(
         "https_required",
-        "secrets travel over https only: give the API a certificate, e.g. with `quorate tls`",
+        "the values of secrets are sent only over HTTPS, and this request used plain HTTP: give "
+        "the API a certificate, e.g. with `quorate tls`",
     )
 
 
@@ -242,9 +243,9 @@ def _require_safe_url(payload: bytes, granted: set[str]) -> None:
     if names := mentioned_in(filled(url, dict.fromkeys(granted, b""))) & granted:
         raise ProblemError(
             "conflict",
-            f"the URL of this `http` job contains the text secret://{min(names)} as data, and "
-            "this worker's release would put the secret there: upgrade the worker, and run the "
-            "job again",
+            f"the URL of this `http` job contains the text secret://{min(names)} as plain data, "
+            "but this worker's older Quorate version would replace that text with the secret's "
+            "value: upgrade the worker, and run the job again",
         )
 
 

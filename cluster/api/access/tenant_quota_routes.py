@@ -78,7 +78,8 @@ async def get_tenant(call: Call[None, Query]) -> TenantAnswer:
     name, own = call.path("name"), WHO.get().tenant
     if own not in ("", name):
         raise ProblemError(
-            "forbidden", f"this key belongs to the tenant {own} and can only see its quotas"
+            "forbidden",
+            f"this API key belongs to the tenant {own}, and cannot see the quotas of other tenants",
         )
     return _answer(call.services, name)
 

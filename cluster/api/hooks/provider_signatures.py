@@ -207,8 +207,8 @@ def _header(received: Received, name: str) -> str:
     value = received.header(name)
     if not value:
         raise Refused(
-            f"the request has no header {name}: check the hook's sender type, and that the sender "
-            "has a secret"
+            f"the request has no header {name}: check the webhook's sender type, and that the "
+            "sender has a secret"
         )
     return value
 

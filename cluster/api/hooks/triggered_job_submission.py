@@ -44,8 +44,9 @@ def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
     if len(tag) > LABEL_CHARACTERS_MAX:
         raise refuse(
             "/name",
-            f"The name is {len(tag) - LABEL_CHARACTERS_MAX} characters too long for the tag that "
-            f"each job gets ({tag:.20}...). Choose a shorter name.",
+            f"The name of this event rule or webhook is {len(tag) - LABEL_CHARACTERS_MAX} "
+            f"characters too long for the tag that each job gets ({tag:.20}...). Choose a shorter "
+            "name.",
         )
     if len(job.tags or ()) >= TAGS_MAX:
         detail = f"Give at most {TAGS_MAX - 1} tags, because each job also gets the tag {tag}."
@@ -113,9 +114,9 @@ def report_missing_key(
             logged.clear()
         logged[source] = now_ms
         log.warning(
-            "the %s takes its jobs' key from the field %r, but received a body in which that field "
-            "is missing or null. Such a job starts without a key, so it is not ordered or "
-            "deduplicated. Correct the sender or the key",
+            "the %s takes its jobs' unique key from the field %r, but received a body in which "
+            "that field is missing or null. Such a job starts without a key, so it is not "
+            "ordered or deduplicated. Correct the sender or the key",
             source,
             pointer,
         )

@@ -141,9 +141,9 @@ async def put_hook(call: Call[HookRequest, Query]) -> HookView:
         if len(secret) > SECRET_CHARACTERS_MAX:
             raise refuse(
                 "/secret",
-                f"The secret has {len(secret):,} characters after the tenant's name is added to "
-                f"each secret://name, and {SECRET_CHARACTERS_MAX:,} are allowed. Shorten it, or "
-                "use fewer secret references.",
+                f"The webhook's secret has {len(secret):,} characters after the tenant's name is "
+                f"added to each secret://name, and {SECRET_CHARACTERS_MAX:,} are allowed. Shorten "
+                "it, or use fewer secret references.",
             )
         _resolve_secret(call, secret)
     await propose(services, PutHook(row))
@@ -179,7 +179,7 @@ async def deliver(call: Call[None, Query]) -> web.Response:
     name, services = call.path("name"), call.services
     row = hooks(services.raft.state).find(name)
     if row is None:
-        raise ProblemError("unknown_hook", f"no hook is called {name:.200}")
+        raise ProblemError("unknown_hook", f"no webhook is called {name:.200}")
     row = decrypted(services, row)
     secrets = [_resolve_secret(call, each) for each in row.secrets]
     if len(call.raw) > AT_ONCE_BYTES or "Content-Encoding" in call.request.headers:
@@ -220,8 +220,8 @@ def _reason_to_ignore(row: Hook, delivery: Delivery, data: Any) -> str:
     if not delivery.event and not isinstance(data, dict):
         raise ProblemError(
             "validation",
-            "The hook only accepts some events, but the body is not a readable JSON object, so the "
-            "event name is unknown. Fix the body, or set the hook without `events`.",
+            "The webhook only accepts some events, but the body is not a readable JSON object, "
+            "so the event name is unknown. Fix the body, or set the webhook without `events`.",
         )
     if not delivery.event:
         return "The delivery names no event, and the hook only accepts some events."

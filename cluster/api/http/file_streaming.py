@@ -75,7 +75,9 @@ def _send_slice(socket: int, file: int, start: int, end: int) -> int:
                 sent = os.sendfile(socket, file, at, end - at)
             except BlockingIOError:
                 if not takes.poll(SILENCE_S * 1000):
-                    raise ConnectionResetError("the client has stopped reading") from None
+                    raise ConnectionResetError(
+                        "the client has stopped reading the download"
+                    ) from None
                 continue
             except BrokenPipeError:
                 raise ConnectionResetError("the client has disconnected") from None

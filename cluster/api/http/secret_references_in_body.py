@@ -38,7 +38,9 @@ async def resolved_body(request: web.Request, raw: bytes) -> bytes:
     if marker is None:
         return without_explicit(raw)
     if not markers.MARKER.fullmatch(marker):
-        raise ProblemError("validation", f"{markers.HEADER} must have {markers.MARKER_RULE}")
+        raise ProblemError(
+            "validation", f"the header {markers.HEADER} must have {markers.MARKER_RULE}"
+        )
     try:
         if len(raw) <= AT_ONCE_BYTES:
             return markers.resolved(raw, marker)

@@ -133,6 +133,6 @@ def search_of(
     if words and not found:
         raise refuse(
             "/description",
-            "there is no word in this text; descriptions are searched by whole words",
+            "the search text contains no word; descriptions are searched by whole words",
         )
     return Search.of(pairs, found)

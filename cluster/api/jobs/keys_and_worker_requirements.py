@@ -127,7 +127,8 @@ def job_keys_of(keys: Mapping[str, str], costs: Mapping[str, int]) -> tuple[JobK
         if name not in keys:
             raise refuse(
                 f"/costs/{name}",
-                "a cost is given for a key, but the job has no such key: name it in `keys`, too",
+                "a cost is given for a limit key, but the job has no such limit key: name it in "
+                "`keys`, too",
             )
     if len(keys) > KEYS_MAX:
         detail = (

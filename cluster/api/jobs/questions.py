@@ -73,7 +73,9 @@ def require_askable(services: Services, asked: wire.Asked) -> None:
         raise ProblemError("validation", message)
     if unknown := unknown_part(_read(schema, "/question/schema")):
         raise ProblemError(
-            "validation", f"the cluster cannot validate this part of the answer's type: {unknown}"
+            "validation",
+            "the question was not asked, because the cluster cannot validate this part of the "
+            f"answer's type: {unknown}; use a simpler type",
         )
 
 
@@ -216,7 +218,8 @@ def _linked(call: Call[Any, Any]) -> Question:
     if row is None or not known or not hmac.compare_digest(known.encode(), secret.encode()):
         raise ProblemError(
             "unknown_question",
-            "this link is incomplete or wrong, or its question was closed long ago",
+            "this link for answering a job's question is incomplete or wrong, or its question "
+            "was closed long ago",
         )
     return row
 

@@ -215,7 +215,8 @@ def group_of(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
     """Builds an empty group with the options of `request`."""
     if request.schedule is not None:
         raise refuse(
-            "/schedule", "a schedule cannot be created here; create it with POST /v1/schedules"
+            "/schedule",
+            "a job submission cannot have a `schedule`; create a schedule with POST /v1/schedules",
         )
     run_at_ms = due_ms(request, now_ms)
     starts_ms = run_at_ms or now_ms
@@ -326,14 +327,14 @@ def opening_of(payload: bytes) -> bytes:
     except msgspec.DecodeError:
         raise refuse(
             "/payload",
-            "the payload must be an object, because the field `job` with the other job's outcome "
-            "is added to it",
+            "the payload of a follow-up or undo job must be an object, because the field `job` "
+            "with the original job's outcome is added to it",
         ) from None
     if "job" in fields:
         raise refuse(
             "/payload/job",
-            "the payload has a field `job`, but this field is reserved for the other job's "
-            "outcome: use another name",
+            "the payload of a follow-up or undo job has a field `job`, but this field is "
+            "reserved for the original job's outcome: use another name",
         )
     return respelled(encode_json(fields), payload)[:-1] + (b"," if fields else b"")
 
@@ -373,7 +374,9 @@ def _deadline_ms(request: JobRequest, now_ms: int, starts_ms: int) -> int:
     deadline_ms = now_ms + ms(request.total_timeout_seconds or 0)
     if deadline_ms <= starts_ms:
         raise refuse(
-            "/total_timeout_seconds", "this timeout would expire before the job is due; increase it"
+            "/total_timeout_seconds",
+            "total_timeout_seconds counts from submission, and would expire before the job is "
+            "due; increase it",
         )
     return deadline_ms
 

@@ -221,7 +221,8 @@ def _at_risk(member_id: str, risk: Risk) -> ProblemError:
         )
     return ProblemError(
         "history_at_risk",
-        f"{text}. Removing it by force (force=true, --force) loses these jobs",
+        f"{text}. Removing that node by force (force=true, --force) loses these finished jobs "
+        "from the history",
         entries_at_risk=risk.entries,
         retry_after_s=int(risk.answers),
     )
@@ -241,8 +242,8 @@ async def _remove(services: Services, member_id: str) -> MembersAnswer:
         # response.
         raise ProblemError(
             "handed_over",
-            "the leader cannot remove itself, so leadership was handed over before the removal: "
-            f"{services.raft.leader_id} leads now; ask again to remove this node",
+            "the leader cannot remove itself, so it has handed over leadership and is still a "
+            f"member: {services.raft.leader_id} leads now; ask again to remove this node",
             leader=services.raft.leader_http,
             headers={HANDED_OVER: "1"},
         ) from None

@@ -48,7 +48,8 @@ async def follow_log(call: Call[None, FeedQuery]) -> web.StreamResponse:
     if services.log_readers >= READERS_MAX:
         raise ProblemError(
             "overloaded",
-            f"{READERS_MAX} other clients already follow the log of this node: try another node",
+            f"{READERS_MAX} other clients already follow the Raft log of this node: try another "
+            "node",
         )
     response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
     if call.request.method == "HEAD":  # A body would be read as the next response.
@@ -63,8 +64,8 @@ async def follow_log(call: Call[None, FeedQuery]) -> web.StreamResponse:
     except LogGoneError:
         raise ProblemError(
             "log_gone",
-            "this node does not have the log entries after that index: take a backup "
-            "first, and continue from its index",
+            "this node does not have the Raft log entries after the requested index: take a "
+            "backup first, and continue from its index",
         ) from None
     finally:
         services.log_readers -= 1

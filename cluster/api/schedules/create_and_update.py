@@ -437,7 +437,9 @@ async def resume(services: Services, view: ScheduleView, version: int = 0) -> li
         decision = await planner.resume(view.plan, view.id, view.accounted_ms, now_ms)
     except TimingError as error:
         raise ProblemError(
-            "validation", f"the next run cannot be computed, so change the schedule first: {error}"
+            "validation",
+            "the schedule was not resumed, because its next run cannot be computed; change the "
+            f"schedule first: {error}",
         ) from None
     first = decision.next
     next_fire_ms, next_nominal_ms = (first.fire_ms, first.nominal_ms) if first else (0, 0)

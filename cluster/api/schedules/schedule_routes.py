@@ -159,7 +159,8 @@ async def list_schedules(call: Call[None, SchedulesQuery]) -> Page[wire.Schedule
         if call.query.cursor:
             raise refuse(
                 "/cursor",
-                "the order next_run has only one page: use a larger limit instead of a cursor",
+                "a list of schedules in the order next_run has only one page: use a larger limit "
+                "instead of a cursor",
             )
         search = views.next_schedules(call.services.raft.state, limit, seen)
         soonest = await Slices(call.services.clock).run(search)

@@ -172,8 +172,8 @@ def _check_placeholders(step: StepPlan) -> None:
     if found := PLACEHOLDER.search(msgspec.msgpack.encode((names, step.needs))):
         raise refuse(
             "/steps",
-            f"step {step.id}: {found[0].decode()} is only filled in inside payloads and commands, "
-            "not in the names of events, queues, tags, keys or locks",
+            f"step {step.id}: the placeholder {found[0].decode()} is only filled in inside "
+            "payloads and commands, not in the names of events, queues, tags, limit keys or locks",
         )
 
 

@@ -211,8 +211,8 @@ def _require_short_samples(content: TemplateContent, settings: Settings) -> None
     if least > (most := _request_bytes_max(settings)):
         raise ProblemError(
             "payload_too_large",
-            f"the parameters need at least {least} bytes, and a request may have {most}: "
-            "lower min_length",
+            f"the min_length values of the template's parameters add up to {least} bytes, but a "
+            f"request may have only {most}: lower min_length",
             pointer="/parameters",
         )
 

@@ -85,6 +85,7 @@ async def open_undo_if_requested(call: Call[Any, Any], action: str) -> Opened:
     if asked is not None and not (asked.isascii() and asked.isdigit() and len(asked) <= 16):
         raise ProblemError(
             "validation",
-            f"{UNDO.name} must be 0, or the value of this header in an earlier response",
+            f"the header {UNDO.name} must be 0 to make the request undoable, or the undo id from "
+            "an earlier response to add the request to that undo",
         )
     return await open_undo(call.services, action, int(asked is not None), asked)

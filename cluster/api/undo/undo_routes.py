@@ -93,7 +93,7 @@ def _find(call: Call[Any, Any]) -> UndoEntry:
     if not WHO.get().may(NEEDS.get(entry.action, SUBMIT_QUEUE)):
         raise ProblemError(
             "forbidden",
-            f"this key may not {entry.action}, so it may not undo that operation either",
+            f"this API key may not {entry.action}, so it may not undo that operation either",
         )
     return entry
 

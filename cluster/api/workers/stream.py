@@ -216,7 +216,7 @@ class Connection:
         if "work" in self._keyring.connected(self._credential).rights:
             return True
         self._outbox.close(
-            encode(from_node.Error("unauthorized", "this worker's key is no longer valid"))
+            encode(from_node.Error("unauthorized", "this worker's API key is no longer valid"))
         )
         return False
 

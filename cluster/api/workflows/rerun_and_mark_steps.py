@@ -194,7 +194,11 @@ async def _runs_in(
             f"{STEPS_IN_RUNS_MAX:,} steps in total. Split the range.",
         )
     if who.queues and not all(who.sees(plan.spec.queue) for flow in flows for plan in flow.plans):
-        raise ProblemError("forbidden", "A run has a step in a queue that this key is not for.")
+        raise ProblemError(
+            "forbidden",
+            "A workflow run that you selected has a step in a queue that this API key may not "
+            "use. Use a key that includes the queues of all steps.",
+        )
 
     def dates(days: Iterable[str]) -> str:
         return _listed([*dict.fromkeys(days)])
@@ -334,7 +338,9 @@ def _check_output(flow: Workflow, place: int, command: MarkStep) -> None:
         raise refuse("/output", f"Step {plan.id} is a nested workflow. Mark the steps inside it.")
     if plan.is_group:
         raise refuse(
-            "/output", f"The output of step {plan.id} is the summary of its items. Leave it out."
+            "/output",
+            f"Step {plan.id} has `each`, so its output is the summary of its items and cannot be "
+            "set. Leave `output` out.",
         )
     if len(output) > PAYLOAD_BYTES_MAX:
         detail = f"The output has {len(output)} bytes, and {PAYLOAD_BYTES_MAX} are allowed."

@@ -65,8 +65,8 @@ class AddressRules(NamedTuple):
                 ) from None
         if not scope and not networks:
             raise ValueError(
-                "the list of allowed addresses is empty: write any, public, or networks like "
-                "10.2.0.0/16"
+                "the list of allowed addresses for outgoing requests is empty: write any, "
+                "public, or networks like 10.2.0.0/16"
             )
         return cls(scope, tuple(networks))
 

@@ -210,10 +210,10 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"watch": "failures", "limit": 1}, "give exactly one of schedule, task, queue"),
     (
         {"watch": "failures", "limit": 0.5, "task": "x"},
-        "the limit of an alert on failures must be 1 to 1e",
+        "the threshold (`limit`) of an alert on failures must be 1 to 1e",
     ),
     ({"watch": "waiting", "limit": 1, "task": "x"}, "waiting can be watched only for: queue"),
-    ({"watch": "silence", "limit": 1, "task": "*"}, "name it"),
+    ({"watch": "silence", "limit": 1, "task": "*"}, "give its name"),
     ({"watch": "failures", "limit": 1, "schedule": "x"}, "there is no schedule 'x'"),
     ({"watch": "waiting", "limit": 1, "window": 60}, "applies only to alerts on failure_rate"),
     ({"watch": "waiting", "limit": 1, "notify": ["x"]}, "there is no channel 'x'"),

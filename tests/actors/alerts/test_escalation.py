@@ -228,7 +228,7 @@ async def test_bad_input_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             await client.alerts.set("a", "waiting", 1, escalate_to=["pager"])
         assert not await client.alerts.list()
         for unknown in ("7", "seven"):
-            with pytest.raises(NotFound, match="no incident has the id"):
+            with pytest.raises(NotFound, match="no alert incident has the id"):
                 await client.alerts.acknowledge(unknown)
         await client.alerts.set(
             "a", "workers", 1, lasting="1h", escalate_to=["pager"], escalate_after="1h"

@@ -75,5 +75,5 @@ def test_pieces_may_end_anywhere() -> None:
     for byte in struct.unpack(f"{len(told)}c", told):
         found += reached.hear(byte)
     assert found == [1, 3]
-    with pytest.raises(ValueError, match="not the log of a node"):
+    with pytest.raises(ValueError, match="not a stream of Raft log entries"):
         next(Reached().hear(b"<html></html>"))

@@ -152,7 +152,7 @@ async def test_a_tenant_sees_its_workers_limits_and_quotas_and_no_others(tenants
         refused = await tenants("red", "GET", path)
         assert (
             refused.json["detail"]
-            == "this key belongs to the tenant red and can only see its quotas"
+            == "this API key belongs to the tenant red, and cannot see the quotas of other tenants"
         )
     assert (await tenants("red", "PUT", "/v1/limits/customer", {"concurrency": 9})).status == 403
     assert (await tenants("red", "PUT", "/v1/tenants/red", {})).status == 403

@@ -104,7 +104,7 @@ async def test_jobs_with_the_same_lock_run_one_after_the_other(api: Api) -> None
     taken = await api("POST", "/v1/locks/db:42", {"owner": "ann"})
     assert (taken.status, taken.json["detail"]) == (
         409,
-        f"the lock is taken: job {first} has it for as long as it runs",
+        f"the lock is taken: job {first} has it for as long as that job runs",
     )
     kept = await api("DELETE", f"/v1/locks/db:42?owner=job%20{first}")
     assert (kept.status, kept.code) == (409, "lock_lost")

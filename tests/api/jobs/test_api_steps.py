@@ -146,7 +146,7 @@ async def test_a_called_job_belongs_to_the_tenant_of_its_caller(api: Api) -> Non
         ({"job": {"name": "a", "priority": 99}}, "priority: this number is too large"),
         (
             {"job": {"name": "a"}, "undo": {"name": "b", "payload": 1}},
-            "undo/payload: the payload must be an object",
+            "undo/payload: the payload of a follow-up or undo job must be an object",
         ),
     ],
 )

@@ -70,5 +70,5 @@ def names_in(file: Path) -> list[str]:
 def test_a_file_that_is_cut_off_is_told(tmp_path: Path) -> None:
     (tmp_path / "log.tar").write_bytes(b"identity.json\0")
     assert is_log(tmp_path / "log.tar")
-    with pytest.raises(BackupError, match="is not the log of a node, or is cut off"):
+    with pytest.raises(BackupError, match="that a node exported, or is cut off"):
         unpack_log(tmp_path / "log.tar", tmp_path / "log")

@@ -87,8 +87,8 @@ def split(expression: str) -> tuple[str, ...]:
     for field, name in zip(fields, FIELDS, strict=True):
         if _DRAWN.search(field):
             raise TimingError(
-                f"cron {text!r}: {field!r} would be drawn at random for the {name}: write the "
-                "value, or H, which is drawn once from the schedule's id"
+                f"cron {text!r}: {field!r} asks for a random {name}, which is not supported: "
+                "write a fixed value, or H, which derives one from the schedule's id"
             )
     return tuple(
         "*" if field == "?" and place in (DAY, WEEKDAY) else field
